@@ -53,11 +53,24 @@ def test_machines_of_the_same_name_do_not_disturb_each_other(
         assert web[1].run("systemctl is-active worker") == "active"
 
 
-def test_a_machine_can_reboot(web: tuple[Machine, Shell]) -> None:
+def test_a_machine_cannot_change_the_kernel_of_its_host(web):
+    # The numbers are those of linux/capability.h.
+    dangerous = {"SYS_MODULE": 16, "SYS_RAWIO": 17, "SYS_PACCT": 20, "SYS_TIME": 25}
+    dangerous |= {"AUDIT_CONTROL": 30, "MAC_OVERRIDE": 32, "MAC_ADMIN": 33, "SYSLOG": 34}
+    dangerous |= {"WAKE_ALARM": 35, "BLOCK_SUSPEND": 36, "AUDIT_READ": 37, "PERFMON": 38}
+    allowed = int(web[1].run("grep CapBnd /proc/1/status").split()[1], 16)
+    assert [name for name, bit in dangerous.items() if allowed >> bit & 1] == []
+    # Units that need the host's devices are skipped.
+    assert web[1].run("sudo systemctl start proa-coldplug; sudo proactl health") == "healthy"
+
+
+def test_a_machine_can_reboot_and_keeps_its_time_zone(web: tuple[Machine, Shell]) -> None:
     guest, remote = web
+    remote.run("sudo ln -sf /usr/share/zoneinfo/Asia/Tokyo /etc/localtime")
     first = machine.boot_id(remote)
     with contextlib.suppress(ShellError):  # the connection ends
         remote.run("sudo systemctl reboot")
     remote.close()
     up.wait_for_health_check(guest, remote, not_boot=first)
     assert guest.serial_since().count("starting slot a") == 2
+    assert remote.run("date +%Z") == "JST"

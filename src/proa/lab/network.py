@@ -88,12 +88,14 @@ class Network:
 
 def plug_in(emulator: Emulator, name: str, namespace: Path) -> None:
     """Connect the network namespace of the machine ``name`` with the bridge in the current one."""
-    port = name[:15]  # the longest name of an interface
+    digest = hashlib.sha256(name.encode()).digest()
+    # A machine's name may be too long for an interface, in use, or a keyword of ip(8).
+    port = f"port{digest[:5].hex()}"
     link = [*emulator.program("ip"), "link"]
     # After a power cut, the kernel may take seconds to remove the old one.
     subprocess.run([*link, "delete", port], check=False, stderr=subprocess.DEVNULL)
     # slirp4netns remembers it, also after a reboot.
-    address = f"02:00:{hashlib.sha256(name.encode()).digest()[:4].hex(':')}"
+    address = f"02:00:{digest[:4].hex(':')}"
     peer = ["type", "veth", "peer", "name", "eth0", "address", address, "netns", str(namespace)]
     subprocess.run([*link, "add", port, *peer], check=True)
     subprocess.run([*link, "set", port, "master", "br0", "up"], check=True)

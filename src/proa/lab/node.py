@@ -33,6 +33,13 @@ _ADDRESS = "10.0.2.15"
 # systemd-nspawn's exit status when the machine reboots.
 _REBOOT = 133
 
+# Machines share the host's kernel, so they must not set its clock, load modules or change its logs.
+# They get systemd-nspawn's default capabilities, and what Docker needs.
+_CAPABILITIES = (
+    "--capability=CAP_NET_ADMIN,CAP_IPC_LOCK,CAP_BPF",
+    "--drop-capability=CAP_AUDIT_CONTROL",
+)
+
 # Makes the disk visible to the machine: replaces the files in /proc and /sys that name the host's.
 _DISK_SERVICE = r"""[Unit]
 Description=Disk of the test machine
@@ -84,7 +91,7 @@ export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
 lib=$base/usr/lib/x86_64-linux-gnu
 exec "$base/usr/lib64/ld-linux-x86-64.so.2" --library-path "$lib:$lib/systemd" \
   "$base/usr/bin/systemd-nspawn" -q -D "$base/root" -M "$name" --register=no --keep-unit \
-  --network-namespace-path="$base/net" --capability=all --console=read-only \
+  --network-namespace-path="$base/net" --timezone=off --console=read-only \
   --system-call-filter='add_key keyctl bpf' "$@" -b < /dev/null
 """
 
@@ -204,7 +211,8 @@ def _boot(base: Path, name: str, loops: Mapping[str, Path], usr: Path) -> int:
     credentials = {"proa.cloud-config": CLOUD_CONFIG, "meta-data": METADATA}
     loaded = [f"--load-credential={key}:{base / file}" for key, file in credentials.items()]
     private = ("unshare", "--mount", "--propagation=private", "sh", "-ec", _BOOT, "node")
-    command = [*private, str(base), name, str(usr), cgroup(base), *loaded, flushed, *binds]
+    options = [*_CAPABILITIES, *loaded, flushed, *binds]
+    command = [*private, str(base), name, str(usr), cgroup(base), *options]
     return subprocess.run(command, check=False).returncode
 
 
