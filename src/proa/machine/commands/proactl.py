@@ -237,9 +237,10 @@ def _confirm_reset(system: System, keep: Sequence[str]) -> None:
 
 
 def _health(system: System, options: argparse.Namespace) -> int:
-    from proa.machine import checks
+    from proa.machine.health import observe
     from proa.machine.reboot import manager
     from proa.machine.update import trial
+    from proa.wire import health
 
     if options.deadline or options.shutdown:
         judge = trial.at_deadline if options.deadline else trial.at_shutdown
@@ -247,7 +248,7 @@ def _health(system: System, options: argparse.Namespace) -> int:
     elif options.boot:
         verdict = trial.at_boot(system, log)
     else:
-        reasons = checks.once(system)
+        reasons = health.problems(observe.condition(system)).values()
         text = "\n".join(reasons) or "healthy"
         _print(options, {"healthy": not reasons, "reasons": list(reasons)}, text)
         return 1 if reasons else 0

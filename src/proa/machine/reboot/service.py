@@ -13,9 +13,9 @@ import json
 import secrets
 from dataclasses import asdict, dataclass, replace
 
-from proa.machine import checks
 from proa.machine.cluster import access, joining
 from proa.machine.cluster.etcd import Etcd, EtcdError
+from proa.machine.health import checks, observe
 from proa.machine.reboot import gates, manager
 from proa.machine.reboot.gates import Reboot, Wait
 from proa.machine.reboot.lock import EtcdLock, Failure, FleetLock, Lock
@@ -26,6 +26,7 @@ from proa.machine.update.server import Server
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Store
 from proa.machine.update.trial import Trial
+from proa.wire import health
 
 HOOKS = "/etc/proa/pre-reboot.d"
 _HOOK_SECONDS = 300
@@ -264,14 +265,15 @@ def connect(system: System, config: Config, strategy: str, lock: Lock | None = N
 
 def _run_hooks(system: System) -> str:
     """Run the owner's programs, and return why one of them prevents the reboot, or ""."""
-    return next(checks.run_programs(system, (HOOKS,), _HOOK_SECONDS), "")
+    results = checks.run_programs(system, (HOOKS,), _HOOK_SECONDS)
+    return next((problem for _, problem in results if problem), "")
 
 
 def _problem(system: System) -> str:
     """Return why this machine is not healthy, or ""."""
     if Trial(system).phase.uncommitted:
         return "its version is on trial"
-    return "; ".join(checks.once(system))
+    return health.listed(health.judge(None, observe.condition(system)).worse)
 
 
 def _failure(system: System, version: str) -> Failure | None:

@@ -14,8 +14,8 @@ import enum
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
-from proa.machine import checks
 from proa.machine.boot import TRIES, Entry, Loaders, slot
+from proa.machine.health import observe
 from proa.machine.system.machine import System, running
 from proa.machine.update import settings
 from proa.machine.update.state import (
@@ -28,6 +28,7 @@ from proa.machine.update.state import (
     State,
     Store,
 )
+from proa.wire import health
 
 # Omaha's event types, results and error codes. ``wire.omaha`` is slow to import at boot.
 _UPDATE_COMPLETE, _ERROR, _SUCCESS_REBOOT, _ROLLBACK = 3, 0, 2, 44
@@ -357,7 +358,7 @@ def at_boot(system: System, report: Report) -> Verdict:
     if phase is Phase.ON_TRIAL:
         report(f"{version} is on trial in slot {trial.slot}")
     limit = max(config.health_timeout - 60 - system.uptime, 30)
-    reasons = checks.settle(system, limit, report)
+    reasons = tuple(health.problems(observe.settle(system, None, limit, report)).values())
     checked = Health(system.now(), system.boot_id, version, reasons)
     trial.record(lambda state: dataclasses.replace(state, health=checked))
     if phase is not Phase.ON_TRIAL:

@@ -1,72 +1,36 @@
-"""Check whether this machine is healthy.
-
-It is healthy if no unit has failed, the network is up (if there is one), enabled services are
-active, and the owner's checks pass. Each check returns the problems that it found.
-"""
+"""Check the system: failed units, the network, enabled engines, and the owner's checks."""
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.system.assignments import assignments
-from proa.machine.system.machine import UNCONFINED, System
+from proa.machine.system.machine import UNCONFINED, Completed, System
+from proa.wire.health import Condition, Finding, State
 
 SERVICES = ("docker.service", "docker.socket", "etcd.service", "ssh.service")
 DIRECTORIES = ("/usr/lib/proa/health.d", "/etc/proa/health.d")
 CHECK_TIMEOUT = 60  # seconds for each of the owner's checks
-_POLL = 2.0
 # These units run the health check.
 _OWN_UNITS = frozenset({"proa-health.service", "proa-trial.service", "proa-trial-deadline.service"})
 # The release is not to blame if a command of the owner's cloud-config fails, or if a user's session
 # had to be killed.
 _OWNERS = ("proa-script@", "session-")
 
-Report = Callable[[str], None]
 
-
-def settle(system: System, limit: float, report: Report) -> tuple[str, ...]:
-    """Wait until the machine is healthy, has a permanent problem, or ``limit`` seconds are over.
-
-    Returns the problems.
-    """
-    deadline = system.uptime + limit
-    reported: tuple[str, ...] = ()
-    while True:
-        reasons = failed_units(system)
-        if reasons:
-            return reasons
-        services = _engines(system)
-        if failed := tuple(reason for reason, starting in services if not starting):
-            return failed
-        waiting = network(system) + tuple(reason for reason, _ in services)
-        if not waiting:
-            return scripts(system)
-        if system.uptime >= deadline:
-            return waiting
-        if waiting != reported:
-            report(f"waiting: {'; '.join(waiting)}")
-            reported = waiting
-        system.sleep(_POLL)
-
-
-def once(system: System) -> tuple[str, ...]:
-    """Return the problems that the machine has now."""
-    return failed_units(system) + network(system) + engines(system) + scripts(system)
-
-
-def failed_units(system: System) -> tuple[str, ...]:
+def failed_units(system: System) -> Condition:
     """Report each failed unit."""
     result = system.run(["systemctl", "--failed", "--plain", "--no-legend", "--no-pager"], 60)
     if result.code != 0:
-        return (f"systemctl --failed: {result.output.strip() or f'exit status {result.code}'}",)
+        return {"systemd": Finding(State.BROKEN, f"systemctl --failed: {_last_line(result)}")}
     units = [line.split()[0] for line in result.output.splitlines() if line.strip()]
     counted = (u for u in units if u not in _OWN_UNITS and not u.startswith(_OWNERS))
-    return tuple(f"unit {unit} failed" for unit in counted)
+    return {f"unit {unit}": Finding(State.FAILED, f"unit {unit} failed") for unit in counted}
 
 
-def network(system: System) -> tuple[str, ...]:
+def network(system: System) -> Condition:
     """Report if networkd manages links, but none of them is routable.
 
     The state comes from networkd's files in ``/run/systemd/netif``, as in sd-network(3).
@@ -81,26 +45,22 @@ def network(system: System) -> tuple[str, ...]:
         and link.get("REQUIRED_FOR_ONLINE", "yes") != "no"
     ]
     if not managed or any(link.get("OPER_STATE") == "routable" for link in managed):
-        return ()
+        return {}
     states = ", ".join(sorted({link.get("OPER_STATE", "unknown") for link in managed}))
-    return (f"no network: no configured link is routable ({states})",)
+    problem = f"no network: no configured link is routable ({states})"
+    return {"network": Finding(State.UNHEALTHY, problem)}
 
 
-def engines(system: System) -> tuple[str, ...]:
+def engines(system: System) -> Condition:
     """Report each enabled service that is not active."""
-    return tuple(reason for reason, _ in _engines(system))
-
-
-def _engines(system: System) -> list[tuple[str, bool]]:
-    """Return the problems of services, each with whether it may solve itself."""
     properties = (
         "Id,ActiveState,SubState,UnitFileState,WantedBy,RequiredBy,ConditionResult,"
         "ConditionTimestampMonotonic"
     )
     result = system.run(["systemctl", "show", f"--property={properties}", *SERVICES], 60)
     if result.code != 0:
-        return [(f"systemctl show: {result.output.strip() or f'exit status {result.code}'}", False)]
-    problems = []
+        return {"systemd": Finding(State.BROKEN, f"systemctl show: {_last_line(result)}")}
+    problems = {}
     for block in result.output.split("\n\n"):
         unit = assignments(block)
         state = unit.get("ActiveState", "unknown")
@@ -108,7 +68,10 @@ def _engines(system: System) -> list[tuple[str, bool]]:
         expected = restarting or (_expected(unit) and not _waits_for_cluster(unit))
         if expected and state != "active":
             starting = state in ("activating", "reloading", "refreshing")
-            problems.append((f"{unit.get('Id', 'unit')} is enabled, but {state}", starting))
+            problems[f"unit {unit.get('Id')}"] = Finding(
+                State.UNHEALTHY if starting else State.FAILED,
+                f"{unit.get('Id')} is enabled, but {state}",
+            )
     return problems
 
 
@@ -126,13 +89,18 @@ def _expected(unit: Mapping[str, str]) -> bool:
     return unit.get("UnitFileState") == "enabled" and bool(wanted_by) and not skipped
 
 
-def scripts(system: System) -> tuple[str, ...]:
-    """Run the owner's checks and report those that fail."""
-    return tuple(run_programs(system, DIRECTORIES, CHECK_TIMEOUT))
+def scripts(system: System) -> Condition:
+    """Run the owner's checks."""
+    return {
+        f"check {name}": Finding(State.BROKEN if problem else State.HEALTHY, problem)
+        for name, problem in run_programs(system, DIRECTORIES, CHECK_TIMEOUT)
+    }
 
 
-def run_programs(system: System, directories: Sequence[str], seconds: int) -> Iterator[str]:
-    """Run the owner's programs in the order of their names, and yield why one of them fails.
+def run_programs(
+    system: System, directories: Sequence[str], seconds: int
+) -> Iterator[tuple[str, str]]:
+    """Run the owner's programs in order. Yield the name of each one, and why it fails or "".
 
     A program in a later directory replaces the one with the same name in an earlier one. An empty
     file, or one that is not executable, disables it.
@@ -145,7 +113,9 @@ def run_programs(system: System, directories: Sequence[str], seconds: int) -> It
         if not os.access(path, os.X_OK) or path.stat().st_size == 0:
             continue
         result = system.run([*UNCONFINED, limit, "--", str(path)], seconds)
-        if result.code != 0:
-            name = f"/{path.relative_to(system.root)}"
-            last = result.output.strip().rpartition("\n")[2] or f"exit status {result.code}"
-            yield f"{name}: {last}"[:300]
+        problem = f"/{path.relative_to(system.root)}: {_last_line(result)}"[:300]
+        yield path.name, problem if result.code != 0 else ""
+
+
+def _last_line(result: Completed) -> str:
+    return result.output.strip().rpartition("\n")[2] or f"exit status {result.code}"

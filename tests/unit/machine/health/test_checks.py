@@ -7,8 +7,17 @@ from pathlib import Path
 
 import pytest
 
-from proa.machine import checks
+from proa.machine.health import checks, observe
 from proa.machine.system.machine import Completed, System, run_command
+from proa.wire import health
+
+
+def problems(condition):
+    return tuple(health.problems(condition).values())
+
+
+def settle(system, seconds, report):
+    return problems(observe.settle(system, None, seconds, report))
 
 
 class Fake:
@@ -40,13 +49,13 @@ def fake(tmp_path: Path) -> Fake:
 
 def test_a_failed_unit_is_unhealthy_except_for_our_own(fake: Fake) -> None:
     fake.failed = "web.service loaded failed failed Web\nproa-health.service loaded failed failed\n"
-    assert checks.once(fake.system()) == ("unit web.service failed",)
+    assert problems(observe.condition(fake.system())) == ("unit web.service failed",)
 
 
 @pytest.mark.parametrize("unit", ["proa-script@runcmd.service", "session-5.scope"])
 def test_failures_of_the_owner_are_ignored(fake: Fake, unit: str) -> None:
     fake.failed = f"{unit} loaded failed failed A description\n"
-    assert checks.once(fake.system()) == ()
+    assert problems(observe.condition(fake.system())) == ()
 
 
 @pytest.mark.parametrize(
@@ -73,7 +82,7 @@ def test_a_configured_network_must_be_routable(
     directory.mkdir(parents=True)
     for number, text in enumerate(links):
         (directory / str(number)).write_text(text)
-    reasons = checks.network(fake.system())
+    reasons = problems(checks.network(fake.system()))
     assert (reason in reasons[0]) if reason else reasons == ()
 
 
@@ -91,10 +100,8 @@ def test_only_enabled_services_must_run(fake: Fake) -> None:
             unit("etcd.service", "active"),
         )
     )
-    assert checks.engines(fake.system()) == ("docker.socket is enabled, but failed",)
-    assert checks.settle(fake.system(), 60, lambda line: None) == (
-        "docker.socket is enabled, but failed",
-    )
+    assert problems(checks.engines(fake.system())) == ("docker.socket is enabled, but failed",)
+    assert settle(fake.system(), 60, lambda line: None) == ("docker.socket is enabled, but failed",)
 
 
 @pytest.mark.parametrize(
@@ -109,7 +116,7 @@ def test_a_service_that_is_not_started_at_boot_is_ignored(
     fake: Fake, properties: dict[str, str]
 ) -> None:
     fake.properties = unit("etcd.service", "inactive", **properties)
-    assert checks.settle(fake.system(), 60, pytest.fail) == ()
+    assert settle(fake.system(), 60, pytest.fail) == ()
 
 
 def script(fake: Fake, path: str, text: str, mode: int = 0o755) -> None:
@@ -123,7 +130,7 @@ def test_the_reason_is_the_last_line_that_a_check_prints(fake: Fake) -> None:
     script(fake, "etc/proa/health.d/10-good", "#!/bin/sh\necho fine\n")
     script(fake, "etc/proa/health.d/20-bad", "#!/bin/sh\necho hm\necho db is down >&2\nexit 3\n")
     script(fake, "usr/lib/proa/health.d/30-silent", "#!/bin/sh\nexit 4\n")
-    assert checks.scripts(fake.system()) == (
+    assert problems(checks.scripts(fake.system())) == (
         "/etc/proa/health.d/20-bad: db is down",
         "/usr/lib/proa/health.d/30-silent: exit status 4",
     )
@@ -134,7 +141,7 @@ def test_a_file_in_etc_replaces_or_disables_a_check(fake: Fake) -> None:
         script(fake, f"usr/lib/proa/health.d/{name}", "#!/bin/sh\nexit 1\n")
     script(fake, "etc/proa/health.d/10-replaced", "#!/bin/sh\nexit 0\n")
     script(fake, "etc/proa/health.d/20-off", "")
-    assert checks.scripts(fake.system()) == ()
+    assert problems(checks.scripts(fake.system())) == ()
 
 
 def test_a_starting_service_is_waited_for(fake: Fake) -> None:
@@ -146,26 +153,26 @@ def test_a_starting_service_is_waited_for(fake: Fake) -> None:
         if fake.uptime > 120:
             fake.properties = unit("docker.socket", "active")
 
-    assert checks.settle(replace(fake.system(), sleep=sleep), 60, messages.append) == ()
+    assert settle(replace(fake.system(), sleep=sleep), 60, messages.append) == ()
     assert messages == ["waiting: docker.socket is enabled, but activating"]
 
 
 def test_a_cluster_without_enough_members_is_not_the_releases_fault(fake: Fake) -> None:
     fake.properties = unit("etcd.service", "activating", SubState="start")
-    assert checks.settle(fake.system(), 60, pytest.fail) == ()
+    assert settle(fake.system(), 60, pytest.fail) == ()
     fake.properties = unit("etcd.service", "activating", SubState="auto-restart")
-    reasons = checks.settle(fake.system(), 60, lambda line: None)
+    reasons = settle(fake.system(), 60, lambda line: None)
     assert reasons == ("etcd.service is enabled, but activating",)
 
 
 def test_a_service_that_keeps_restarting_is_unhealthy(fake: Fake) -> None:
     # systemd only marks a unit as failed when it no longer restarts it.
     fake.properties = unit("ssh.service", "activating")
-    reasons = checks.settle(fake.system(), 60, lambda line: None)
+    reasons = settle(fake.system(), 60, lambda line: None)
     assert reasons == ("ssh.service is enabled, but activating",)
 
 
 def test_waiting_ends_at_the_limit(fake: Fake) -> None:
     fake.properties = unit("docker.socket", "activating")
-    reasons = checks.settle(fake.system(), 60, lambda line: None)
+    reasons = settle(fake.system(), 60, lambda line: None)
     assert reasons == ("docker.socket is enabled, but activating",)

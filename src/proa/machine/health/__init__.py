@@ -1,0 +1,1 @@
+"""Observe the condition of this machine. ``wire.health`` compares two conditions."""
