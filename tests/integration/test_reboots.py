@@ -47,26 +47,29 @@ def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 
 
-def test_reboots_can_be_stopped_and_resumed(machines: Cluster) -> None:
-    # The bad release has failed on one machine, and the others wait.
-    lines = machines.run("web-1", STATUS).splitlines()
-    name = next(line.split()[0] for line in lines if "waiting" in line)
+def test_a_failed_version_is_unstaged_until_the_operator_resumes(machines: Cluster) -> None:
+    failed = machines.run("web-1", STATUS).partition("has failed on ")[2].partition(":")[0]
+    name = next(name for name in reboot_tour.NAMES if name != failed)
+    status = wait_for(machines, name, "Blocked   1.2.0 has failed", "sudo proactl status")
+    assert "Staged" not in status
+    assert "`proactl reboot resume --group alpha`" in status
     machines.run("web-1", "sudo proactl reboot stop -m 'Big sale'")
+    machines.run("web-1", "sudo proactl reboot resume --group alpha")
     stopped = "automatic reboots of the cluster are stopped: Big sale"
     wait_for(machines, name, stopped, STATUS)
-    wait_for(machines, name, stopped, "sudo proactl status")
-    machines.run("web-1", "sudo proactl reboot resume")
+    wait_for(machines, name, f"1.2.0; waiting: {stopped}", "sudo proactl status", 120)
     machines.run("web-1", "etcdctl put /proa/reboots/stopped 'by hand'")
     wait_for(machines, name, "by hand", "sudo proactl status")
-    machines.run("web-1", "etcdctl del /proa/reboots/stopped")
-    # No machine may update during the next tests.
+
+
+def test_a_version_that_is_no_longer_offered_does_not_start(machines: Cluster) -> None:
+    before = {name: boot_id(machines, name) for name in reboot_tour.NAMES}
     machines.site.proa("channel", "set", "alpha", "1.1.0")
+    machines.run("web-1", "sudo proactl reboot resume")
     for name in reboot_tour.NAMES:
-        machines.run(name, "sudo update_engine_client -reset_status", check=False)
-        machines.run(name, "sudo proactl reboot --cancel")
-    wait_for(machines, "web-1", "updates of alpha are stopped", STATUS)
-    machines.run("web-1", "sudo proactl reboot resume --group alpha")
+        wait_for(machines, name, '"staged": null', "sudo proactl status --json", 120)
     wait_for(machines, "web-1", NOBODY, STATUS)
+    assert {name: boot_id(machines, name) for name in reboot_tour.NAMES} == before
 
 
 def test_a_machine_waits_for_one_that_does_not_return(machines: Cluster) -> None:

@@ -27,7 +27,8 @@ from proa.machine.reboot import manager
 from proa.machine.reboot.manager import UNIT
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import STARTED, Completed, System, run_command
-from proa.machine.update import trial
+from proa.machine.update import judging, probe
+from proa.machine.update.start import at_reboot
 from proa.wire import manifest, version
 from proa.wire.manifest import File, Manifest
 
@@ -276,6 +277,7 @@ class Machine:
         self.up = 0.0
         self.restarting = False
         self.quietly = False
+        self.on = False
         self.verity: Callable[[Sequence[str]], Completed] = self._fake_verity
         self.failed_units = ""
         self.users: list[str] = []
@@ -372,6 +374,10 @@ class Machine:
             bad = self.running.nature == "unhealthy"
             failed = "web.service loaded failed failed Web\n" if bad else self.failed_units
             return Completed(0, failed)
+        if command[-1] == "is-system-running":
+            return Completed(0, "stopping\n" if self.restarting else "running\n")
+        if list(command) == ["systemctl", "start", "proa-update.service"]:
+            return Completed(int(not probe.answer(self.system())), "")
         if list(command[:2]) == ["systemctl", "show"]:
             return Completed(0, "Id=docker.socket\nActiveState=active\nUnitFileState=enabled\n")
         if command[-1] == manager.QUIET_UNIT:
@@ -391,9 +397,18 @@ class Machine:
 
     def power_cut(self, keep: Keep = lambda: False, keep_block: Keep | None = None) -> None:
         self.files.lose(keep, keep_block)
+        self.on = False
+
+    def shut_down(self) -> None:
+        """Do what proa-staged.service does when the owner reboots."""
+        if self.on:
+            at_reboot(self.system(), lambda version: None, lambda line: None)
+        self.on = False
 
     def boot(self) -> Release:
-        """Boot until a release runs; return it."""
+        """Reboot, or power on, until a release runs; return it."""
+        self.files.settle()
+        self.shut_down()
         if self.quietly:
             return self.switch()
         self.files.settle()
@@ -408,6 +423,7 @@ class Machine:
 
     def switch(self) -> Release:
         """Start the other slot without the kernel and the boot loaders, as a quiet update does."""
+        self.shut_down()
         self.quietly, other = False, slots.other(self.slot)
         usr = self.entry(f"usr-{other}").uuid
         (release,) = (r for r in self.releases.values() if slots.uuids_of(r.root_hash)[0] == usr)
@@ -485,7 +501,7 @@ class Machine:
 
     def _running(self, slot: str, release: Release) -> None:
         self.running, self.slot, self.restarting, self.up = release, slot, False, 60.0
-        self.reboot_pending = False
+        self.reboot_pending, self.on = False, True
         for directory in ("run", "proc", "sys/class", "sys/dev", "sys/devices"):
             shutil.rmtree(self.root / directory, ignore_errors=True)
         (self.root / "run").mkdir()
@@ -532,9 +548,9 @@ class Machine:
 
         return restore
 
-    def check_health(self) -> trial.Verdict:
+    def check_health(self) -> judging.Result:
         """Run the health check of this boot, as `proactl health --boot` does."""
-        verdict = trial.at_boot(self.system(), lambda line: None)
+        verdict = judging.at_boot(self.system(), lambda line: None)
         if verdict.reboot:
             manager.now(self.system(), quietly=self.system().updated_quietly)
         return verdict

@@ -16,11 +16,15 @@ from proa.wire.errors import UserError
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
-def add(parser: argparse.ArgumentParser, *names: str) -> None:
-    """Add options that several commands have."""
+def add(parser: argparse.ArgumentParser, *names: str, inherited: bool = False) -> None:
+    """Add options that several commands have. If ``inherited``, the parent has their defaults."""
     home = paths.data_dir()
     definitions: dict[str, dict[str, Any]] = {
-        "--name": {"default": "proa", "help": "machine name (default: %(default)s)"},
+        "--name": {
+            "default": "proa",
+            "type": _machine_name,
+            "help": "machine name (default: %(default)s)",
+        },
         "--json": {"action": "store_true", "help": "print JSON"},
         "--repo": {
             "type": Path,
@@ -47,7 +51,19 @@ def add(parser: argparse.ArgumentParser, *names: str) -> None:
         },
     }
     for name in names:
-        parser.add_argument(name, **definitions[name])
+        default = {"default": argparse.SUPPRESS} if inherited else {}
+        parser.add_argument(name, **definitions[name] | default)
+
+
+def _machine_name(text: str) -> str:
+    """Accept a hostname, or the name of a test machine that exists already."""
+    label = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
+    existing = (path.parent.name for path in paths.data_dir().glob("machines/*/machine.json"))
+    if (len(text) <= 64 and re.fullmatch(rf"{label}(\.{label})*", text)) or text in existing:
+        return text
+    raise argparse.ArgumentTypeError(
+        f"{text!r} is not a hostname; use up to 63 letters, digits and dashes, such as web-1"
+    )
 
 
 def passphrase(file: Path | None) -> bytes | None:

@@ -13,6 +13,7 @@ from proa.cli import progress
 from proa.lab import (
     cluster_tour,
     container_tour,
+    health_tour,
     install_tour,
     reboot_tour,
     takeover_tour,
@@ -30,6 +31,7 @@ examples:
   proa tour
   proa tour cluster           three machines form a cluster, and a new one replaces a lost one
   proa tour reboots           five machines update one after another while their service goes on
+  proa tour health            updates stop when they break something, and only then
   proa tour containers        run an application in four ways, then update the system
   proa tour install           an empty machine boots from the network; Proa is installed
   proa tour takeover          a server with Debian becomes a machine with Proa, over SSH
@@ -47,6 +49,7 @@ exit status: 0 every step succeeded; 1 a step failed, and the steps after it did
 TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "cluster": cluster_tour.STEPS,
     "reboots": reboot_tour.STEPS,
+    "health": health_tour.STEPS,
     "containers": container_tour.STEPS,
     "install": install_tour.STEPS,
     "takeover": takeover_tour.STEPS,

@@ -36,7 +36,7 @@ def create(tour: Tour) -> list[str]:
     releases.make_keys(tour.site)
     evidence = build(tour, "1.0.0")
     config, status = start(tour, NAMES)
-    machines = _machines(tour)
+    machines = tour.machines()
     # The machines share a clock. etcd has started when it has found the others.
     booted = _times(machines, "UserspaceTimestampMonotonic")
     ready = _times(machines, "ActiveEnterTimestampMonotonic etcd.service")
@@ -57,7 +57,7 @@ def _times(machines: Cluster, property: str) -> list[int]:
 
 
 def store(tour: Tour) -> list[str]:
-    machines = _machines(tour)
+    machines = tour.machines()
     commands = (
         ("web-1", "etcdctl put greeting hello"),
         ("web-2", "etcdctl get greeting"),
@@ -74,7 +74,7 @@ def store(tour: Tour) -> list[str]:
 
 
 def name_services(tour: Tour) -> list[str]:
-    machines = _machines(tour)
+    machines = tour.machines()
     tour.report("importing a container image")
     options = "--name hello --label proa.service=web --publish 8080:80"
     run = f"docker run --detach {options} hello"
@@ -135,7 +135,7 @@ proa:
 
 
 def configure(tour: Tour) -> list[str]:
-    machines = _machines(tour)
+    machines = tour.machines()
     evidence = []
     for document, message, expected in (
         (_GOOD, "Greet users", "applied on 3 of 3 machines"),
@@ -154,7 +154,7 @@ def configure(tour: Tour) -> list[str]:
 
 
 def replace(tour: Tour) -> list[str]:
-    machines = _machines(tour)
+    machines = tour.machines()
     config = tour.site.proa(
         "cluster", "token", "default", "--url", f"http://10.0.2.2:{tour.server_port}"
     )
@@ -189,12 +189,6 @@ STEPS: Sequence[Step] = (
     Step("configure", "Change the configuration of all machines; reject a bad one", configure),
     Step("replace", "Lose a machine, and let a new one replace it", replace),
 )
-
-
-def _machines(tour: Tour) -> Cluster:
-    if tour.cluster is None:
-        raise StepFailed("no cluster runs: an earlier step has failed")
-    return tour.cluster
 
 
 def wait_for(

@@ -13,6 +13,7 @@ from proa.lab.cluster import Cluster
 from proa.lab.cluster_tour import wait_for
 from proa.lab.qemu import Firmware
 from proa.lab.tour import (
+    HEALTH_TIMEOUT,
     PAGE,
     Step,
     StepFailed,
@@ -26,9 +27,10 @@ from proa.lab.tour import (
 
 NAMES = ("web-1", "web-2", "web-3", "web-4", "web-5")
 NEEDED = 4
-_SETTINGS = """\
+SETTINGS = f"""\
+  update: {{health_timeout: {HEALTH_TIMEOUT}}}
 coreos:
-  update: {group: alpha, server: "URL/v1/update/"}
+  update: {{group: alpha, server: "URL/v1/update/"}}
 """
 _HTTPD = '["/bin/busybox", "httpd", "-f", "-h", "/www"]'
 _RUN = (
@@ -41,12 +43,12 @@ def create(tour: Tour) -> list[str]:
     releases.make_keys(tour.site)
     evidence = build(tour, "1.0.0")
     up.publish(tour.site, "1.0.0")
-    _, status = cluster_tour.start(tour, NAMES, _SETTINGS)
+    _, status = cluster_tour.start(tour, NAMES, SETTINGS)
     return [*evidence, "$ proactl cluster status", *(f"  {line}" for line in status.splitlines())]
 
 
 def serve(tour: Tour) -> list[str]:
-    machines, image = _machines(tour), container_image(tour)
+    machines, image = tour.machines(), container_image(tour)
     tour.report("starting a container on each machine")
 
     def run(name: str) -> None:
@@ -64,7 +66,7 @@ def serve(tour: Tour) -> list[str]:
 
 
 def update(tour: Tour) -> list[str]:
-    machines = _machines(tour)
+    machines = tour.machines()
     evidence = build(tour, "1.1.0")
     up.publish(tour.site, "1.1.0")
     started = time.monotonic()
@@ -117,16 +119,13 @@ def _polling(machines: Cluster) -> Iterator[list[int]]:
 
 
 def reject(tour: Tour) -> list[str]:
-    machines = _machines(tour)
+    machines = tour.machines()
     evidence = build(tour, "1.2.0")
     up.publish(tour.site, "1.2.0")
     for name in NAMES:
         machines.run(name, "sudo systemctl start --no-block proa-update.service")
     tour.report("waiting until the first machine has rolled back")
     status = wait_for(machines, "web-1", "1.2.0 has failed", "proactl reboot status", 600)
-    failed = status.partition("has failed on ")[2].partition(":")[0]
-    # The next check reports the reason.
-    machines.run(failed, "sudo systemctl start proa-update.service", timeout=300)
     shown = tour.site.proa("machines")
     if "port 80 does not answer" not in shown:
         raise StepFailed(f"the update server does not show why 1.2.0 failed:\n{shown}")
@@ -149,7 +148,7 @@ CLUSTER_STEPS: Sequence[Step] = (
 
 def quiet(tour: Tour) -> list[str]:
     """Update a machine in QEMU, because containers have no device mapper."""
-    _machines(tour).stop()
+    tour.machines().stop()
     tour.cluster, tour.emulated = None, True
     return [*boot_new(tour, "db-1", Firmware.UEFI), *container(tour), *update_quietly(tour)]
 
@@ -158,9 +157,3 @@ STEPS: Sequence[Step] = (
     *CLUSTER_STEPS,
     Step("quiet", "Update a machine without a reboot, while its container keeps running", quiet),
 )
-
-
-def _machines(tour: Tour) -> Cluster:
-    if tour.cluster is None:
-        raise StepFailed("no cluster runs: an earlier step has failed")
-    return tour.cluster

@@ -33,6 +33,7 @@ from proa.wire.errors import UserError
 
 MEMORY_MIB = 512
 IDLE_MEMORY_MIB = 160
+HEALTH_TIMEOUT = 100  # seconds, for machines in systemd-nspawn
 
 # Exit codes of `proactl update` (docs/updating.md).
 NOT_OURS, PAYLOAD_DIFFERS, ON_HOLD = 13, 14, 20
@@ -88,6 +89,12 @@ class Tour:
         if self.machine is None or self.shell is None:
             raise StepFailed("no machine runs: an earlier step has failed")
         return self.machine, self.shell
+
+    def machines(self) -> Cluster:
+        """Return the machines of a tour that has several."""
+        if self.cluster is None:
+            raise StepFailed("no cluster runs: an earlier step has failed")
+        return self.cluster
 
     def run(self, command: str, timeout: float = 300.0, *, check: bool = True) -> str:
         """Run a command on the machine."""
@@ -520,6 +527,7 @@ def boot_new(tour: Tour, name: str, firmware: Firmware) -> list[str]:
     )
     # The steps reboot the machine.
     settings = up.update_conf(tour.server_port, REBOOT_STRATEGY="off")
+    settings += "" if tour.emulated else f"HEALTH_TIMEOUT={HEALTH_TIMEOUT}\n"
     user_data = cloud_config(hostname=name, ssh_keys=[key], update_conf=settings)
     directory, disk = tour.site.machines / name, release / "disk.raw"
     create = machine.create if tour.emulated else nspawn.create
@@ -647,7 +655,7 @@ def _fail_and_roll_back(tour: Tour, version: str) -> list[str]:
     journal = run_update(tour)
     status = reboot_into(tour, "1.1.0")
     _expect(version in status["failed"], f"the machine does not list {version} as failed")
-    # The next check reports the failure to the server and does not install the version again.
+    # The next check does not install the version again.
     again = run_update(tour, expected=ON_HOLD)
     failure = tour.server_record()["last_failure"]
     _expect(

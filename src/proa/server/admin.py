@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from proa.server import catalogue, policy
+from proa.server import blocks, catalogue, policy
 from proa.server.policy import Channel
-from proa.server.store import Failure, Group, Machine, Store
+from proa.server.store import Failure, Group, Machine, Outcome, Store
 from proa.wire import version
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME
+from proa.wire.text import printable
 
 UNKNOWN_EXIT = 7
 WRONG_CHANNEL_EXIT = 12
@@ -20,11 +22,12 @@ WRONG_CHANNEL_EXIT = 12
 
 @dataclass(frozen=True)
 class MachineReport:
-    """A machine with its status as text and its last failed update."""
+    """A machine with its status as text, its last failed update and its last verdict."""
 
     machine: Machine
     status: str
     failure: Failure | None
+    outcome: Outcome | None = None
 
 
 def set_channel(
@@ -81,7 +84,7 @@ def set_channel(
 
 def list_channels(database: Path) -> list[Channel]:
     """Return all channels by name."""
-    with contextlib.closing(Store(database)) as store:
+    with contextlib.closing(Store(database, reading=True)) as store:
         return store.channels()
 
 
@@ -103,19 +106,20 @@ def set_group(database: Path, name: str, channel: str, now: datetime) -> Group:
 
 def list_groups(database: Path) -> list[tuple[Group, int]]:
     """Return all groups by name, each with the number of its machines."""
-    with contextlib.closing(Store(database)) as store:
+    with contextlib.closing(Store(database, reading=True)) as store:
         sizes = store.group_sizes()
         return [(group, sizes.get(group.name, 0)) for group in store.groups()]
 
 
 def list_machines(database: Path) -> list[MachineReport]:
     """Return all machines that have contacted the server, by group, alias and id."""
-    with contextlib.closing(Store(database, create=False)) as store:
+    with contextlib.closing(Store(database, create=False, reading=True)) as store:
         return [
             MachineReport(
                 machine,
                 policy.describe(machine.progress, machine.waits_for),
                 store.last_failure(machine),
+                store.last_outcome(machine),
             )
             for machine in store.machines()
         ]
@@ -123,16 +127,36 @@ def list_machines(database: Path) -> list[MachineReport]:
 
 def last_failure(database: Path, name: str) -> tuple[Failure, str]:
     """Return the last failed update of a machine, and the end of its log."""
-    with contextlib.closing(Store(database, create=False)) as store:
-        named = (one for one in store.machines() if name in (one.alias, one.machine_id))
-        machine = next(named, None)
-        if machine is None:
-            hint = "`proa machines` lists them."
-            raise UserError(f"there is no machine {name}", hint=hint, code=UNKNOWN_EXIT)
-        failure, log = store.last_failure(machine), store.last_log(machine)
-    if failure is None or not log:
+    with contextlib.closing(Store(database, create=False, reading=True)) as store:
+        found = store.last_log(max(_named(store, name), key=lambda one: one.last_seen))
+    if found is None:
         raise UserError(f"there is no log of a failed update from {name}", code=UNKNOWN_EXIT)
-    return failure, log
+    return found
+
+
+def remove_machines(database: Path, names: Sequence[str], now: datetime) -> list[Machine]:
+    """Forget machines and their failures: all of them, or none. A name is an alias or an ID."""
+    with contextlib.closing(Store(database, create=False)) as store, store.transaction():
+        removed = []
+        for name in dict.fromkeys(names):
+            machine, *others = found = _named(store, name)
+            if others:
+                ids = ", ".join(f"{one.machine_id} (last seen {one.last_seen})" for one in found)
+                hint = printable(f"Use one of their IDs: {ids}.")
+                raise UserError(f"{len(found)} machines have the name {name}", hint=hint, code=2)
+            store.remove_machine(machine)
+            store.add_activity("machine", machine.machine_id, "removed", now)
+            removed.append(machine)
+        blocks.after_removal(store)
+        return removed
+
+
+def _named(store: Store, name: str) -> list[Machine]:
+    found = [one for one in store.machines() if name and name in (one.alias, one.machine_id)]
+    if not found:
+        hint = "`proa machines` lists them."
+        raise UserError(f"there is no machine {name}", hint=hint, code=UNKNOWN_EXIT)
+    return found
 
 
 def _check_name(what: str, name: str) -> None:

@@ -171,12 +171,13 @@ class Site:
         try:
             versions = len(self.reader.read().releases)
             self.store.check()
+            machines = self.store.rows("SELECT count(*) FROM machine")[0][0]
         except UserError as error:
             return JSONResponse({"status": "failing", "reason": error.message}, 503)
         except sqlite3.Error as error:
             reason = f"cannot write the server database: {error}"
             return JSONResponse({"status": "failing", "reason": reason}, 503)
-        return JSONResponse({"status": "ok", "versions": versions})
+        return JSONResponse({"status": "ok", "versions": versions, "machines": machines})
 
 
 async def _body(request: Request, limit: int) -> bytes:

@@ -88,6 +88,8 @@ def after_event(before: Progress, event: Event) -> Progress:
             return Progress(Status.ROLLED_BACK if rolled_back else Status.FAILED, failed)
         case _, EventResult.DEFERRED:
             return Progress(Status.DEFERRED, failed)
+        case EventType.UPDATE_COMPLETE, EventResult.CANCELLED:
+            return Progress(Status.OFFERED, before.version)
         case EventType.DOWNLOAD_STARTED, EventResult.SUCCESS:
             return Progress(Status.DOWNLOADING, before.version)
         case EventType.DOWNLOAD_FINISHED, EventResult.SUCCESS:
@@ -132,8 +134,8 @@ def describe(progress: Progress, waits_for: str = "") -> str:
     return {
         Status.SEEN: "no update check yet",
         Status.UNKNOWN_GROUP: "unknown group",
-        Status.CURRENT: "up to date",
-        Status.OFFERED: f"{version} offered",
+        Status.CURRENT: waits_for if waits_for == omaha.ON_TRIAL else "up to date",
+        Status.OFFERED: f"{version} blocked" if waits_for else f"{version} offered",
         Status.DOWNLOADING: f"downloading {version}",
         Status.DOWNLOADED: f"{version} downloaded",
         Status.STAGED: f"{version} staged; {waits_for or 'waiting for a reboot'}",

@@ -12,9 +12,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import datetime
 
-from proa.server.store import Store, stamp
+from proa.server import blocks
+from proa.server.store import OUR_APP, Store, stamp
 from proa.wire.errors import UserError
-from proa.wire.omaha import ErrorCode
 from proa.wire.text import printable
 
 MAX_BYTES = 4096
@@ -86,18 +86,11 @@ def start(store: Store, client: Client, now: datetime) -> None:
 
 
 def _failure(store: Store, client: Client) -> str:
-    """Return where the version that a machine has staged was rolled back, or ""."""
-    rows = store.rows(
-        "SELECT e.error_version, m.alias, m.machine_id, e.reason FROM machine AS own "
-        "JOIN machine AS m ON m.group_name = own.group_name "
-        "JOIN event AS e ON e.machine_id = m.machine_id "
-        "WHERE own.machine_id = ? AND m.machine_id != own.machine_id "
-        "AND own.next_version = e.error_version AND e.errorcode = ?",
-        *(client.id, ErrorCode.ROLLBACK),
-    )
-    for version, alias, machine, reason in rows:
-        return f"{version} has failed on {alias or machine}: {reason}"
-    return ""
+    """Return why the group must not start the version that a machine has staged, or ""."""
+    own = store.machine(OUR_APP, client.id)
+    if own is None or not own.next_version:
+        return ""
+    return blocks.reason(store, own.group_name, own.next_version, client.id)
 
 
 def finish(store: Store, client: Client, now: datetime) -> None:
@@ -133,7 +126,7 @@ def unlock(store: Store, machine: str) -> list[Reboot]:
     """Continue without a machine, which is named by its ID or alias. Returns its entries."""
     found = [one for one in listed(store) if machine in (one.id, one.name)]
     if not found:
-        hint = "`proa reboots` lists them."
+        hint = "`proa reboots` lists them. After a failed update, run `proa reboots resume GROUP`."
         raise UserError(f"{machine} is not rebooting", hint=hint, code=UNKNOWN_EXIT)
     for one in found:
         store.run("DELETE FROM reboot WHERE group_name = ? AND machine_id = ?", one.group, one.id)

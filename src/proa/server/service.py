@@ -6,10 +6,10 @@ import logging
 from dataclasses import replace
 from datetime import datetime
 
-from proa.server import policy
+from proa.server import blocks, policy
 from proa.server.catalogue import Catalogue, Release
 from proa.server.policy import Decision, Progress
-from proa.server.store import Machine, Store, stamp
+from proa.server.store import OUR_APP, Machine, Store, stamp
 from proa.wire import omaha
 from proa.wire.omaha import (
     AppRequest,
@@ -26,7 +26,6 @@ from proa.wire.text import printable
 SERVER_NAME = "proa"
 # Real clients send one. The limit keeps one request from adding thousands of machines.
 MAX_APPS = 8
-_OUR_APP = omaha.bare_app_id(omaha.DEFAULT_APP_ID)
 _log = logging.getLogger("proa.server")
 
 
@@ -43,15 +42,18 @@ def answer(
 def _answer_app(
     app: AppRequest, store: Store, catalogue: Catalogue, base: str, ip: str, now: datetime
 ) -> AppResponse:
-    if omaha.bare_app_id(app.app_id) != _OUR_APP:
+    if omaha.bare_app_id(app.app_id) != OUR_APP:
         check = UpdateCheck("noupdate") if app.update_check else None
         return AppResponse(app.app_id, "error-unknownApplication", app.ping, check, len(app.events))
     decision = policy.decide(app, store.channel_of(app.track), catalogue)
     if app.machine_id:
         with store.transaction():
             _save(app, store, decision, ip, now)
+    blocked = ""
+    if decision.release:
+        blocked = blocks.reason(store, app.track, decision.release.version, app.machine_id)
     if not app.update_check:
-        return AppResponse(app.app_id, "ok", app.ping, events=len(app.events))
+        return AppResponse(app.app_id, "ok", app.ping, events=len(app.events), blocked=blocked)
     outcome = f"offered {decision.release.version}" if decision.release else "no update:"
     _log_line(f"{_name(app)} ({app.track}, {app.version}): {outcome} {decision.reason}")
     if decision.unknown_group:
@@ -59,7 +61,7 @@ def _answer_app(
     else:
         release = decision.release
         status, check = "ok", offer(release, base) if release else UpdateCheck("noupdate")
-    return AppResponse(app.app_id, status, app.ping, check, len(app.events))
+    return AppResponse(app.app_id, status, app.ping, check, len(app.events), blocked)
 
 
 def offer(release: Release, base: str) -> UpdateCheck:
@@ -77,7 +79,7 @@ def offer(release: Release, base: str) -> UpdateCheck:
 
 def _save(app: AppRequest, store: Store, decision: Decision, ip: str, now: datetime) -> None:
     """Store the machine's state after its events and this decision."""
-    before = store.machine(_OUR_APP, app.machine_id)
+    before = store.machine(OUR_APP, app.machine_id)
     machine = _machine(app, before, ip, now)
     store.save_machine(machine)  # Events refer to this row, so it must exist first.
     progress = machine.progress
@@ -86,7 +88,7 @@ def _save(app: AppRequest, store: Store, decision: Decision, ip: str, now: datet
         if policy.is_news(event):
             store.add_event(machine, event, progress.version, now)
             _add_activity(app, store, event, progress, now)
-    if app.update_check:
+    if app.update_check or any(event.result == EventResult.CANCELLED for event in app.events):
         progress = policy.after_check(progress, app, decision)
     elif app.next_version:
         progress = Progress(policy.Status.STAGED, app.next_version)
@@ -103,7 +105,7 @@ def _save(app: AppRequest, store: Store, decision: Decision, ip: str, now: datet
 def _machine(app: AppRequest, before: Machine | None, ip: str, now: datetime) -> Machine:
     progress = before.progress if before else Progress()
     return Machine(
-        app_id=_OUR_APP,
+        app_id=OUR_APP,
         machine_id=app.machine_id,
         alias=app.machine_alias,
         version=app.version,
@@ -127,7 +129,7 @@ def _add_activity(
     app: AppRequest, store: Store, event: Event, progress: Progress, now: datetime
 ) -> None:
     """Record failed and completed updates in the activity log."""
-    if event.result == EventResult.ERROR:
+    if event.result == EventResult.ERROR or (event.result == EventResult.DEFERRED and event.reason):
         reason = event.reason or omaha.describe(event.errorcode or 0)
         text = f"{policy.describe(progress)}: {reason}"
     elif progress.status is policy.Status.CURRENT:

@@ -8,6 +8,7 @@ what the operator should know. The tables for clusters are used by ``cluster.reg
 from __future__ import annotations
 
 import contextlib
+import logging
 import sqlite3
 import threading
 from collections.abc import Iterator
@@ -18,15 +19,19 @@ from typing import Any
 
 from proa.server.policy import Channel, Progress, Status
 from proa.wire.errors import UserError
-from proa.wire.omaha import Event, describe, mask_error
+from proa.wire.health import Verdict
+from proa.wire.omaha import DEFAULT_APP_ID, Event, EventResult, bare_app_id, describe, mask_error
 
 DATABASE_EXIT = 9
+OUR_APP = bare_app_id(DEFAULT_APP_ID)
 # The setting with the URL at which machines reach the server.
 URL = "url"
 DEFAULT_CHANNELS = ("alpha", "beta", "stable")
 
 # Per machine. Older events are deleted, so that a machine in a loop cannot fill the disk.
 KEPT_EVENTS = 200
+
+_log = logging.getLogger("proa.server")
 
 # Entry N migrates the schema from version N to N+1. Never change an entry that was released.
 MIGRATIONS = (
@@ -186,10 +191,21 @@ class Failure:
     reason: str
 
 
+@dataclass(frozen=True)
+class Outcome:
+    """The verdict on an update, with what was worse and what was already broken."""
+
+    at: str
+    version: str
+    verdict: Verdict
+    sentence: str
+
+
 class Store:
     """An open database. Methods are thread-safe, and each runs in its own transaction."""
 
-    def __init__(self, path: Path, *, create: bool = True) -> None:
+    def __init__(self, path: Path, *, create: bool = True, reading: bool = False) -> None:
+        """Open the database. For ``reading``, the file keeps the schema of an older server."""
         if not create and not path.exists():
             raise UserError(
                 f"there is no server database {path}",
@@ -206,9 +222,11 @@ class Store:
                 path, timeout=10, isolation_level=None, check_same_thread=False
             )
             self._db.row_factory = sqlite3.Row
-            # Readers do not wait for writers. A power cut can lose only the latest transactions.
+            # Readers do not wait for writers. A power cut loses no transaction.
             self._db.execute("PRAGMA journal_mode = WAL")
-            self._db.execute("PRAGMA synchronous = NORMAL")
+            self._db.execute("PRAGMA synchronous = FULL")
+            if 0 < (schema := self._schema()) < len(MIGRATIONS):
+                self._keep_old(path.with_name(f"{path.name}.schema-{schema}"), reading)
             self._db.execute("PRAGMA foreign_keys = ON")
             self._migrate(path)
         except (sqlite3.Error, OSError) as error:
@@ -306,6 +324,15 @@ class Store:
         """Add or replace a machine."""
         self.save("machine", "app_id, machine_id", **asdict(machine))
 
+    def remove_machine(self, machine: Machine) -> None:
+        """Delete a machine with its events and its permission to reboot."""
+        self.run(
+            "DELETE FROM machine WHERE app_id = ? AND machine_id = ?",
+            machine.app_id,
+            machine.machine_id,
+        )
+        self.run("DELETE FROM reboot WHERE machine_id = ?", machine.machine_id)
+
     def add_event(self, machine: Machine, event: Event, version: str, now: datetime) -> None:
         """Store an event of a machine. ``version`` is the version that it refers to, if known.
 
@@ -351,15 +378,34 @@ class Store:
             return Failure(at, version, errorcode or 0, reason or describe(errorcode or 0))
         return None
 
-    def last_log(self, machine: Machine) -> str:
-        """Return the log of the last failed update of a machine, or ""."""
+    def last_outcome(self, machine: Machine) -> Outcome | None:
+        """Return the verdict on the last version that a machine has tried."""
         rows = self.rows(
-            "SELECT log FROM event WHERE app_id = ? AND machine_id = ? AND result = 0 "
+            "SELECT at, version, error_version, result, reason FROM event WHERE app_id = ? AND "
+            "machine_id = ? AND (result = 2 OR errorcode = 44 OR errorcode = 40 AND reason != '') "
             "ORDER BY id DESC LIMIT 1",
             machine.app_id,
             machine.machine_id,
         )
-        return str(rows[0]["log"]) if rows else ""
+        for at, version, tried, result, reason in rows:
+            if result == EventResult.SUCCESS_REBOOT:
+                return Outcome(at, version, Verdict.GOOD, reason)
+            bad = result == EventResult.ERROR
+            return Outcome(at, tried, Verdict.BAD if bad else Verdict.INCONCLUSIVE, reason)
+        return None
+
+    def last_log(self, machine: Machine) -> tuple[Failure, str] | None:
+        """Return the last update of a machine that did not succeed, if it has a log."""
+        rows = self.rows(
+            "SELECT at, error_version, errorcode, reason, log FROM event WHERE app_id = ? AND "
+            "machine_id = ? AND (result = 0 OR log != '') ORDER BY id DESC LIMIT 1",
+            machine.app_id,
+            machine.machine_id,
+        )
+        for at, version, code, reason, log in rows:
+            if log:
+                return Failure(at, version, code or 0, reason or describe(code or 0)), log
+        return None
 
     def add_activity(self, kind: str, subject: str, text: str, now: datetime) -> None:
         """Add an entry to the activity log."""
@@ -397,11 +443,28 @@ class Store:
             sql += f" ON CONFLICT ({key}) DO UPDATE SET {sets}"
         self.run(sql, *row.values())
 
+    def _schema(self) -> int:
+        exists = self.rows("SELECT 1 FROM sqlite_schema WHERE name = 'schema_version'")
+        rows = self.rows("SELECT version FROM schema_version") if exists else []
+        return rows[0]["version"] if rows else 0
+
+    def _keep_old(self, backup: Path, reading: bool) -> None:
+        """Keep a database for the older server: continue with a copy, or make a ``backup``."""
+        if not reading:
+            backup.touch(0o600)
+        copy = sqlite3.connect("" if reading else backup, isolation_level=None)
+        copy.row_factory = sqlite3.Row
+        self._db.backup(copy)
+        if reading:
+            self._db, copy = copy, self._db
+        else:
+            _log.warning("Upgrading the database. The previous proa can use its copy %s.", backup)
+        copy.close()
+
     def _migrate(self, path: Path) -> None:
         with self.transaction():
             self.run("CREATE TABLE IF NOT EXISTS schema_version (version INTEGER NOT NULL) STRICT")
-            rows = self.rows("SELECT version FROM schema_version")
-            version = rows[0]["version"] if rows else 0
+            version = self._schema()
             if version > len(MIGRATIONS):
                 raise UserError(
                     f"the server database {path} belongs to a newer proa (schema {version})",
@@ -415,6 +478,10 @@ class Store:
             if version < len(MIGRATIONS):
                 self.run("DELETE FROM schema_version")
                 self.run("INSERT INTO schema_version VALUES (?)", len(MIGRATIONS))
+            # Older servers can use a database with more indexes, so this is no migration.
+            self.run(
+                "CREATE INDEX IF NOT EXISTS event_by_error ON event (error_version, errorcode)"
+            )
             if version == 0:
                 for name in DEFAULT_CHANNELS:
                     self.save("channel", name=name, changed_at="")

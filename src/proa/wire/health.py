@@ -146,6 +146,12 @@ def listed(found: Mapping[str, str]) -> str:
     return "; ".join(texts[:3]) + (f"; and {len(texts) - 3} more" if texts[3:] else "")
 
 
+def block(version: str, machine: str, reason: str, command: str, *, inconclusive: bool) -> str:
+    """Say why a group does not start a version, and which command lets it."""
+    what = "was inconclusive twice in a row, last" if inconclusive else "has failed"
+    return f"{version} {what} on {machine}: {reason[:250]}; to continue anyway, run `{command}`"
+
+
 def dump(condition: Condition) -> str:
     """Return a condition as JSON."""
     return json.dumps({part: asdict(finding) for part, finding in condition.items()})

@@ -5,7 +5,8 @@ compared with recorded ones. Unknown elements and attributes are ignored.
 
 Proa adds five attributes to requests: ``nextversion`` and ``waitsfor`` of ``<app>`` (the staged
 version, and why the machine does not reboot yet), and ``errorversion``, ``reason`` and ``log`` of
-``<event>`` (the version that failed, why, and the end of its log).
+``<event>`` (the version that failed, why, and the end of its log). In responses, it adds
+``blocked`` of ``<app>`` (why the machine's group must not start the version of its channel).
 
 Messages are untrusted input. Their size, depth and number of elements are limited, and document
 type declarations, which allow entity bombs and reading local files, are rejected.
@@ -19,9 +20,12 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from xml.parsers import expat
 
+from proa.wire.text import printable
+
 DEFAULT_APP_ID = "{e96281a6-d1af-4bde-9a0a-97b76e56dc57}"
 PROTOCOL = "3.0"
 UNKNOWN_GROUP = "error-unknownApplicationOrGroup"  # Nebraska's app status.
+ON_TRIAL = "on trial"  # ``waitsfor`` until the running version is committed
 CONTENT_TYPE = "text/xml; charset=utf-8"
 
 # Typical requests have 1 kB, and responses 2 kB.
@@ -233,6 +237,7 @@ class AppResponse:
     ping: bool = False
     update_check: UpdateCheck | None = None
     events: int = 0
+    blocked: str = ""
 
 
 @dataclass(frozen=True)
@@ -369,7 +374,7 @@ def _dump_app_response(app: AppResponse) -> str:
     if app.update_check is not None:
         body += _dump_update_check(app.update_check)
     body += _xml("event", status="ok") * app.events
-    return _xml("app", body, appid=app.app_id, status=app.status)
+    return _xml("app", body, appid=app.app_id, status=app.status, blocked=app.blocked or None)
 
 
 def _dump_update_check(check: UpdateCheck) -> str:
@@ -413,6 +418,7 @@ def _load_app_response(app: _Element) -> AppResponse:
         ping=app.first("ping") is not None,
         update_check=None if check is None else _load_update_check(check),
         events=len(app.all("event")),
+        blocked=printable(app.attributes.get("blocked", ""))[:MAX_REASON],
     )
 
 

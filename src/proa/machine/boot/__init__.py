@@ -8,6 +8,8 @@ An entry of a slot is in one of three states:
 ``left is None``  committed
 ``left > 0``      on trial: it boots first, at most that many times
 ``left == 0``     failed or demoted: it boots only if there is no other entry
+
+A staged slot has no entry: its boot image is where neither boot loader looks.
 """
 
 from __future__ import annotations
@@ -43,6 +45,7 @@ class Loaders:
         from proa.machine.boot.grub import Grub
         from proa.machine.boot.systemd_boot import SystemdBoot
 
+        self._system = system
         self._systemd_boot, grub = SystemdBoot(system), Grub(system)
         self._booted: SystemdBoot | Grub = self._systemd_boot if system.uefi else grub
         self._all: list[SystemdBoot | Grub] = [self._systemd_boot]
@@ -68,6 +71,19 @@ class Loaders:
         """Remove the entry of a slot before it is overwritten."""
         for loader in self._all:
             loader.remove(slot)
+        self._system.files.remove(self.staged(slot))
+
+    def staged(self, slot: str) -> Path:
+        """Return the path of a slot's boot image while it has no entry."""
+        return self._system.esp / f"proa/staged-{slot}.efi"
+
+    def disarm(self, slot: str, running: str) -> None:
+        """Remove the entry of a slot, but keep it staged."""
+        for loader in self._all[:-1]:
+            loader.remove(slot)
+        if (image := self.image(slot)) is not None:
+            self._system.files.move(image, self.staged(slot))
+        self.commit(running)  # it may have been demoted
 
     def arm(self, slot: str, uki: Path, running: str) -> None:
         """Boot the slot next, on trial. ``uki`` is a file on the ESP that is moved."""
@@ -93,5 +109,7 @@ class Loaders:
 
     def commit(self, slot: str) -> None:
         """End the trial of the running slot with success."""
+        if self.staged(slot).exists():  # GRUB has started it, after a power cut during `arm`
+            self._systemd_boot.arm(slot, self.staged(slot), slot)
         for loader in self._all:
             loader.commit(slot)

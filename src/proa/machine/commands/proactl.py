@@ -9,6 +9,7 @@ import os
 import signal
 import sys
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 from types import FrameType
 
@@ -47,6 +48,14 @@ _READ_ONLY = (
     "reboot status",
     *(f"group {a}" for a in group.READ_ONLY),
 )
+
+# JSON output also has the names of the first release, for scripts that read them.
+_SITUATIONS = {
+    "interrupted": "cut off",
+    "passed": "committed",
+    "abandoned": "left",
+    "rolled back": "fell back",
+}
 
 
 def main(arguments: Sequence[str] | None = None, system: System | None = None) -> int:
@@ -104,7 +113,7 @@ def _parser() -> argparse.ArgumentParser:
     _add_flags(
         commands.add_parser("update", help="download a new version and stage it"),
         check="only show whether an update is available",
-        force="install a version that failed here or was rolled back",
+        force="install a version that has failed here or in the group, or was rolled back",
         allow_downgrade="install a version that is older than the running one",
         scheduled="tell the server that the timer started this",
     )
@@ -129,6 +138,7 @@ def _parser() -> argparse.ArgumentParser:
         boot="check this boot, and commit its version or reboot",
         deadline="reboot if the health check has not finished",
         shutdown="do not count this boot as a try",
+        reboot="record the machine's condition, and start the staged version at the next boot",
     )
     config.add(commands)
     containers.add(commands)
@@ -153,7 +163,8 @@ def _status(system: System, options: argparse.Namespace) -> int:
     from proa.machine.commands import status
 
     report = status.gather(system)
-    _print(options, dataclasses.asdict(report), status.as_text(report))
+    old_names = {"restart": report.reboot, "given_up": report.skipped}
+    _print(options, {**dataclasses.asdict(report), **old_names}, status.as_text(report))
     return 0
 
 
@@ -174,19 +185,26 @@ def _update(system: System, options: argparse.Namespace) -> int:
     from proa.machine.reboot import manager
     from proa.machine.update import run as update
     from proa.machine.update import settings
+    from proa.machine.update.state import Store
 
     chosen = update.Options(
         check_only=options.check,
         force=options.force,
         allow_downgrade=options.allow_downgrade,
         scheduled=options.scheduled,
+        ask_cluster=partial(manager.ask_cluster, system, settings.read(system)),
     )
     outcome = update.update(system, chosen, log, ProgressLine())
     when = ""
     if outcome.staged and not options.check:
         when = manager.schedule(system, settings.read(system))
+    elif not options.check and Store(system).load().blocked:
+        manager.watch(system, settings.read(system))
     text = outcome.message + (f"; {when}" if when else "")
-    _print(options, {"code": 0, **dataclasses.asdict(outcome), "reboot": when}, text)
+    document = {"code": 0, **dataclasses.asdict(outcome), "reboot": when, "words": outcome.message}
+    if outcome.cost:
+        document["cost"]["refused"] = outcome.cost.skipped
+    _print(options, document, text)
     return 0
 
 
@@ -196,7 +214,8 @@ def _rollback(system: System, options: argparse.Namespace) -> int:
 
     version = rollback(system, force=options.force)
     text = f"rebooting into {version}" if options.reboot else f"{version} starts at the next reboot"
-    _print(options, {"code": 0, "version": version, "rebooting": options.reboot}, text)
+    rebooting = {"rebooting": options.reboot, "restarting": options.reboot}
+    _print(options, {"code": 0, "version": version, **rebooting}, text)
     if options.reboot and not manager.now(system):
         raise MachineError(Code.UNEXPECTED, "systemd rejected the reboot", "run `reboot`")
     return 0
@@ -238,34 +257,60 @@ def _confirm_reset(system: System, keep: Sequence[str]) -> None:
 
 def _health(system: System, options: argparse.Namespace) -> int:
     from proa.machine.health import observe
-    from proa.machine.reboot import manager
-    from proa.machine.update import trial
+    from proa.machine.update import judging
+    from proa.machine.update.trial import Trial
     from proa.wire import health
 
-    if options.deadline or options.shutdown:
-        judge = trial.at_deadline if options.deadline else trial.at_shutdown
-        verdict = judge(system, log)
-    elif options.boot:
-        verdict = trial.at_boot(system, log)
+    if options.reboot:
+        return _before_reboot(system)
+    if options.boot or options.deadline or options.shutdown:
+        return _judge(system, options)
+    found = observe.condition(system)
+    if os.access(system.state_dir, os.W_OK):
+        judging.save(system, Trial(system), found)
+    reasons = list(health.problems(found).values())
+    document = {"healthy": not reasons, "good": not reasons, "reasons": reasons}
+    _print(options, document, "\n".join(reasons) or "healthy")
+    return 1 if reasons else 0
+
+
+def _before_reboot(system: System) -> int:
+    from proa.machine.reboot import manager
+    from proa.machine.update import settings, start
+
+    start.at_reboot(system, partial(manager.ask_cluster, system, settings.read(system)), log)
+    return 0
+
+
+def _judge(system: System, options: argparse.Namespace) -> int:
+    from proa.machine.update import judging, settings
+
+    if options.boot:
+        result = judging.at_boot(system, log)
     else:
-        reasons = health.problems(observe.condition(system)).values()
-        text = "\n".join(reasons) or "healthy"
-        _print(options, {"healthy": not reasons, "reasons": list(reasons)}, text)
-        return 1 if reasons else 0
-    if verdict.reboot:
+        result = (judging.at_deadline if options.deadline else judging.at_shutdown)(system, log)
+    if result.reboot:
+        from proa.machine.reboot import manager
+
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the reboot stops this program
         # After a quiet update, the previous version can start without a reboot, too.
-        manager.now(system, quietly=options.boot and system.updated_quietly)
+        quietly = options.boot and system.updated_quietly
+        manager.after_failed_boot(system, settings.read(system), quietly=quietly)
+    phase = result.phase.value
+    situation = _SITUATIONS.get(phase, phase)
+    action = "restarting" if result.reboot else "committed" if result.committed else ""
     document = {
-        "version": verdict.version,
-        "phase": verdict.phase.value,
-        "reasons": list(verdict.reasons),
-        "reboot": verdict.reboot,
+        "version": result.version,
+        "phase": phase,
+        "reasons": list(result.reasons),
+        "reboot": result.reboot,
+        "situation": situation,
+        "good": not result.reasons,
+        "action": situation if phase == "rolled back" else action,
     }
-    text = "; ".join([f"{verdict.version} is {verdict.phase.value}", *verdict.reasons])
-    _print(options, document, text)
+    _print(options, document, "; ".join([f"{result.version} is {phase}", *result.reasons]))
     # An unhealthy version that is committed keeps running, so the unit has not failed.
-    return 1 if options.boot and verdict.reboot else 0
+    return 1 if options.boot and result.reboot else 0
 
 
 def _as_root(

@@ -182,7 +182,8 @@ async def _resume(
     from proa.machine.reboot import turns
 
     scope = turns.scope(options.group)
-    removed = [key for key in found if key.startswith((f"{scope}stopped", f"{scope}failed/"))]
+    prefixes = tuple(scope + name for name in ("stopped", "failed/", "inconclusive/"))
+    removed = [key for key in found if key.startswith(prefixes)]
     for key in removed:
         await etcd.delete(key)
     whose = options.group or "the cluster"

@@ -4,14 +4,28 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from proa.machine.boot import Entry, Loaders, slot
+from proa.machine.boot import TRIES, Entry, Loaders, slot
+from proa.machine.health import observe
 from proa.machine.reboot import manager
 from proa.machine.system.machine import System, running, size_words
-from proa.machine.update import progress, settings, trial
-from proa.machine.update.state import Avoided, Candidate, Check, Health, State, Store, Transfer
+from proa.machine.update import judging, progress, settings, trial
+from proa.machine.update.state import (
+    MAX_ATTEMPTS,
+    Avoided,
+    Blocked,
+    Candidate,
+    Check,
+    Doubt,
+    Health,
+    Outcome,
+    State,
+    Store,
+    Transfer,
+)
 from proa.machine.update.trial import Phase
+from proa.wire import health
 
 
 @dataclass(frozen=True)
@@ -47,6 +61,9 @@ class Status:
     slots: tuple[SlotView, ...]
     updater: progress.Progress
     health: Health | None
+    verdict: Outcome | None
+    inconclusive: Mapping[str, Doubt]
+    blocked: Blocked | None
     failed: Mapping[str, Avoided]
     held: Mapping[str, Avoided]
     skipped: tuple[str, ...]
@@ -59,16 +76,17 @@ def gather(system: System) -> Status:
     """Read the status of this machine. This needs root, for the disk and the ESP."""
     version, disk, config = str(running(system).version), slot.find(system), settings.read(system)
     state, entries = Store(system).load(), Loaders(system).entries()
-    phase = trial.phase_of(state.candidate, disk.running, entries, system.boot_id)
+    phase = trial.Trial(system).phase
     slots = _slots(disk, version, state, entries, phase)
     (running_view,) = (view for view in slots if view.running)
     on_trial, staged = phase is Phase.ON_TRIAL, phase is Phase.STAGED
+    left = judging.seconds_left(system) or config.health_timeout
     return Status(
         time=system.now(),
         version=version,
         slot=running_view.name,
         condition=running_view.condition,
-        trial_until=system.now() - system.uptime + config.health_timeout if on_trial else None,
+        trial_until=system.now() + left if on_trial else None,
         tries_left=running_view.tries_left if on_trial and not system.updated_quietly else None,
         boot="uefi" if system.uefi else "bios",
         kernel_from=system.kernel_from or version,
@@ -81,7 +99,10 @@ def gather(system: System) -> Status:
         reboot=manager.pending(system, config) if staged or manager.is_active(system) else None,
         slots=slots,
         updater=progress.read(system),
-        health=state.health,
+        health=state.health and _health(system, state.health),
+        verdict=state.outcome,
+        inconclusive=state.inconclusive,
+        blocked=state.blocked,
         failed=state.failed,
         held=state.held,
         skipped=state.download.skipped if state.download else (),
@@ -89,6 +110,14 @@ def gather(system: System) -> Status:
         messages_waiting=len(state.events),
         warnings=config.warnings,
     )
+
+
+def _health(system: System, last: Health) -> Health:
+    """Return the present problems. The owner's checks can be slow, so their last results count."""
+    saved = zip(last.parts, last.reasons, strict=False)
+    found = health.problems(observe.states(system))
+    found |= {part: text for part, text in saved if part.startswith(("check ", "service "))}
+    return replace(last, reasons=tuple(found.values()), parts=tuple(found))
 
 
 def _outdated_containers(system: System) -> tuple[str, ...]:
@@ -111,12 +140,17 @@ def _slots(
         known = version if is_running else (entry.version if entry else "")
         if is_running:
             condition = (phase if phase.uncommitted else Phase.COMMITTED).value
+        elif phase is Phase.STAGED and state.candidate:
+            condition, known = "staged", state.candidate.version
+            entry = entry or Entry(TRIES, 0)
         elif disk.slots[name].empty or entry is None:
             download = state.download
             being_written = download is not None and download.slot == name
             condition, known = ("being written" if being_written else "empty"), ""
-        elif phase is Phase.STAGED:
-            condition = "staged"
+        elif phase is Phase.RETURNED:
+            condition = "rolled back"
+        elif known in state.inconclusive:
+            condition = "inconclusive"
         elif known in state.failed or (entry.used_up and known not in state.held):
             condition = "failed"
         elif entry.used_up:
@@ -165,8 +199,17 @@ def as_text(status: Status) -> str:
     if status.transfer is not None:
         lines.append(("Download", _transfer(status.transfer)))
     if status.health is not None:
-        health = "; ".join(status.health.reasons) or "healthy"
-        lines.append(("Health", f"{health} ({_ago(now - status.health.time)})"))
+        problems = "; ".join(status.health.reasons) or "healthy"
+        lines.append(("Health", f"{problems} (checks ran {_ago(now - status.health.time)})"))
+    if (last := status.verdict) and last.version not in status.failed:
+        lines.append(("Verdict", f"{last.version} is {last.verdict}: {last.sentence}"))
+    for version, attempted in status.inconclusive.items():
+        if attempted.attempts >= MAX_ATTEMPTS:
+            lines.append(("Retry", f"to try {version} once more, run `proactl update --force`"))
+        elif status.staged is None and version != status.version:
+            lines.append(("Retry", f"{version} is tried again later, or with `proactl update`"))
+    if status.blocked and status.blocked.version not in status.failed:
+        lines.append(("Blocked", status.blocked.reason))
     for version, avoided in status.failed.items():
         lines.append(("Failed", f"{version} on {_clock(avoided.time)}: {avoided.reason}"))
     for version, avoided in status.held.items():

@@ -15,6 +15,8 @@ from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import UNCONFINED, System
 from proa.wire.health import Condition, Finding, Role, State
 
+HOLDS_UP = "the boot waits for"
+
 # After so many restarts, a program has to run for so many seconds before it counts as running.
 _RESTARTS, _RECOVERED = 3, 60
 
@@ -112,7 +114,7 @@ def of_unit(name: str, unit: Unit, now: float, *, booting: bool) -> Finding | No
     if unit["SubState"].startswith("auto-restart") or (restarted and young):
         return Finding(State.BROKEN, f"{name} keeps restarting", Role.PERMANENT, age)
     if state == "activating" and booting and role is Role.PERMANENT:
-        return Finding(State.UNHEALTHY, f"the boot waits for {name}", role)
+        return Finding(State.UNHEALTHY, f"{HOLDS_UP} {name}", role)
     if unit["FragmentPath"].startswith("/usr/") and not _ENGINE.search(unit["ExecStart"]):
         return None  # a release may add and remove services
     if running:

@@ -32,7 +32,7 @@ class Reboot:
     """A reboot that is pending: its versions, and since when, in seconds since 1970.
 
     ``by`` is the operator who has requested it, for this machine or its whole ``group``. It is ""
-    for an update.
+    for an update. The next version is ``forced`` if it starts despite failures in the group.
     """
 
     running: str
@@ -40,6 +40,7 @@ class Reboot:
     since: float
     by: str = ""
     group: bool = False
+    forced: bool = False
 
 
 @dataclass(frozen=True)
@@ -61,7 +62,7 @@ def find(system: System, config: Config) -> Reboot | None:
         return None
     version, candidate = str(running(system).version), Store(system).load().candidate
     staged = candidate if trial.Trial(system).phase is Phase.STAGED else None
-    if staged is None and not request:
+    if not request and (staged is None or staged.kind != "update"):
         return None
     since = staged.time if staged is not None else system.now()
     return Reboot(
@@ -70,6 +71,7 @@ def find(system: System, config: Config) -> Reboot | None:
         since=float(request.get("since", since)),
         by=str(request.get("by", "")),
         group=bool(request.get("group")),
+        forced=staged is not None and staged.forced,
     )
 
 

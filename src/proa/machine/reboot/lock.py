@@ -27,8 +27,8 @@ from proa.wire.text import printable
 
 LOCKED_BY_HAND = "locksmithctl"
 """The ticket of `locksmithctl lock`."""
-_LEASE_SECONDS = 120
-_TURN_SECONDS = 30.0
+_LEASE_SECONDS = 30
+_TURN_SECONDS = 10.0
 _COLLISION_SECONDS = 1.0
 _MAX_ANSWER = 1 << 16
 _OWN_SECONDS = 10.0
@@ -54,19 +54,8 @@ class Lock(Protocol):
     async def explain(self, ticket: str, problem: str) -> None:
         """Let operators see why this machine keeps its permission after the reboot."""
 
-    async def report(self, failure: Failure) -> None:
-        """Keep other machines from rebooting into a version that has failed on this one."""
-
     async def give_back(self, ticket: str) -> None:
         """Let other machines reboot. This can be repeated."""
-
-
-@dataclass(frozen=True)
-class Failure:
-    """A version that was rolled back after the reboot, and the reason."""
-
-    version: str
-    reason: str
 
 
 # --- etcd ---------------------------------------------------------------------------------------
@@ -106,6 +95,7 @@ class EtcdLock:
             since=round(reboot.since),
             by=reboot.by,
             whole_group=reboot.group,
+            forced=reboot.forced,
         )
         if self._mine is None or not self._mine.ticket:
             keep = False
@@ -264,10 +254,6 @@ class EtcdLock:
             if explained != self._mine:
                 await self._move(STARTED, explained)
 
-    async def report(self, failure: Failure) -> None:
-        value = json.dumps({"machine": self._me.name, "reason": failure.reason})
-        await self._etcd.put(f"{turns.scope(self._me.group)}failed/{failure.version}", value)
-
     async def give_back(self, ticket: str) -> None:
         while True:
             await self._look()
@@ -302,9 +288,6 @@ class FleetLock:
 
     async def explain(self, ticket: str, problem: str) -> None:
         return
-
-    async def report(self, failure: Failure) -> None:
-        return  # the update server knows it
 
     async def give_back(self, ticket: str) -> None:
         if refusal := await asyncio.to_thread(self._post, "steady-state"):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proa.machine.reboot import gates
 from proa.machine.system.errors import Code, MachineError
-from proa.machine.system.machine import System
+from proa.machine.system.machine import UNCONFINED, System
 from proa.machine.update.settings import Config
 
 UNIT = "proa-reboot.service"
@@ -20,6 +20,33 @@ def schedule(system: System, config: Config) -> str:
     if config.reboots:
         _systemctl(system, "start")
     return pending(system, config)
+
+
+def watch(system: System, config: Config) -> None:
+    """Let the machine install a blocked version as soon as its group may start it."""
+    if config.uses_etcd or config.reboot_strategy == "fleet-lock":
+        _systemctl(system, "start")
+
+
+def ask_cluster(system: System, config: Config, version: str) -> str | None:
+    """Return why the group must not start a version, or "", or None if no cluster answers."""
+
+    def ask() -> str | None:
+        import asyncio  # large; the child's memory is freed afterwards
+
+        from proa.machine.reboot import blocks
+
+        return asyncio.run(blocks.exchange(system, version))
+
+    reason: str | None = system.apart(ask) if config.uses_etcd else None
+    return reason
+
+
+def after_failed_boot(system: System, config: Config, *, quietly: bool) -> None:
+    """Reboot for the next try or the rollback, when the cluster can spare this machine."""
+    if config.uses_etcd and not quietly:
+        system.run([*UNCONFINED, "--", "/usr/lib/proa/reboot", "spare"], 600)
+    now(system, quietly=quietly)
 
 
 def request(system: System, config: Config, by: str, *, group: bool = False) -> str:
@@ -44,7 +71,7 @@ def pending(system: System, config: Config) -> str:
     if gates.read(system, gates.REQUEST).get("cancelled"):
         return "the reboot was cancelled; the next update check schedules it again"
     if gates.find(system, config) is None and not system.path(PERMISSION).exists():
-        return "run `reboot` to start it (REBOOT_STRATEGY=off)"
+        return "run `reboot` to start it" + ("" if config.reboots else " (REBOOT_STRATEGY=off)")
     return gates.describe(system, config)
 
 

@@ -1,8 +1,8 @@
 """Wait until the machine may reboot, and reboot it: the program of ``proa-reboot.service``.
 
 It runs while a reboot is pending. It waits for a reboot window, users, the other machines of the
-cluster, and the owner's programs, in this order. After the reboot, it runs again until this machine
-is healthy, and then lets other machines reboot.
+cluster, and the owner's programs, in this order. After the reboot, it reports the verdict, waits
+until nothing is worse than before, and then lets other machines reboot.
 """
 
 from __future__ import annotations
@@ -11,28 +11,33 @@ import asyncio
 import contextlib
 import json
 import secrets
+import sys
 from dataclasses import asdict, dataclass, replace
+from functools import partial
 
+from proa.machine.cloudconfig.trial import MANIFEST
 from proa.machine.cluster import access, joining
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.health import checks, observe
-from proa.machine.reboot import gates, manager
+from proa.machine.reboot import blocks, gates, manager
 from proa.machine.reboot.gates import Reboot, Wait
-from proa.machine.reboot.lock import EtcdLock, Failure, FleetLock, Lock
+from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock
 from proa.machine.system.errors import FetchError, MachineError
 from proa.machine.system.machine import System, running, system_from_environment
-from proa.machine.update import progress, settings
+from proa.machine.update import progress, settings, start
 from proa.machine.update.server import Server
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Store
-from proa.machine.update.trial import Trial
+from proa.machine.update.trial import Phase, Trial
 from proa.wire import health
+from proa.wire.health import Condition
 
 HOOKS = "/etc/proa/pre-reboot.d"
 _HOOK_SECONDS = 300
 _RETRY_SECONDS = 10.0
 _CHECK_SECONDS = 600.0
-"""An update check that is older than this is repeated before the reboot."""
+"""An update check that is older than this is repeated before the machine asks for its turn."""
+_SPARE_SECONDS = 300.0
 _STOP_SECONDS = 600.0
 
 
@@ -42,7 +47,7 @@ class Permission:
 
     ``ticket`` is a random text by which the machine recognizes its permission. ``next`` is the
     version that it reboots into, and ``boot`` the boot in which it has asked. The settings may have
-    changed since.
+    changed since. ``before`` is the condition of the machine before the reboot, as JSON.
     """
 
     strategy: str
@@ -51,15 +56,22 @@ class Permission:
     boot: str
     group: str
     fleet_lock: str
+    before: str = ""
 
 
 def main() -> int:
-    """Reboot the machine, or return its permission after that."""
-    asyncio.run(_run(system_from_environment()))
+    """Reboot the machine, or return its permission after that.
+
+    With the argument ``spare``, only wait until the cluster can spare this machine.
+    """
+    system = system_from_environment()
+    spare = sys.argv[1:] == ["spare"]
+    asyncio.run(blocks.wait_until_spared(system, _SPARE_SECONDS) if spare else _run(system))
     return 0
 
 
 async def _run(system: System) -> None:
+    _disarm(system)  # an earlier run may have been cancelled at the last moment
     service, shown = Service(system), ""
     while True:
         wait = await service.step()
@@ -67,7 +79,7 @@ async def _run(system: System) -> None:
             if gates.find(system, settings.read(system)) is None:
                 return
             continue  # a reboot was requested meanwhile
-        if wait.reason != shown:
+        if wait.reason not in (shown, ""):
             print(wait.reason, flush=True)
             shown = wait.reason
         await service.wait(wait.seconds)
@@ -80,6 +92,7 @@ class Service:
         self._system = system
         self._lock: Lock | None = None
         self._checked = 0.0
+        self._server_block: str | None = None
 
     async def step(self) -> Wait | None:
         """Take a step, and return what to wait for before the next one, or None at the end."""
@@ -93,33 +106,44 @@ class Service:
             where = f"{error.filename}: " if error.filename else ""
             wait = Wait(f"{where}{error.strerror or error}", _RETRY_SECONDS)
         if wait is None or wait.reason != progress.reboot_waits_for(self._system):
-            gates.show(self._system, wait)
+            gates.show(self._system, wait if wait and wait.reason else None)
             await asyncio.to_thread(self._report)
         return wait
 
     async def _step(self, config: Config) -> Wait | None:
         system = self._system
         await self._forget_old_lock(config)
+        unreported = await self._share(config)
+        blocked = await self._follow_group(config)
         pending = gates.find(system, config)
         # If this machine is not healthy, a reboot may help, and it still has its permission.
         if (problem := await self._return(config)) and pending is None:
-            return Wait(f"other machines wait until this one is healthy: {problem}")
+            return Wait(f"other machines wait until this one is healthy: {problem}", 5)
         if pending is None:
             await self._leave(config)
-            return None
+            return Wait("") if unreported or blocked else None
         if wait := gates.obstacle(system, config, pending):
             await self._leave(config)
             return wait
-        if self._is_old(pending):
-            # Otherwise, a newer version could need a second reboot soon.
-            self._checked = system.now()
-            await asyncio.to_thread(system.run, ["systemctl", "start", "proa-update"], 3600)
+        # Otherwise, a newer version could need a second reboot soon.
+        if not pending.by and await self._check_again(pending, _CHECK_SECONDS):
             return Wait("checking for a newer version", 0)
         if progress.read(system).operation != "idle":
             await self._leave(config)
             return Wait("an update is being installed")
+        # An operator may want to see whether the machine boots with that configuration.
+        if system.path(MANIFEST).exists() and (pending.group or not pending.by):
+            await self._leave(config)
+            return Wait("a configuration is on trial")
         if wait := await self._ask(config, pending):
             return wait
+        await self._check_again(pending, 0)  # the version may have been withdrawn meanwhile
+        if gates.find(system, config) != pending:
+            return Wait("checking again", 0)
+        # Before the owner's programs, which may stop the workload.
+        before = await asyncio.to_thread(observe.condition, system)
+        if (saved := self._permission()) and saved.boot == system.boot_id:
+            self._save(replace(saved, before=health.dump(before)))
         if problem := await asyncio.to_thread(_run_hooks, system):
             await self._leave(config)
             return Wait(problem, 60)
@@ -130,32 +154,90 @@ class Service:
             return wait
         gates.show(system, None)
         quietly = config.quiet and not pending.by
-        problem = await asyncio.to_thread(self._reboot, pending, quietly)
+        problem = await asyncio.to_thread(self._reboot, pending, before, quietly)
         await self._leave(config)
         return Wait(problem)
 
-    def _reboot(self, pending: Reboot, quietly: bool) -> str:
+    def _reboot(self, pending: Reboot, before: Condition, quietly: bool) -> str:
         """Reboot now, or return why that is not possible."""
+        system = self._system
         try:
-            with progress.lock(self._system):  # so that no update begins now
-                if manager.now(self._system, quietly=quietly):
-                    print(f"starting {pending.next}", flush=True)
-                    self._system.sleep(_STOP_SECONDS)
+            with progress.lock(system):  # so that no update begins now
+                try:
+                    if pending.next != pending.running:
+                        check = Store(system).load().check
+                        start.arm(system, before, reachable=check is not None and not check.code)
+                    if manager.now(system, quietly=quietly):
+                        print(f"starting {pending.next}", flush=True)
+                        system.sleep(_STOP_SECONDS)
+                finally:
+                    _disarm(system)
         except MachineError as error:
             return error.message
+        except OSError as error:
+            return f"cannot prepare the reboot: {error.strerror}"
         return "systemd does not reboot the machine"
 
     def _report(self) -> None:
-        """Tell the update server what the reboot waits for, and whether the last one has failed."""
+        """Tell the update server what the reboot waits for, and the verdict on the last one."""
         system, config = self._system, settings.read(self._system)
         if config.server != settings.DISABLED:
-            Server(system, config, running(system)).report(Store(system))
+            self._server_block = Server(system, config, running(system)).report(Store(system))
 
-    def _is_old(self, pending: Reboot) -> bool:
-        """Return whether the last update check was long ago."""
-        check = Store(self._system).load().check
+    async def _check_again(self, pending: Reboot, seconds: float) -> bool:
+        """Check for updates if the last check is older than ``seconds``; return whether it was."""
+        system = self._system
+        check = Store(system).load().check
         last = max(self._checked, check.time if check is not None else 0)
-        return not pending.by and abs(self._system.now() - last) > _CHECK_SECONDS
+        if pending.next == pending.running or abs(system.now() - last) < seconds:
+            return False
+        await asyncio.to_thread(system.run, ["systemctl", "start", "proa-update"], 3600)
+        self._checked = system.now()
+        return True
+
+    # --- Verdicts ---
+
+    async def _share(self, config: Config) -> bool:
+        """Report the verdict of the last trial; return whether this has to be repeated."""
+        store = Store(self._system)
+        outcome = store.load().outcome
+        if outcome is None:
+            return False
+        is_new = abs(self._system.now() - outcome.time) < _CHECK_SECONDS
+        if store.load().events and (is_new or not outcome.shared):
+            await asyncio.to_thread(self._report)
+        if not outcome.shared:
+            if (
+                config.uses_etcd
+                and await blocks.exchange(self._system, outcome.version, outcome) is None
+            ):
+                return True
+            store.update(outcome=replace(outcome, shared=True))
+        return is_new and bool(store.load().events) and config.server != settings.DISABLED
+
+    async def _follow_group(self, config: Config) -> bool:
+        """Unstage a version that the group must not start, and stage it again when it may.
+
+        Returns whether the version on offer is blocked.
+        """
+        system, store = self._system, Store(self._system)
+        state = store.load()
+        staged = state.candidate if Trial(system).phase is Phase.STAGED else None
+        offered = staged or state.blocked
+        if offered is None or not (config.uses_etcd or config.reboot_strategy == "fleet-lock"):
+            return False
+        if config.uses_etcd:
+            reason = await blocks.exchange(system, offered.version)
+        else:
+            await asyncio.to_thread(self._report)
+            reason = self._server_block
+        if staged and reason:
+            with progress.lock(system):
+                start.review(system, staged.version, reason, partial(print, flush=True))
+        elif not staged and reason == "":
+            store.update(blocked=None)
+            system.run(["systemctl", "start", "--no-block", "proa-update"], 60)
+        return store.load().blocked is not None
 
     # --- The permission ---
 
@@ -163,6 +245,10 @@ class Service:
         saved = gates.read(self._system, manager.PERMISSION)
         names = Permission.__match_args__
         return Permission(*(str(saved.get(name, "")) for name in names)) if saved else None
+
+    def _save(self, permission: Permission) -> None:
+        content = json.dumps(asdict(permission)).encode()
+        self._system.files.replace(self._system.path(manager.PERMISSION), content, 0o600)
 
     async def _forget_old_lock(self, config: Config) -> None:
         """Return a permission from a server or cluster that this machine does not use any more."""
@@ -195,9 +281,11 @@ class Service:
         ticket, lock = secrets.token_hex(8), (config.group, config.fleet_lock)
         new = Permission(strategy, ticket, pending.next, system.boot_id, *lock)
         permission = replace(saved or new, next=pending.next)
+        if saved is None:  # the power may fail before it is this machine's turn
+            before = await asyncio.to_thread(observe.condition, system)
+            permission = replace(permission, before=health.dump(before))
         if permission != saved:
-            content = json.dumps(asdict(permission)).encode()
-            system.files.replace(system.path(manager.PERMISSION), content, 0o600)
+            self._save(permission)
         # After a reboot, an unhealthy machine keeps its permission.
         earlier = permission.boot != system.boot_id
         return await self._lock.take(pending, permission.ticket, keep=earlier)
@@ -208,9 +296,7 @@ class Service:
         if saved is None or saved.boot == self._system.boot_id:
             return ""
         lock = self._connect(saved, config)
-        if lock and (failure := _failure(self._system, saved.next)):
-            await lock.report(failure)
-        if problem := await asyncio.to_thread(_problem, self._system):
+        if problem := await asyncio.to_thread(_problem, self._system, saved):
             if lock:
                 await lock.explain(saved.ticket, problem)
             return problem
@@ -263,22 +349,31 @@ def connect(system: System, config: Config, strategy: str, lock: Lock | None = N
     return lock
 
 
+def _disarm(system: System) -> None:
+    """Remove the boot entry of the staged version, unless the machine is rebooting."""
+    trial = Trial(system)
+    armed = trial.phase is Phase.STAGED and trial.is_armed
+    if armed and system.run(["systemctl", "is-system-running"], 60).output.strip() != "stopping":
+        trial.disarm()
+
+
 def _run_hooks(system: System) -> str:
     """Run the owner's programs, and return why one of them prevents the reboot, or ""."""
     results = checks.run_programs(system, (HOOKS,), _HOOK_SECONDS)
     return next((problem for _, problem in results if problem), "")
 
 
-def _problem(system: System) -> str:
-    """Return why this machine is not healthy, or ""."""
-    if Trial(system).phase.uncommitted:
-        return "its version is on trial"
-    return health.listed(health.judge(None, observe.condition(system)).worse)
-
-
-def _failure(system: System, version: str) -> Failure | None:
-    """Return why the version of the last reboot was rolled back, or None if it was not."""
-    avoided = Store(system).load().failed.get(version)
-    if avoided is None or version == str(running(system).version):
-        return None
-    return Failure(version, avoided.reason)
+def _problem(system: System, saved: Permission) -> str:
+    """Return what is worse on this machine than before its reboot, or ""."""
+    phase = Trial(system).phase
+    if phase.uncommitted or phase in (Phase.RETURNED, Phase.ROLLED_BACK):
+        return "its version is on trial" if phase.uncommitted else "it has rolled back"
+    state = Store(system).load()
+    if state.outcome and not state.outcome.shared:
+        return "it has not reported its verdict yet"
+    before = health.load(saved.before)
+    # What the owner stops or removes to repair the machine does not count.
+    worse = health.judge(before, observe.condition(system), removing=True).worse
+    # After an inconclusive result, the next machine shows whether the version is to blame.
+    doubt = state.inconclusive.get(saved.next)
+    return "" if doubt else health.listed(worse)

@@ -15,6 +15,7 @@ from dataclasses import asdict, dataclass, field, replace
 
 from proa.machine.cluster import services
 from proa.machine.cluster.etcd import Entry
+from proa.wire import health
 from proa.wire.text import printable
 
 REBOOTS = "/proa/reboots/"
@@ -26,7 +27,9 @@ REBOOTS = "/proa/reboots/"
 * ``stopped``: no machine reboots by itself, and the ``reason``
 * ``groups/GROUP/stopped``: the same for a group
 * ``groups/GROUP/max``: how many of its machines may reboot at a time, like ``2`` or ``10%``
-* ``groups/GROUP/failed/VERSION``: the ``machine`` on which an update failed, and the ``reason``
+* ``groups/GROUP/failed/VERSION``: the ``machine`` on which an update failed, and the ``reason``.
+  It may be ``inconclusive``, and is ``replaced`` while a newer version is offered
+* ``groups/GROUP/inconclusive/VERSION/MACHINE/ATTEMPT``: such results since the last good one
 """
 STARTED, QUEUE, BLOCKED = (f"{REBOOTS}{name}/" for name in ("started", "queue", "blocked"))
 MAX_TEXT = 200
@@ -39,7 +42,8 @@ class Place:
 
     ``running`` and ``next`` are versions. ``since`` is when the machine has started, or has begun
     to wait, in seconds since 1970. ``by`` is the operator who has requested the reboot, maybe for
-    the ``whole_group``, or "" for an update. ``member`` means that it runs etcd.
+    the ``whole_group``, or "" for an update. ``member`` means that it runs etcd, and ``forced``
+    that the owner has installed the version although it has failed in the group.
 
     ``ticket`` is "" while the machine waits. Later, it is a random text that only this machine
     knows from before. So a clone or a new machine with the same name does not take its place for
@@ -55,6 +59,7 @@ class Place:
     by: str = ""
     whole_group: bool = False
     member: bool = False
+    forced: bool = False
     ticket: str = ""
     problem: str = ""
     key: str = field(default="", compare=False)
@@ -92,6 +97,7 @@ def _place(key: str, entry: Entry) -> Place:
         since=since if isinstance(since, int) and 0 <= since < 1 << 40 else 0,
         whole_group=bool(found.get("whole_group")),
         member=bool(found.get("member")),
+        forced=bool(found.get("forced")),
         key=key,
         created=entry.created,
         changed=entry.changed,
@@ -136,13 +142,21 @@ def stopped(entries: Mapping[str, Entry], group: str) -> str:
     return ""
 
 
-def failure(entries: Mapping[str, Entry], group: str, version: str) -> str:
-    """Return where and why an update has failed, or ""."""
+def failure(entries: Mapping[str, Entry], group: str, version: str, name: str = "") -> str:
+    """Return why the machine ``name`` must not start a version, or "".
+
+    A machine whose own result blocks the group may try again, because that can end the block.
+    """
     entry = entries.get(f"{scope(group)}failed/{version}")
     if entry is None:
         return ""
     machine, reason = (printable(str(entry.document.get(k, "?"))) for k in ("machine", "reason"))
-    return f"{version} has failed on {machine}: {reason}"
+    doubtful = bool(entry.document.get("inconclusive"))
+    own = f"{scope(group)}inconclusive/{version}/{name}/"
+    if name == machine or (doubtful and any(key.startswith(own) for key in entries)):
+        return ""
+    command = f"proactl reboot resume --group {printable(group)}"
+    return health.block(printable(version), machine, reason, command, inconclusive=doubtful)
 
 
 def notices(entries: Mapping[str, Entry]) -> list[str]:
@@ -154,7 +168,7 @@ def notices(entries: Mapping[str, Entry]) -> list[str]:
             found.append(stopped(entries, ""))
         elif rest == "stopped":
             found.append(stopped(entries, group))
-        elif rest.startswith("failed/"):
+        elif rest.startswith("failed/") and not entries[key].document.get("replaced"):
             text = failure(entries, group, rest.removeprefix("failed/"))
             found.append(f"updates of {printable(group)} are stopped: {text}")
     return found
@@ -194,8 +208,8 @@ def obstacle(now: Situation, me: Place) -> Obstacle | None:
     """Return why the machine ``me`` must not reboot now, or None if it may."""
     if not me.by or me.whole_group:
         reason = stopped(now.settings, me.group)
-        if not reason and me.next != me.running:
-            reason = failure(now.settings, me.group, me.next)
+        if not reason and me.next != me.running and not me.forced:
+            reason = failure(now.settings, me.group, me.next, me.name)
         if reason:
             return Obstacle(reason, own=True)
     most = limit(now.settings, me.group, now.machines)
@@ -207,7 +221,7 @@ def obstacle(now: Situation, me: Place) -> Obstacle | None:
         return _occupied(same_group)
     if me.member and (members := [place for place in others if place.member]):
         return replace(_occupied(members), own=True)
-    for missed in _missed_services(now.services, me.name, {place.name for place in others}):
+    for missed in missed_services(now.services, me.name, {place.name for place in others}):
         return Obstacle(missed, own=True)
     if not me.ticket and me.name not in now.first[: most - len(same_group)]:
         return Obstacle(f"{now.first[0]} goes first" if now.first else "it enters the queue")
@@ -224,7 +238,7 @@ def _occupied(started: Sequence[Place]) -> Obstacle:
     return Obstacle(f"{shown} {'is' if len(names) == 1 else 'are'} rebooting", since=since)
 
 
-def _missed_services(entries: Mapping[str, Entry], name: str, down: set[str]) -> Iterator[str]:
+def missed_services(entries: Mapping[str, Entry], name: str, down: set[str]) -> Iterator[str]:
     """Yield the services of the machine ``name`` that cannot spare it while others are down."""
     for key, entry in entries.items():
         service, _, instance = key.removeprefix(services.SERVICES).partition("/")

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.update.payload import Signed
+from proa.machine.update.state import MAX_ATTEMPTS, Candidate, Doubt
 from proa.wire.version import Version
+
+_RETRY_SECONDS = 4 * 3600
 
 
 @dataclass(frozen=True)
@@ -15,7 +18,9 @@ class Situation:
     """What the decision depends on.
 
     ``staged`` is the version that starts at the next reboot. ``on_trial`` is True until the running
-    version is committed. ``avoided`` maps versions to why they are not installed again.
+    version is committed. ``avoided`` maps versions to why they are not installed again. ``blocked``
+    is why the group must not start the offered version. ``doubt`` has its inconclusive attempts,
+    and ``due`` is whether it is time for another one.
     """
 
     running: Version
@@ -25,6 +30,9 @@ class Situation:
     avoided: Mapping[str, str] = field(default_factory=dict)
     force: bool = False
     allow_downgrade: bool = False
+    blocked: str = ""
+    doubt: Doubt | None = None
+    due: bool = True
 
 
 @dataclass(frozen=True)
@@ -62,7 +70,33 @@ def decide(situation: Situation) -> Nothing | None:
         )
     if offered == s.staged and not s.force:
         return Nothing(f"{offered} is already staged", staged=True)
+    if s.force:
+        return None
+    if s.doubt and s.doubt.attempts >= MAX_ATTEMPTS:
+        raise MachineError(
+            Code.FAILED_BEFORE,
+            f"{offered} is not tried again: {s.doubt.reason}",
+            "to install it anyway, run `proactl update --force`",
+        )
+    if s.blocked:
+        return Nothing(s.blocked)
+    if s.doubt and not s.due:
+        return Nothing(f"{offered} is tried again later; to try it now, run `proactl update`")
     return None
+
+
+def is_due(doubt: Doubt, broken: Collection[str], now: float) -> bool:
+    """Return whether to try a version again: its problems have ended, or hours have passed."""
+    return set(doubt.parts).isdisjoint(broken) or abs(now - doubt.time) >= _RETRY_SECONDS
+
+
+def why_unstage(staged: Candidate, offered: str, blocked: str) -> str:
+    """Return why a staged version must not start any more, or ""."""
+    if staged.kind != "update":
+        return ""
+    if staged.version != offered:
+        return "the update server does not offer it any more"
+    return "" if staged.forced else blocked
 
 
 @dataclass(frozen=True)

@@ -40,28 +40,38 @@ def reboot_waits_for(system: System) -> str:
 
 
 @contextlib.contextmanager
-def lock(system: System) -> Iterator[None]:
-    """Hold the updater's lock, or raise :class:`MachineError` if another updater does."""
+def lock(system: System, seconds: int = 0) -> Iterator[None]:
+    """Hold the updater's lock, or raise :class:`MachineError` if it is not free in ``seconds``."""
     path = system.run_dir / "update.lock"
     path.parent.mkdir(parents=True, exist_ok=True)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
-        try:
-            fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            pid = os.pread(fd, 20, 0).decode("ascii", "replace").strip()
-            raise MachineError(
-                Code.BUSY,
-                f"another updater is running (process {pid or 'unknown'})",
-                "`proactl status` shows its progress",
-            ) from None
+        while not _take(fd):
+            if seconds <= 0:
+                pid = os.pread(fd, 20, 0).decode("ascii", "replace").strip()
+                raise MachineError(
+                    Code.BUSY,
+                    f"another updater is running (process {pid or 'unknown'})",
+                    "`proactl status` shows its progress",
+                )
+            system.sleep(1)
+            seconds -= 1
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
-        yield
+        try:
+            yield
+        finally:
+            (system.run_dir / "progress.json").unlink(missing_ok=True)
     finally:
-        with contextlib.suppress(FileNotFoundError):
-            (system.run_dir / "progress.json").unlink()
         os.close(fd)
+
+
+def _take(fd: int) -> bool:
+    try:
+        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def publish(system: System, progress: Progress) -> None:

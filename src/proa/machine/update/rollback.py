@@ -9,7 +9,7 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running
 from proa.machine.update import progress
 from proa.machine.update.state import Avoided, Candidate, State, Store
-from proa.machine.update.trial import Trial, Trigger
+from proa.machine.update.trial import Phase, Trial, Trigger, expect_reboot
 
 
 def rollback(system: System, *, force: bool = False) -> str:
@@ -22,7 +22,19 @@ def rollback(system: System, *, force: bool = False) -> str:
     with progress.lock(system):
         store, loaders, disk = Store(system), Loaders(system), slot.find(system)
         running_version, target = str(running(system).version), disk.passive.name
+        trial = Trial(system)
         state, entry = store.load(), loaders.entries().get(target)
+        new = state.candidate
+        if new is not None and new.slot == target and new.kind == "update":
+            if trial.phase is not Phase.STAGED:
+                message = f"the update to {new.version} has not ended yet"
+                raise MachineError(Code.NOTHING_TO_GO_BACK_TO, message, "see `proactl status`")
+            raise MachineError(
+                Code.NOTHING_TO_GO_BACK_TO,
+                f"slot {target} holds the staged update {new.version}, which has replaced the "
+                "previous version",
+                f"to start {new.version}, run `reboot`",
+            )
         if disk.passive.empty or entry is None:
             raise MachineError(
                 Code.NOTHING_TO_GO_BACK_TO,
@@ -30,15 +42,7 @@ def rollback(system: System, *, force: bool = False) -> str:
                 "it holds the previous version after the first update",
             )
         version = entry.version or "unknown"
-        candidate = state.candidate
-        if candidate is not None and candidate.slot == target and candidate.kind == "update":
-            raise MachineError(
-                Code.NOTHING_TO_GO_BACK_TO,
-                f"slot {target} holds the staged update {version}, which has replaced the previous "
-                "version",
-                f"to start {version}, run `reboot`",
-            )
-        used_up = entry.used_up and version not in state.held
+        used_up = entry.used_up and version not in {*state.held, *state.inconclusive}
         if (used_up or version in state.failed) and not force:
             reason = (
                 state.failed[version].reason if version in state.failed else "no tries are left"
@@ -48,7 +52,6 @@ def rollback(system: System, *, force: bool = False) -> str:
                 f"{version} in slot {target} failed on this machine: {reason}",
                 "to start it anyway, run `proactl rollback --force`",
             )
-        trial = Trial(system)
         if trial.phase.uncommitted and not entry.used_up:
             if not trial.advance(Trigger.ROLLBACK):
                 raise MachineError(
@@ -61,10 +64,11 @@ def rollback(system: System, *, force: bool = False) -> str:
         def change(state: State) -> State:
             others = {v: reason for v, reason in state.held.items() if v != version}
             return dataclasses.replace(
-                state, candidate=prepared, held={**others, running_version: on_hold}
+                state.with_candidate(prepared), held={**others, running_version: on_hold}
             )
 
         store.change(change)
         loaders.rearm(target, disk.running)
         store.update(candidate=dataclasses.replace(prepared, armed=True))
+        expect_reboot(system)
         return version

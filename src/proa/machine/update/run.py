@@ -15,12 +15,12 @@ from dataclasses import dataclass
 from proa.machine.boot import slot
 from proa.machine.system import http
 from proa.machine.system.errors import Code, MachineError
-from proa.machine.system.machine import System, running, size_words
-from proa.machine.update import extensions, payload, plan, progress, settings, stage
+from proa.machine.system.machine import UNCONFINED, System, running, size_words
+from proa.machine.update import extensions, payload, plan, probe, progress, settings, stage, start
 from proa.machine.update.server import Offer, Server
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Check, Event, State, Store, Transfer
-from proa.machine.update.trial import Phase, Trial
+from proa.machine.update.trial import Phase, Trial, expect_reboot
 from proa.wire.omaha import ErrorCode, EventResult, EventType
 
 
@@ -32,6 +32,7 @@ class Options:
     force: bool = False
     allow_downgrade: bool = False
     scheduled: bool = False
+    ask_cluster: start.AskCluster = lambda version: None
 
 
 @dataclass(frozen=True)
@@ -82,6 +83,8 @@ def update(
 
     ``report`` gets one line per step; ``on_progress`` is called often during the download.
     """
+    if probe.answer(system) and options.scheduled:
+        return Outcome("checked whether this version can update")
     config = settings.read(system)
     for warning in config.warnings:
         report(f"warning: {warning}")
@@ -151,13 +154,19 @@ class _Updater:
         last_trial = Trial(self._system, self._report)
         last_trial.settle()
         offer = self._server.check(self._store)
+        self._offered = str(offer.version) if offer else ""
+        blocked = self._review(offer)
         if offer is None:
             return Outcome("no update is available")
-        self._offered = str(offer.version)
         if not self._disk.slots:
             where = "the network or a new medium"
             return Outcome(f"{offer.version} is available; boot it from {where}", self._offered)
-        if nothing := plan.decide(self._situation(offer, last_trial.phase)):
+        if (phase := last_trial.phase) is Phase.RETURNED:
+            message = f"{offer.version} is available, but the last update has no verdict yet"
+            raise MachineError(Code.ON_TRIAL, message, "`proactl status` shows it in a few minutes")
+        if nothing := plan.decide(self._situation(offer, phase, blocked)):
+            if nothing.staged:
+                expect_reboot(self._system)
             return Outcome(nothing.reason, self._offered, nothing.staged)
         release = self._check_signatures(offer)
         choice = self._choose_download(release)
@@ -167,14 +176,32 @@ class _Updater:
             return Outcome(f"{offer.version} is available: {download}", self._offered, cost=cost)
         extensions.fetch(self._system, offer, self._patience, self._report)
         self._report(f"downloading {download}")
-        self._stage(dataclasses.replace(release, payloads=choice.payloads))
+        self._store.update(repositories=offer.bases, blocked=None)
+        self._stage(dataclasses.replace(release, payloads=choice.payloads, forced=bool(blocked)))
         extensions.clean(self._system, (self._offered, str(self._running.version)))
         return Outcome(f"{offer.version} is staged", self._offered, staged=True)
 
     # --- The steps ------------------------------------------------------------------------------
 
-    def _situation(self, offer: Offer, phase: Phase) -> plan.Situation:
-        state = self._store.load()
+    def _review(self, offer: Offer | None) -> str:
+        """Unstage what must not start any more. Return why the offered version must not, or ""."""
+        blocked = start.blocked(offer, self._options.ask_cluster)
+        if not self._options.check_only and start.review(
+            self._system, self._offered, blocked, self._report
+        ):
+            self._server.deliver(self._store)
+        return blocked
+
+    def _broken(self) -> tuple[str, ...]:
+        """Return the parts of this machine that do not work now."""
+        self._system.run([*UNCONFINED, "--", "/usr/bin/proactl", "health"], 900)
+        checked = self._store.load().health
+        return checked.parts if checked else ()
+
+    def _situation(self, offer: Offer, phase: Phase, blocked: str) -> plan.Situation:
+        state, due = self._store.load(), True
+        if (doubt := state.inconclusive.get(self._offered)) and self._options.scheduled:
+            due = plan.is_due(doubt, self._broken(), self._system.now())
         avoided = {v: f"it failed on this machine: {a.reason}" for v, a in state.failed.items()}
         avoided |= {v: a.reason for v, a in state.held.items()}
         staged = state.candidate if phase is Phase.STAGED else None
@@ -186,6 +213,9 @@ class _Updater:
             avoided=avoided,
             force=self._options.force,
             allow_downgrade=self._options.allow_downgrade,
+            blocked=blocked,
+            doubt=doubt,
+            due=due,
         )
 
     def _check_signatures(self, offer: Offer) -> stage.Release:
@@ -249,6 +279,7 @@ class _Updater:
             self._system, release, self._patience, self._published(version), self._report
         )
         self._record_transfer(staging.run())
+        expect_reboot(self._system)
         self._tell_server(
             Event(EventType.DOWNLOAD_FINISHED, EventResult.SUCCESS),
             Event(EventType.UPDATE_COMPLETE, EventResult.SUCCESS),
@@ -278,7 +309,13 @@ class _Updater:
         )
 
         def change(state: State) -> State:
-            return dataclasses.replace(state.allowing(transfer.version), transfer=transfer)
+            state = dataclasses.replace(state.allowing(transfer.version), transfer=transfer)
+            if self._options.force:  # the owner accepts what earlier attempts have left broken
+                accepted = {
+                    v: dataclasses.replace(d, parts=()) for v, d in state.inconclusive.items()
+                }
+                return dataclasses.replace(state, inconclusive=accepted)
+            return state
 
         self._store.change(change)
 

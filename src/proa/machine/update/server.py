@@ -29,6 +29,8 @@ class Offer:
 
     version: Version
     bases: tuple[str, ...]
+    blocked: str = ""
+    """Why the group must not start it."""
 
 
 @dataclass(frozen=True)
@@ -58,10 +60,15 @@ class Server:
             with contextlib.suppress(MachineError):
                 self._ask(store, check=False)
 
-    def report(self, store: Store) -> None:
-        """Report the machine's state, with the reason why it does not reboot yet."""
-        with contextlib.suppress(MachineError):
-            self._ask(store, check=False)
+    def report(self, store: Store) -> str | None:
+        """Report the machine's state, with the reason why it does not reboot yet.
+
+        Returns why the group must not start the version on offer, or "", or None without an answer.
+        """
+        try:
+            return self._ask(store, check=False).blocked
+        except MachineError:
+            return None
 
     def _ask(self, store: Store, *, check: bool) -> omaha.AppResponse:
         url = self.config.server
@@ -98,12 +105,18 @@ class Server:
             unsent = now.events[len(sent) :] if now.events[: len(sent)] == sent else now.events
             return dataclasses.replace(now, events=unsent)
 
-        store.change(drop)
+        with contextlib.suppress(OSError):  # the disk is full, so they are sent again
+            store.change(drop)
         return ours[0]
 
     def _request(self, state: State, *, check: bool) -> omaha.Request:
         system, version = self.system, str(self.running.version)
-        staged = state.candidate.version if state.candidate else ""
+        staged, waits_for = "", state.blocked.reason if state.blocked else ""
+        if (new := state.candidate) and new.version == version:
+            waits_for = waits_for if new.passed_in else omaha.ON_TRIAL
+        elif new:
+            staged, waits_for = new.version, progress.reboot_waits_for(system)
+            waits_for = "rolled back, and the verdict follows" if state.after else waits_for
         oem = assignments(
             system.text("/etc/oem-release") or system.text("/usr/share/oem/oem-release")
         )
@@ -121,8 +134,8 @@ class Server:
             ping=check,
             update_check=check,
             events=tuple(omaha.Event(**dataclasses.asdict(event)) for event in state.events),
-            next_version=staged if staged != version else "",
-            waits_for=progress.reboot_waits_for(system) if staged else "",
+            next_version=staged,
+            waits_for=waits_for,
         )
         return omaha.Request(
             apps=(app,),
@@ -152,7 +165,7 @@ def _offer(server: str, app: omaha.AppResponse) -> Offer | None:
             f"{version} is offered at {check.codebases[0]}, which is not a Proa repository "
             f"(…/targets/{version}/)",
         )
-    return Offer(version, tuple(bases))
+    return Offer(version, tuple(bases), app.blocked)
 
 
 def _unusable(server: str, problem: str) -> MachineError:

@@ -10,6 +10,7 @@ import re
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+from proa.machine.system import defaults
 from proa.machine.system.assignments import assignments
 from proa.machine.system.machine import System
 
@@ -63,6 +64,8 @@ class Config:
     payload: str = "auto"
     download_rate: int = 0
     warnings: Sequence[str] = ()
+    uses_etcd: bool = False
+    """Whether the machine shares its verdicts with a cluster, and follows those of the cluster."""
 
     @property
     def reboots(self) -> bool:
@@ -93,6 +96,10 @@ def read(system: System) -> Config:
         return default
 
     strategy = value("REBOOT_STRATEGY")
+    if strategy in ("best-effort", "etcd-lock") and defaults.is_kept(system, "reboots"):
+        kept = f"{defaults.KEPT}/reboots"
+        warn("REBOOT_STRATEGY", f"means off, as in the first release; to use it, delete {kept}")
+        strategy = "off"
     quiet = strategy in ("", "quiet")
     if strategy == "best-effort" and system.path(_ETCD).exists():
         strategy = "etcd-lock"
@@ -128,6 +135,8 @@ def read(system: System) -> Config:
         payload=payload,
         download_rate=rate or 0,
         warnings=tuple(warnings),
+        uses_etcd=strategy == "etcd-lock"
+        or (strategy != "fleet-lock" and system.path(_CLUSTER).exists()),
     )
 
 

@@ -1,4 +1,4 @@
-"""Write a release to the other slot and make it start at the next reboot.
+"""Write a release to the other slot, so that it is ready to start.
 
 The power may fail at any step, because of their order:
 
@@ -9,7 +9,7 @@ The power may fail at any step, because of their order:
 3. Read everything back from the disk: the partitions with ``veritysetup verify``, the boot image by
    its sha256.
 4. Give the partitions the ids that belong to the root hash.
-5. Create the boot entry, with three tries. This is a single rename.
+5. Give the boot image the name of a staged one. It gets its boot entry later, from ``start``.
 
 The running slot is never written to.
 """
@@ -48,11 +48,15 @@ Progress = Callable[[int, int], None]
 
 @dataclass(frozen=True)
 class Release:
-    """A release whose signatures were checked. ``payloads`` are tried in order, then ``urls``."""
+    """A release whose signatures were checked. ``payloads`` are tried in order, then ``urls``.
+
+    It is ``forced`` if the owner installs it although it has failed in the group.
+    """
 
     manifest: Manifest
     urls: Mapping[str, Sequence[str]]
     payloads: Sequence[Signed] = ()
+    forced: bool = False
 
     @property
     def size(self) -> int:
@@ -98,14 +102,14 @@ class Staging:
         }
 
     def run(self) -> Transfer:
-        """Write the release and make it start at the next reboot, or raise MachineError."""
+        """Write and stage the release, or raise MachineError."""
         try:
             self._check_room()
             self._begin()
             transfer = self._write()
             self._report(f"verifying slot {self._disk.passive.name}")
             self._verify()
-            self._arm()
+            self._finish()
         except OSError as error:
             raise write_error(error) from None
         except pe.PeError as error:
@@ -126,6 +130,7 @@ class Staging:
                 )
         replaced = (
             *esp.glob("proa/incoming.efi.part"),
+            *esp.glob(f"proa/staged-{passive.name}.efi"),
             *esp.glob(f"EFI/Linux/proa-{passive.name}*.efi"),
             *esp.glob(f"proa/{passive.name}/*"),
         )
@@ -406,7 +411,7 @@ class Staging:
                 "build the release with the key of `proa keys secure-boot`",
             )
 
-    def _arm(self) -> None:
+    def _finish(self) -> None:
         disk, release = self._disk, self._manifest
         slot.set_uuids(self._system, disk, disk.passive, slot.uuids_of(release.root_hash))
         candidate = Candidate(
@@ -415,9 +420,10 @@ class Staging:
             previous_version=str(running(self._system).version),
             time=self._system.now(),
             size=self._release.size,
+            forced=self._release.forced,
         )
-        self._store.update(candidate=candidate, download=None)
-        self._loaders.arm(disk.passive.name, self._places[manifest.UKI], disk.running)
+        self._store.update(candidate=candidate, download=None, before="", after="")
+        self._system.files.move(self._places[manifest.UKI], self._loaders.staged(candidate.slot))
         self._store.update(candidate=dataclasses.replace(candidate, armed=True))
 
 

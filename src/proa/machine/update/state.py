@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import errno
 import fcntl
 import functools
 import json
+import os
 import types
 import typing
 from collections.abc import Callable, Mapping
@@ -25,6 +27,9 @@ _MAX_EVENTS = 50
 MAX_REASON = 500
 # After so many killed runs without progress, the next payload is used.
 MAX_DEATHS = 2
+# How often a version is tried while its verdict is inconclusive.
+MAX_ATTEMPTS = 3
+_RESERVE = 1 << 20
 
 
 @dataclass(frozen=True)
@@ -121,12 +126,14 @@ class Transfer:
 class Boot:
     """A boot of a version on trial, and why its health check failed.
 
-    After a quiet update, which is tried only once, it is the ``last`` one.
+    After a quiet update, which is tried only once, it is the ``last`` one. If it has ``waited`` for
+    the problem to end, no other boot follows either.
     """
 
     boot_id: str
     reason: str = ""
     last: bool = False
+    waited: bool = False
 
 
 @dataclass(frozen=True)
@@ -134,10 +141,11 @@ class Candidate:
     """The version that is staged in the other slot, or on trial in this one.
 
     It is recorded before its boot entry is created, so every boot of it is known to be a trial.
-    ``armed`` is True when the boot entry is complete. ``kind`` is ``update`` or ``rollback``.
+    ``armed`` is True when it is completely staged. ``kind`` is ``update`` or ``rollback``.
     ``given_back`` counts the boots that do not count as tries. ``left_in`` is the id of the boot in
     which the owner rolled back during the trial. ``passed_in`` is that of the boot in which it has
     passed its health check after a quiet update: its first boot with a new kernel is a trial, too.
+    If the owner has ``forced`` it, it starts even if it has failed on other machines.
     """
 
     version: str
@@ -151,6 +159,7 @@ class Candidate:
     given_back: int = 0
     left_in: str = ""
     passed_in: str = ""
+    forced: bool = False
 
 
 @dataclass(frozen=True)
@@ -158,6 +167,36 @@ class Avoided:
     """Why a version is not installed again: it failed here, or the owner rolled it back."""
 
     time: float
+    reason: str
+
+
+@dataclass(frozen=True)
+class Doubt:
+    """The inconclusive ``attempts`` with a version, and the ``parts`` that did not work."""
+
+    time: float
+    reason: str
+    attempts: int = 1
+    parts: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The verdict of the last trial. It is ``shared`` when the cluster has it, if there is one."""
+
+    time: float
+    version: str
+    verdict: str
+    sentence: str
+    attempt: int = 1
+    shared: bool = False
+
+
+@dataclass(frozen=True)
+class Blocked:
+    """Why the group must not start the version on offer."""
+
+    version: str
     reason: str
 
 
@@ -176,17 +215,22 @@ class Event:
 
 @dataclass(frozen=True)
 class Health:
-    """The last health check. ``reasons`` is empty if all checks passed."""
+    """The last health check. ``reasons`` has a problem for each of the ``parts``."""
 
     time: float
     boot_id: str
     version: str
     reasons: tuple[str, ...] = ()
+    parts: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
 class State:
-    """The whole state. ``aleph_version`` is the version that was first installed."""
+    """The whole state. ``aleph_version`` is the version that was first installed.
+
+    ``before`` is the machine's condition before the candidate started, and ``after`` that of its
+    last failed boot, both as JSON. The last download came from ``repositories``.
+    """
 
     aleph_version: str = ""
     previous_version: str = ""
@@ -198,6 +242,16 @@ class State:
     failed: Mapping[str, Avoided] = field(default_factory=dict)
     held: Mapping[str, Avoided] = field(default_factory=dict)
     events: tuple[Event, ...] = ()
+    before: str = ""
+    after: str = ""
+    outcome: Outcome | None = None
+    inconclusive: Mapping[str, Doubt] = field(default_factory=dict)
+    blocked: Blocked | None = None
+    repositories: tuple[str, ...] = ()
+
+    def with_candidate(self, candidate: Candidate | None) -> State:
+        """Begin or end a trial, without the conditions of an earlier one."""
+        return dataclasses.replace(self, candidate=candidate, before="", after="")
 
     def with_events(self, *events: Event) -> State:
         """Queue messages for the server. Only the newest one keeps its log."""
@@ -219,6 +273,7 @@ class Store:
     def __init__(self, system: System) -> None:
         self._files = system.files
         self._lock = system.run_dir / "state.lock"
+        self._reserve = system.state_dir / "reserve"
         self.path = system.state_dir / "state.json"
 
     def load(self) -> State:
@@ -246,8 +301,24 @@ class Store:
             if after != before:
                 self.path.parent.mkdir(parents=True, exist_ok=True)
                 data = json.dumps(dataclasses.asdict(after), indent=1, sort_keys=True)
-                self._files.replace(self.path, f"{data}\n".encode(), 0o600)
+                self._write(f"{data}\n".encode())
         return after
+
+    def _write(self, data: bytes) -> None:
+        try:
+            self._files.replace(self.path, data, 0o600)
+        except OSError as error:
+            if error.errno != errno.ENOSPC or not self._reserve.exists():
+                raise
+            # Only a part, because another program may take all the space that is free.
+            left = self._reserve.stat().st_size - len(data) - 8192
+            os.truncate(self._reserve, max(left, 0))
+            self._files.replace(self.path, data, 0o600)
+
+    def reserve(self) -> None:
+        """Set space aside, so that a trial can be recorded even if the disk fills up."""
+        with self._reserve.open("ab") as file:
+            os.posix_fallocate(file.fileno(), 0, _RESERVE)
 
     def update(self, **changes: Any) -> State:
         """Replace some members of the state on disk."""

@@ -1,10 +1,19 @@
 """The trial of a new version: staged, on trial, then committed or rolled back.
 
-A new version has three boots in which to pass its health check. The boot loaders count them and
-then start the other slot again. ``TRANSITIONS`` describes the whole trial.
+Theory of operation. The boot loaders' entries decide what boots, even if a kernel dies before any
+program runs. The updater's state explains it: which version, and the machine's condition before and
+after. The phase is never stored. It follows from these two, so it is right after a power cut at any
+moment, and after a rollback to a release that knows less of the state.
 
-The phase is never stored. It follows from the boot loaders' entries and the candidate in the
-updater's state, so it is right after a power cut at any moment.
+1. ``stage`` writes the other slot. It has no boot entry, so no crash can start it.
+2. Just before an intended reboot, ``start`` records the machine's condition and arms the slot: it
+   gets an entry with three tries.
+3. In the new version, ``judging`` compares the condition with the record. If nothing is worse, the
+   verdict is good, and the version is committed. Otherwise, the boot has failed.
+4. When no tries are left, the old version boots, and ``judging`` looks once more. The verdict is
+   bad if a problem is gone, and inconclusive if all of them remain.
+
+``TRANSITIONS`` lists every change of the phase.
 """
 
 from __future__ import annotations
@@ -15,34 +24,37 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from proa.machine.boot import TRIES, Entry, Loaders, slot
-from proa.machine.health import observe
 from proa.machine.system.machine import System, running
-from proa.machine.update import settings
 from proa.machine.update.state import (
+    MAX_ATTEMPTS,
     MAX_REASON,
     Avoided,
     Boot,
     Candidate,
+    Doubt,
     Event,
-    Health,
+    Outcome,
     State,
     Store,
 )
-from proa.wire import health
+from proa.wire.health import Judgement, Verdict, listed
 
 # Omaha's event types, results and error codes. ``wire.omaha`` is slow to import at boot.
-_UPDATE_COMPLETE, _ERROR, _SUCCESS_REBOOT, _ROLLBACK = 3, 0, 2, 44
+_UPDATE_COMPLETE = 3
+_ERROR, _SUCCESS_REBOOT, _DEFERRED = 0, 2, 9
+_BACKOFF, _ROLLBACK = 40, 44
 
 
 class Phase(enum.Enum):
     """How far the newest version on this machine is."""
 
     COMMITTED = "committed"  # the running version has passed its health check
-    STAGED = "staged"  # the version in the other slot starts at the next reboot
+    STAGED = "staged"  # the version in the other slot starts with an intended reboot
     ON_TRIAL = "on trial"  # the running version has not passed its health check yet
     PASSED = "passed"  # it has, but the power failed before this was recorded
     ABANDONED = "abandoned"  # the owner rolled back during the trial and has not rebooted yet
     ROLLED_BACK = "rolled back"  # the new version failed, and the old one runs again
+    RETURNED = "returned"  # the same, but the verdict depends on the health of the old one
     INTERRUPTED = "interrupted"  # the other slot was never made ready to boot
 
     @property
@@ -55,19 +67,23 @@ class Trigger(enum.Enum):
     """What moves a trial from one phase to the next."""
 
     START = "an updater or a health check starts"
+    ARM = "an intended reboot begins"
+    DISARM = "that reboot has not started the new version"
     HEALTHY = "the health check passes"
     HEALTHY_QUIETLY = "the health check passes after a quiet update"
     UNHEALTHY = "the health check fails or takes too long"
     SHUTDOWN = "the owner reboots before the health check has finished"
     ROLLBACK = "the owner rolls back"
-    CANCEL = "the owner cancels the update"
+    VERDICT = "a version that was rolled back gets its verdict"
+    CANCEL = "the owner cancels the update, or the version must not start any more"
 
 
 @dataclass(frozen=True)
 class Moment:
     """What a transition may record: the running version, the boot, and a reason.
 
-    ``quiet`` is True after a quiet update. ``log`` is the end of a failed boot's log.
+    ``quiet`` is True after a quiet update. ``log`` is the end of a failed boot's log. ``last``
+    is True if no other boot follows this failed one.
     """
 
     version: str
@@ -76,6 +92,8 @@ class Moment:
     reason: str = ""
     quiet: bool = False
     log: str = ""
+    judged: Judgement | None = None
+    last: bool = False
 
 
 # --- What a transition records ------------------------------------------------------------------
@@ -84,9 +102,13 @@ class Moment:
 def _commit(state: State, tried: Candidate, now: Moment) -> State:
     previous = tried.previous_version
     if not tried.passed_in:
-        event = Event(_UPDATE_COMPLETE, _SUCCESS_REBOOT, previous_version=previous)
+        judged = now.judged or Judgement(Verdict.GOOD, {}, {})
+        note = judged.sentence[:MAX_REASON] if judged.already else None
+        event = Event(_UPDATE_COMPLETE, _SUCCESS_REBOOT, previous_version=previous, reason=note)
+        outcome = Outcome(now.time, now.version, Verdict.GOOD, judged.sentence)
         state = state.with_events(event).allowing(now.version)
-    return dataclasses.replace(state, candidate=None, previous_version=previous)
+        state = dataclasses.replace(state, outcome=outcome, inconclusive={})
+    return dataclasses.replace(state.with_candidate(None), previous_version=previous)
 
 
 def _pass(state: State, tried: Candidate, now: Moment) -> State:
@@ -96,7 +118,11 @@ def _pass(state: State, tried: Candidate, now: Moment) -> State:
 
 
 def _cancel(state: State, tried: Candidate, now: Moment) -> State:
-    return dataclasses.replace(state, candidate=None, download=None)
+    return dataclasses.replace(state.with_candidate(None), download=None)
+
+
+def _unchanged(state: State, tried: Candidate, now: Moment) -> State:
+    return state
 
 
 def _resume(state: State, tried: Candidate, now: Moment) -> State:
@@ -108,7 +134,7 @@ def _fail_boot(state: State, tried: Candidate, now: Moment) -> State:
     """Keep why this boot failed. Only its first reason counts."""
     if any(boot.boot_id == now.boot_id for boot in tried.boots):
         return state
-    boots = (*tried.boots, Boot(now.boot_id, now.reason[:MAX_REASON], now.quiet))
+    boots = (*tried.boots, Boot(now.boot_id, now.reason[:MAX_REASON], now.quiet, now.last))
     return dataclasses.replace(state, candidate=dataclasses.replace(tried, boots=boots))
 
 
@@ -123,30 +149,49 @@ def _abandon(state: State, tried: Candidate, now: Moment) -> State:
 
 
 def _roll_back(state: State, tried: Candidate, now: Moment) -> State:
-    """Avoid the candidate from now on, and tell the server why."""
-    reason = failure_reason(tried, now.reason)
+    """Avoid the candidate, for good or for now, and tell the server why."""
+    version, reason = tried.version, failure_reason(tried, now.reason, now.judged)[:MAX_REASON]
     event = Event(
         _UPDATE_COMPLETE,
         _ERROR,
         errorcode=_ROLLBACK,
         previous_version=tried.previous_version,
         reason=reason,
-        error_version=tried.version,
+        error_version=version,
         log=now.log or None,
     )
-    state = dataclasses.replace(state.with_events(event), candidate=None)
-    avoided = {tried.version: Avoided(now.time, reason[:MAX_REASON])}
+    state, avoided = state.with_candidate(None), {version: Avoided(now.time, reason)}
     if tried.left_in:
-        return dataclasses.replace(state, held={**state.held, **avoided})
-    return dataclasses.replace(state, failed={**state.failed, **avoided})
+        return dataclasses.replace(state.with_events(event), held={**state.held, **avoided})
+    doubts = {}
+    if now.judged and now.judged.verdict is Verdict.INCONCLUSIVE:
+        attempt = state.inconclusive[version].attempts + 1 if version in state.inconclusive else 1
+        reason = f"{reason[: MAX_REASON - 20]} (attempt {attempt} of {max(attempt, MAX_ATTEMPTS)})"
+        event = dataclasses.replace(event, result=_DEFERRED, errorcode=_BACKOFF, reason=reason)
+        doubts = {version: Doubt(now.time, reason, attempt, tuple(now.judged.worse))}
+        outcome = Outcome(now.time, version, Verdict.INCONCLUSIVE, reason, attempt)
+    else:
+        state = dataclasses.replace(state, failed={**state.failed, **avoided})
+        outcome = Outcome(now.time, version, Verdict.BAD, reason)
+    return dataclasses.replace(state.with_events(event), outcome=outcome, inconclusive=doubts)
 
 
 def _forget(state: State, tried: Candidate, now: Moment) -> State:
     """Forget a staging or a rollback that was interrupted, which had put this version on hold."""
-    return dataclasses.replace(state.allowing(now.version), candidate=None)
+    return state.allowing(now.version).with_candidate(None)
 
 
 # --- What a transition changes in the boot loaders ----------------------------------------------
+
+
+def _arm_other(loaders: Loaders, running: str) -> None:
+    other = slot.other(running)
+    if loaders.staged(other).exists():  # an owner's rollback has its entry already
+        loaders.arm(other, loaders.staged(other), running)
+
+
+def _disarm_other(loaders: Loaders, running: str) -> None:
+    loaders.disarm(slot.other(running), running)
 
 
 def _give_up_other(loaders: Loaders, running: str) -> None:
@@ -172,10 +217,12 @@ class Transition:
 
 
 # A trigger that is not listed for a phase changes nothing. `stage` and `rollback` lead to STAGED,
-# and from there a reboot leads to ON_TRIAL.
+# and once the slot is armed, a reboot leads to ON_TRIAL.
 TRANSITIONS: Mapping[Phase, Mapping[Trigger, Transition]] = {
     Phase.COMMITTED: {},
     Phase.STAGED: {
+        Trigger.ARM: Transition(Phase.STAGED, _unchanged, _arm_other),
+        Trigger.DISARM: Transition(Phase.STAGED, _unchanged, _disarm_other),
         Trigger.CANCEL: Transition(Phase.COMMITTED, _cancel, _remove_other),
     },
     Phase.ON_TRIAL: {
@@ -191,7 +238,10 @@ TRANSITIONS: Mapping[Phase, Mapping[Trigger, Transition]] = {
     },
     Phase.ABANDONED: {},
     Phase.ROLLED_BACK: {
-        Trigger.START: Transition(Phase.COMMITTED, _roll_back, _give_up_other),
+        Trigger.VERDICT: Transition(Phase.COMMITTED, _roll_back, _give_up_other),
+    },
+    Phase.RETURNED: {
+        Trigger.VERDICT: Transition(Phase.COMMITTED, _roll_back, _give_up_other),
     },
     Phase.INTERRUPTED: {
         # The running slot may have been demoted for a version that was staged before.
@@ -201,9 +251,19 @@ TRANSITIONS: Mapping[Phase, Mapping[Trigger, Transition]] = {
 
 
 def phase_of(
-    candidate: Candidate | None, running_slot: str, entries: Mapping[str, Entry], boot_id: str
+    candidate: Candidate | None,
+    running_slot: str,
+    entries: Mapping[str, Entry],
+    boot_id: str,
+    *,
+    staged: bool = False,
+    compared: bool = False,
 ) -> Phase:
-    """Work out the phase from the recorded candidate and the boot loaders' entries."""
+    """Work out the phase from the recorded candidate and the boot loaders' entries.
+
+    ``staged`` is whether a boot image waits for its entry, and ``compared`` whether the conditions
+    before and during the trial are recorded.
+    """
     entry = entries.get(running_slot)
     counted = entry is not None and entry.left is not None
     if candidate is None:
@@ -217,24 +277,31 @@ def phase_of(
         return Phase.ABANDONED if candidate.left_in == boot_id else Phase.ON_TRIAL
     other = entries.get(candidate.slot)
     if other is None or other.left is None:
-        return Phase.INTERRUPTED
-    return Phase.STAGED if other.left > 0 else Phase.ROLLED_BACK
+        return Phase.STAGED if staged else Phase.INTERRUPTED
+    if other.left > 0:
+        return Phase.STAGED
+    return Phase.RETURNED if compared and not candidate.left_in else Phase.ROLLED_BACK
 
 
-def failure_reason(candidate: Candidate, panic: str = "") -> str:
+def failure_reason(candidate: Candidate, panic: str = "", judged: Judgement | None = None) -> str:
     """Say why a candidate was rolled back. ``panic`` is the cause of a kernel panic."""
     if candidate.left_in:
         return "rolled back by the owner during its trial"
-    if candidate.boots and candidate.boots[-1].last:
-        return f"{candidate.boots[-1].reason} (after a quiet update)"
+    if judged and judged.verdict is Verdict.INCONCLUSIVE:
+        return judged.sentence
     reasons = [boot.reason for boot in candidate.boots if boot.reason]
     if not reasons:
         finish = f"the health check did not finish in any of {TRIES} boots"
         return f"{finish}: {panic}" if panic else finish
-    boots = f"in all {len(reasons)} boots"
-    if len(reasons) < TRIES:
-        boots = f"in {len(reasons)} of {TRIES} boots; the health check did not finish in the others"
-    return f"{'; '.join(dict.fromkeys(reasons))} ({boots})"
+    text = listed(judged.worse) if judged else "; ".join(dict.fromkeys(reasons))
+    if candidate.boots[-1].last:
+        text += " (after a quiet update)"
+    elif len(reasons) >= TRIES:
+        text += f" (in all {len(reasons)} boots)"
+    elif not candidate.boots[-1].waited:
+        others = "the health check did not finish in the others"
+        text += f" (in {len(reasons)} of {TRIES} boots; {others})"
+    return judged.explain(text) if judged else text
 
 
 Report = Callable[[str], None]
@@ -252,26 +319,36 @@ class Trial:
     @property
     def phase(self) -> Phase:
         """Return the present phase."""
-        return self._phase_of(self._store.load().candidate)
+        return self._phase_of(self._store.load())
 
-    def _phase_of(self, candidate: Candidate | None) -> Phase:
-        entries = self._loaders.entries()
-        return phase_of(candidate, self.slot, entries, self._system.boot_id)
+    def _phase_of(self, state: State) -> Phase:
+        candidate, entries = state.candidate, self._loaders.entries()
+        staged = candidate is not None and self._loaders.staged(candidate.slot).exists()
+        compared, boot = bool(state.before and state.after), self._system.boot_id
+        return phase_of(candidate, self.slot, entries, boot, staged=staged, compared=compared)
 
-    def advance(self, trigger: Trigger, reason: str = "", log: str = "") -> bool:
+    def advance(
+        self,
+        trigger: Trigger,
+        reason: str = "",
+        log: str = "",
+        *,
+        judged: Judgement | None = None,
+        last: bool = False,
+    ) -> bool:
         """Make the transition that the trigger leads to; return False if it cannot be recorded.
 
         A power cut between the two steps is harmless. If the trial ends, it is recorded last, so
         that the transition is repeated. If it goes on, it is recorded first, so that no version
         ever boots without a record of its trial.
         """
-        candidate = self._store.load().candidate
-        transition = TRANSITIONS[self._phase_of(candidate)].get(trigger)
+        found = self._store.load()
+        candidate, transition = found.candidate, TRANSITIONS[self._phase_of(found)].get(trigger)
         if transition is None:
             return True
         system = self._system
         quiet = system.updated_quietly
-        now = Moment(self.version, system.boot_id, system.now(), reason, quiet, log)
+        now = Moment(self.version, system.boot_id, system.now(), reason, quiet, log, judged, last)
         # If the state file was lost during the trial, the trial is recorded again.
         lost = Candidate(self.version, self.slot, "", now.time, armed=True)
 
@@ -301,95 +378,49 @@ class Trial:
             return False
         return True
 
+    @property
+    def is_armed(self) -> bool:
+        """Return whether the staged version has a boot entry."""
+        return not self._loaders.staged(slot.other(self.slot)).exists()
+
+    def disarm(self) -> None:
+        """Remove the boot entry of a staged update. An owner's rollback keeps its entry."""
+        candidate = self._store.load().candidate
+        if candidate is not None and candidate.kind == "update":
+            self.advance(Trigger.DISARM)
+
     def settle(self) -> Phase:
         """Finish what an earlier boot left open; return the phase that it was in.
 
         The updater does this too: it may run before the health check, and must not install a
         version again that has just been rolled back.
         """
-        phase, candidate = self.phase, self._store.load().candidate
-        reason = log = ""
-        if phase is Phase.ROLLED_BACK and candidate is not None and not candidate.left_in:
-            from proa.machine.update import blackbox  # rarely needed
-
-            record = blackbox.read(self._system, candidate.time)
-            reason, log = record.cause, record.log
-        self.advance(Trigger.START, reason, log)
-        if phase is Phase.ROLLED_BACK and candidate is not None:
-            reason = failure_reason(candidate, reason)
-            self._report(f"{candidate.version} was rolled back to {self.version}: {reason}")
-        elif phase is Phase.INTERRUPTED:
+        phase = self.phase
+        if phase is Phase.ROLLED_BACK:
+            self.conclude(None)
+        else:
+            self.advance(Trigger.START)
+        if phase is Phase.INTERRUPTED:
             self._report("preparing the other slot was interrupted and starts again")
         return phase
 
-    def fail(self, reasons: tuple[str, ...]) -> Verdict:
-        """Record why this boot failed, and ask for a reboot if there is another version to run."""
-        reason = "; ".join(reasons)
-        self.advance(Trigger.UNHEALTHY, reason)
-        if self._system.updated_quietly:
-            self._loaders.fail(self.slot)
-        entries = self._loaders.entries()
-        if slot.other(self.slot) not in entries:
-            self._report(f"{self.version} is unhealthy: {reason}; there is no other version to run")
-            return Verdict(self.version, Phase.ON_TRIAL, reasons)
-        tries = entries[self.slot].left if self.slot in entries else 0
-        consequence = f"{tries} tries left" if tries else "rolling back"
-        self._report(f"{self.version} is unhealthy: {reason}; rebooting ({consequence})")
-        return Verdict(self.version, Phase.ON_TRIAL, reasons, reboot=True)
+    def conclude(self, judged: Judgement | None) -> None:
+        """End the trial of a version that was rolled back. Without a judgement, it is bad."""
+        from proa.machine.update import blackbox  # rarely needed
+
+        candidate = self._store.load().candidate
+        if candidate is None:
+            return
+        record = blackbox.Record("", "")
+        if not candidate.left_in:
+            record = blackbox.read(self._system, candidate.time)
+        self.advance(Trigger.VERDICT, record.cause, record.log, judged=judged)
+        reason = failure_reason(candidate, record.cause, judged)
+        self._report(f"{candidate.version} was rolled back to {self.version}: {reason}")
 
 
-@dataclass(frozen=True)
-class Verdict:
-    """The result of a health check: ``reasons`` say what is wrong.
-
-    With ``reboot``, the caller must reboot the machine.
-    """
-
-    version: str
-    phase: Phase
-    reasons: tuple[str, ...] = ()
-    reboot: bool = False
-
-
-def at_boot(system: System, report: Report) -> Verdict:
-    """Check the health of this boot. If its version is on trial, commit it or end the boot."""
-    trial, config = Trial(system, report), settings.read(system)
-    version, phase = trial.version, trial.settle()
-    if phase is Phase.ON_TRIAL:
-        report(f"{version} is on trial in slot {trial.slot}")
-    limit = max(config.health_timeout - 60 - system.uptime, 30)
-    reasons = tuple(health.problems(observe.settle(system, None, limit, report)).values())
-    checked = Health(system.now(), system.boot_id, version, reasons)
-    trial.record(lambda state: dataclasses.replace(state, health=checked))
-    if phase is not Phase.ON_TRIAL:
-        return Verdict(version, phase, reasons)
-    if reasons:
-        return trial.fail(reasons)
-    # If the disk is full, only the boot loaders can record the result.
-    if not (system.updated_quietly and trial.advance(Trigger.HEALTHY_QUIETLY)):
-        trial.advance(Trigger.HEALTHY)
-    system.run(["systemctl", "stop", "--no-block", "proa-trial.service"], 60)
-    report(f"{version} is healthy and committed")
-    return Verdict(version, Phase.COMMITTED)
-
-
-def at_deadline(system: System, report: Report) -> Verdict:
-    """End a boot that is still on trial when its time is up."""
-    trial = Trial(system, report)
-    if (phase := trial.phase) is not Phase.ON_TRIAL:
-        return Verdict(trial.version, phase)
-    return trial.fail((f"the health check did not finish within {system.uptime / 60:.0f} min",))
-
-
-def at_shutdown(system: System, report: Report) -> Verdict:
-    """Return the try of this boot if the owner reboots before the health check has finished."""
-    candidate = Store(system).load().candidate
-    if candidate is None:  # without looking at /boot: it cannot be mounted during a shutdown
-        return Verdict(str(running(system).version), Phase.COMMITTED)
-    trial = Trial(system, report)
-    if (phase := trial.phase) is Phase.ON_TRIAL:
-        failed = any(boot.boot_id == system.boot_id for boot in candidate.boots)
-        # Limited, because a version may reboot by itself before each health check.
-        if not failed and candidate.given_back < TRIES and trial.advance(Trigger.SHUTDOWN):
-            report(f"{trial.version} is still on trial; this boot does not count as a try")
-    return Verdict(trial.version, phase)
+def expect_reboot(system: System) -> None:
+    """Let the owner's next reboot prepare a trial."""
+    # The unit comes after all services only for the shutdown.
+    mode = "--job-mode=ignore-dependencies"
+    system.run(["systemctl", "start", mode, "proa-staged.service"], 60)

@@ -15,7 +15,6 @@ from proa.machine.cluster import access
 from proa.machine.cluster.etcd import Unavailable
 from proa.machine.reboot import manager, service
 from proa.machine.reboot.gates import Reboot
-from proa.machine.reboot.lock import Failure
 from proa.machine.reboot.service import Permission
 from proa.machine.system.machine import Completed
 from proa.machine.update.settings import Config, read
@@ -38,7 +37,7 @@ def machine(tmp_path: Path) -> Machine:
     """A machine on which 1.1.0 is staged."""
     machine = Machine(tmp_path, "uefi", make_release("1.0.0"))
     image = make_release("1.1.0").content[manifest.UKI]
-    (tmp_path / "boot/EFI/Linux/proa-b+3.efi").write_bytes(image)
+    (tmp_path / "boot/proa/staged-b.efi").write_bytes(image)
     candidate = Candidate("1.1.0", "b", "1.0.0", machine.now, armed=True)
     Store(machine.system()).update(candidate=candidate, check=Check(machine.now, 0, "staged"))
     return machine
@@ -63,6 +62,22 @@ def test_a_machine_that_nobody_uses_reboots_at_once(machine: Machine) -> None:
     assert machine.reboot_pending
     step(machine)
     assert machine.restarting
+
+
+def test_a_version_has_no_boot_entry_after_a_reboot_that_systemd_rejects(machine, monkeypatch):
+    seen = []
+    monkeypatch.setattr(manager, "now", lambda *_, **__: seen.extend(machine.esp()))
+    assert step(machine) == "systemd does not reboot the machine"
+    assert "EFI/Linux/proa-b+3.efi" in seen
+    machine.power_cut()
+    assert machine.boot().version == "1.0.0"
+
+
+def test_a_machine_does_not_reboot_while_a_configuration_is_on_trial(machine):
+    path = machine.system().path(service.MANIFEST)
+    path.parent.mkdir()
+    path.touch()
+    assert step(machine) == "a configuration is on trial"
 
 
 def test_users_and_programs_get_five_minutes(machine: Machine) -> None:
@@ -220,9 +235,6 @@ class Recorder:
         assert keep
         self.calls.append((ticket, reboot.next))
 
-    async def report(self, failure: Failure) -> None:
-        self.calls.append(("", failure))
-
     async def give_back(self, ticket: str) -> None:
         if not self.is_up:
             self.is_up = True
@@ -255,9 +267,7 @@ def test_the_permission_is_returned_when_the_machine_is_healthy(
     machine.failed_units = ""
     assert step(machine) == "cannot ask other machines: no leader"
     assert step(machine) == ""
-    failure = Failure("1.1.0", "port 80 does not answer")
-    assert lock.calls[0] == ("", failure)
-    assert lock.calls[1] == ("t", "unit web.service failed")
+    assert lock.calls[0] == ("t", "unit web.service failed")
     assert lock.calls[-1] == ("t", None)
     assert not manager.is_active(machine.system())
 

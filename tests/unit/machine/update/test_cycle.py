@@ -24,7 +24,7 @@ from proa.machine.boot import Loaders
 from proa.machine.commands import status
 from proa.machine.system import http
 from proa.machine.system.errors import Code, MachineError
-from proa.machine.update import stage, trial
+from proa.machine.update import judging, stage, trial
 from proa.machine.update.rollback import rollback
 from proa.machine.update.state import Store
 from support.machine import Firmware, Machine, Nature, PowerCut, Release, make_release
@@ -80,6 +80,53 @@ def put(machine: Machine, release: Release) -> None:
         lambda done, size: None,
         lambda line: None,
     ).run()
+
+
+def put_and_shut_down(machine, release):
+    put(machine, release)
+    machine.shut_down()
+
+
+@pytest.mark.parametrize("firmware", FIRMWARES)
+@pytest.mark.parametrize("version", ["1.0.0", "3.0.0"])
+@pytest.mark.parametrize("cancelled_reboot", [False, True])
+def test_a_reboot_starts_a_staged_version_but_a_power_cut_does_not(
+    tmp_path, firmware, version, cancelled_reboot
+):
+    machine = Machine(tmp_path, firmware, make_release("2.0.0"))
+    put(machine, make_release(version))
+    if cancelled_reboot:
+        machine.shut_down()
+        trial.Trial(machine.system()).disarm()
+    for _ in range(2):
+        machine.power_cut()
+        machine.boot_until_stable()
+        assert machine.running.version == "2.0.0"
+        assert status.gather(machine.system()).staged.version == version
+    machine.boot_until_stable()
+    assert machine.running.version == version
+
+
+@pytest.mark.parametrize("crash", [False, True])
+def test_what_breaks_long_after_a_quiet_update_does_not_undo_it(tmp_path, crash):
+    machine = Machine(tmp_path, "uefi", make_release("1.0.0"))
+    put(machine, make_release("1.1.0"))
+    machine.switch()
+    machine.check_health()
+    machine.failed_units = "backup.service loaded failed failed Backup\n"
+    if crash:
+        machine.power_cut()
+    machine.boot_until_stable()
+    assert machine.running.version == "1.1.0"
+
+
+def test_without_a_record_every_failed_unit_counts(tmp_path):
+    machine = Machine(tmp_path, "uefi", make_release("1.0.0"))
+    machine.failed_units = "backup.service loaded failed failed Backup\n"
+    put_and_shut_down(machine, make_release("1.1.0"))
+    Store(machine.system()).update(before="")
+    machine.boot_until_stable()
+    assert "1.1.0" in Store(machine.system()).load().failed
 
 
 @pytest.mark.parametrize("firmware", FIRMWARES)
@@ -197,14 +244,14 @@ def test_a_reboot_before_the_health_check_costs_no_try_three_times(
     versions = []
     for _ in range(7):
         versions.append(machine.boot().version)
-        trial.at_shutdown(machine.system(), lambda line: None)
+        judging.at_shutdown(machine.system(), lambda line: None)
     assert versions == ["1.1.0"] * 6 + ["1.0.0"]
 
 
 def test_a_committed_machine_shuts_down_without_its_boot_partition(tmp_path: Path) -> None:
     machine = _prepared(tmp_path, "uefi")
     shutil.rmtree(machine.system().esp)
-    verdict = trial.at_shutdown(machine.system(), lambda line: None)
+    verdict = judging.at_shutdown(machine.system(), lambda line: None)
     assert verdict.phase is trial.Phase.COMMITTED
 
 
@@ -218,7 +265,7 @@ def test_a_reboot_after_a_failed_health_check_costs_a_try(
     for _ in range(4):
         versions.append(machine.boot().version)
         machine.check_health()
-        trial.at_shutdown(machine.system(), lambda line: None)
+        judging.at_shutdown(machine.system(), lambda line: None)
     assert versions == ["1.1.0"] * 3 + ["1.0.0"]
 
 
@@ -228,12 +275,12 @@ def test_a_health_check_that_takes_too_long_has_failed(tmp_path: Path, firmware:
     put(machine, make_release("1.1.0"))
     for _ in range(3):
         assert machine.boot().version == "1.1.0"
-        assert trial.at_deadline(machine.system(), lambda line: None).reboot
+        assert judging.at_deadline(machine.system(), lambda line: None).reboot
     machine.boot_until_stable()
     assert machine.running.version == "1.0.0"
     reason = Store(machine.system()).load().failed["1.1.0"].reason
     assert "the health check did not finish within" in reason
-    assert not trial.at_deadline(machine.system(), lambda line: None).reboot
+    assert not judging.at_deadline(machine.system(), lambda line: None).reboot
 
 
 @pytest.mark.parametrize("firmware", FIRMWARES)
@@ -330,13 +377,13 @@ def test_a_failed_version_is_recorded_despite_a_power_cut(
     """A version is recorded before it can boot, so that it is not installed again."""
     machine = _prepared(tmp_path / "machine", firmware)
     restore = machine.save(tmp_path / "kept")
-    put(machine, make_release("3.0.0", "dies"))
+    put_and_shut_down(machine, make_release("3.0.0", "dies"))
     tried = 0
     for cut_at in range(1, machine.files.steps + 1):
         restore()
         boots, machine.files.cut_at = machine.boots, cut_at
         with pytest.raises(PowerCut):
-            put(machine, make_release("3.0.0", "dies"))
+            put_and_shut_down(machine, make_release("3.0.0", "dies"))
         machine.power_cut(_fate(fate, cut_at))
         machine.boot_until_stable()
         assert machine.running.version == "2.0.0"
@@ -354,8 +401,8 @@ def _fate(name: str, seed: int) -> Callable[[], bool]:
 
 
 ACTS: dict[str, tuple[Callable[[Machine], object], str]] = {
-    "update": (lambda m: put(m, make_release("3.0.0")), "3.0.0"),
-    "downgrade": (lambda m: put(m, make_release("1.5.0")), "1.5.0"),
+    "update": (lambda m: put_and_shut_down(m, make_release("3.0.0")), "3.0.0"),
+    "downgrade": (lambda m: put_and_shut_down(m, make_release("1.5.0")), "1.5.0"),
     "rollback": (lambda m: rollback(m.system()), "1.0.0"),
 }
 
@@ -397,7 +444,7 @@ def test_the_next_update_is_possible_after_a_power_cut_while_a_staged_version_is
 ) -> None:
     """The running slot was demoted for the staged version, which is older."""
     machine = _prepared(tmp_path / "machine", firmware)
-    put(machine, make_release("1.5.0"))
+    put_and_shut_down(machine, make_release("1.5.0"))
     machine.files.settle()
     restore = machine.save(tmp_path / "kept")
     for cut_at in range(1, 12):
@@ -449,8 +496,8 @@ def test_a_rollback_ends_the_trial(tmp_path: Path, firmware: Firmware, checked: 
     assert rollback(machine.system()) == "1.0.0"
     if checked:
         assert not machine.check_health().reboot
-        assert not trial.at_deadline(machine.system(), lambda line: None).reboot
-    trial.at_shutdown(machine.system(), lambda line: None)
+        assert not judging.at_deadline(machine.system(), lambda line: None).reboot
+    judging.at_shutdown(machine.system(), lambda line: None)
     machine.boot_until_stable()
     assert machine.running.version == "1.0.0"
     state = Store(machine.system()).load()
@@ -548,7 +595,7 @@ class Life(RuleBasedStateMachine):
 
     @rule()
     def restart(self) -> None:
-        trial.at_shutdown(self.machine.system(), lambda line: None)
+        judging.at_shutdown(self.machine.system(), lambda line: None)
         self.machine.boot()
 
     @rule()

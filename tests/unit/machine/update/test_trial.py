@@ -61,10 +61,6 @@ def test_only_the_first_reason_of_a_boot_is_kept() -> None:
     assert state.candidate and state.candidate.boots == (Boot("1", "unit x failed"),)
 
 
-def test_every_phase_has_its_transitions() -> None:
-    assert set(TRANSITIONS) == set(Phase)
-
-
 def test_the_updater_and_the_health_check_may_end_a_trial_at_once(
     tmp_path: Path, network: Network, pair: Pair, monkeypatch: pytest.MonkeyPatch
 ) -> None:

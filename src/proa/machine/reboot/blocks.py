@@ -1,0 +1,88 @@
+"""Share the verdicts on versions in a cluster, so that a group does not start a bad one."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Mapping
+
+from proa.machine.cluster import access, services
+from proa.machine.cluster.etcd import Entry, Etcd, EtcdError
+from proa.machine.reboot import turns
+from proa.machine.system.errors import MachineError
+from proa.machine.system.machine import System
+from proa.machine.update import settings
+from proa.machine.update.state import Outcome
+from proa.wire.health import MAX_INCONCLUSIVE, Verdict
+from proa.wire.version import VersionError, parse
+
+_SECONDS = 15
+
+Changes = Mapping[str, Mapping[str, object] | None]
+"""New documents by key. None deletes a key."""
+
+
+def after_outcome(entries: Mapping[str, Entry], group: str, name: str, result: Outcome) -> Changes:
+    """Return what the verdict of the machine ``name`` changes. Repeating this is harmless."""
+    failed = f"{turns.scope(group)}failed/{result.version}"
+    prefix = f"{turns.scope(group)}inconclusive/{result.version}/"
+    doubts = {key for key in entries if key.startswith(prefix)}
+    document = {"machine": name, "reason": result.sentence}
+    if result.verdict == Verdict.BAD:
+        return {failed: document}
+    if result.verdict == Verdict.GOOD:
+        block = entries[failed].document if failed in entries else {}
+        ends = block.get("machine") == name or block.get("inconclusive")
+        return dict.fromkeys([*doubts, failed] if ends else doubts)
+    mine = f"{prefix}{name}/{result.attempt}"
+    if failed in entries or len(doubts | {mine}) < MAX_INCONCLUSIVE:
+        return {mine: document}
+    return {mine: document, failed: {**document, "inconclusive": True}}
+
+
+def after_offer(entries: Mapping[str, Entry], group: str, version: str) -> Changes:
+    """Mark the failures of older versions as replaced. They count if one is offered again."""
+    prefix, changes = f"{turns.scope(group)}failed/", {}
+    for key, entry in entries.items():
+        with contextlib.suppress(VersionError):
+            failed, offered = parse(key.removeprefix(prefix)), parse(version)
+            if failed <= offered and bool(entry.document.get("replaced")) != (failed < offered):
+                changes[key] = {**entry.document, "replaced": failed < offered}
+    return changes
+
+
+async def exchange(system: System, version: str, result: Outcome | None = None) -> str | None:
+    """Return why this machine must not start a version, or "", or None if no cluster answers.
+
+    The cluster also gets this machine's ``result`` with that version.
+    """
+    group = settings.read(system).group
+    try:
+        found = access.find(system)
+        with contextlib.closing(Etcd(found.urls, found.context)) as etcd:
+            async with asyncio.timeout(_SECONDS):
+                entries, _ = await etcd.entries(turns.scope(group))
+                for key, marked in after_offer(entries, group, version).items():
+                    await etcd.replace(key, json.dumps(marked), entries[key].changed)
+                changes = after_outcome(entries, group, found.name, result) if result else {}
+                for key, document in changes.items():
+                    await (etcd.put(key, json.dumps(document)) if document else etcd.delete(key))
+    except (EtcdError, MachineError, OSError):
+        return None
+    return turns.failure(entries, group, version, found.name)
+
+
+async def wait_until_spared(system: System, seconds: float) -> None:
+    """Wait until the services of the cluster can spare this machine, as long as it answers."""
+    with contextlib.suppress(EtcdError, MachineError, OSError):
+        found = access.find(system)
+        with contextlib.closing(Etcd(found.urls, found.context)) as etcd:
+            async with asyncio.timeout(seconds):
+                while True:
+                    started = turns.places((await etcd.entries(turns.STARTED))[0], turns.STARTED)
+                    instances, _ = await etcd.entries(services.SERVICES)
+                    down = {place.name for place in started}
+                    if not any(turns.missed_services(instances, found.name, down)):
+                        return
+                    await asyncio.sleep(2)

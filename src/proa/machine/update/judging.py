@@ -1,0 +1,192 @@
+"""Check the health of a boot, and move the trial on: the program of ``proa-health.service``."""
+
+from __future__ import annotations
+
+import dataclasses
+from dataclasses import dataclass
+
+from proa.machine.boot import TRIES, Loaders, slot
+from proa.machine.health import checks, observe
+from proa.machine.system.machine import System, running
+from proa.machine.update import settings
+from proa.machine.update.state import Health, Store
+from proa.machine.update.trial import Phase, Report, Trial, Trigger, expect_reboot
+from proa.wire import health
+from proa.wire.health import Condition, Judgement
+
+_UNTIL = "/run/proa/health-until"
+"""The uptime at which the health check stops waiting."""
+_TIMER_SECONDS = 600  # as in proa-trial-deadline.timer
+_LAST_CHECKS_SECONDS = 300
+_RETRY_SECONDS = 15
+"""A problem that has lasted longer than this is not worth another boot."""
+
+
+@dataclass(frozen=True)
+class Result:
+    """The result of a health check: ``reasons`` say what is wrong.
+
+    With ``reboot``, the caller must reboot the machine.
+    """
+
+    version: str
+    phase: Phase
+    reasons: tuple[str, ...] = ()
+    reboot: bool = False
+    committed: bool = False
+
+
+def at_boot(system: System, report: Report) -> Result:
+    """Check the health of this boot. If its version is on trial, commit it or end the boot."""
+    trial = Trial(system, report)
+    return _check(system, trial, report, settings.read(system).health_timeout)
+
+
+def _check(system: System, trial: Trial, report: Report, seconds: float) -> Result:
+    phase = trial.settle()
+    if phase is Phase.ON_TRIAL:
+        report(f"{trial.version} is on trial in slot {trial.slot}")
+        result = _judge_new(system, trial, report, seconds)
+    elif phase is Phase.RETURNED:
+        result = _judge_old(system, trial, report, seconds)
+    else:
+        if phase is Phase.STAGED:
+            trial.disarm()  # the reboot that it was armed for has not started it
+            expect_reboot(system)
+        found = observe.settle(system, None, seconds, report)
+        result = Result(trial.version, phase, save(system, trial, found))
+    outcome = Store(system).load().outcome
+    if outcome and not outcome.shared and not result.reboot:
+        system.run(["systemctl", "start", "--no-block", "proa-reboot.service"], 60)  # reports it
+    return result
+
+
+def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> Result:
+    state, started = Store(system).load(), system.uptime
+    before = health.load(state.before)
+    if before is None and state.candidate and state.candidate.passed_in:
+        # The first boot after a quiet update, and after a crash. The version has run well, maybe
+        # for weeks, so only what a boot adds can count against it.
+        essential = {"network", *(f"unit {name}" for name in checks.SERVICES)}
+        after = _settled(system, None, seconds, report)
+        before = {part: one for part, one in after.items() if part not in essential}
+    else:
+        after = _settled(system, before, seconds, report)
+    save(system, trial, after)
+    judged = health.judge(before, after)
+    if judged.worse:
+        trial.record(lambda state: dataclasses.replace(state, after=health.dump(after)))
+        waited = any(part in (before or {}) for part in judged.worse)
+        last = waited and (not seconds or system.uptime - started >= _RETRY_SECONDS)
+        return _fail(system, trial, tuple(judged.worse.values()), report, last=last)
+    # If the disk is full, only the boot loaders can record the result.
+    if system.updated_quietly and trial.advance(Trigger.HEALTHY_QUIETLY, judged=judged):
+        expect_reboot(system)
+    else:
+        trial.advance(Trigger.HEALTHY, judged=judged)
+    system.run(["systemctl", "stop", "--no-block", "proa-trial.service"], 60)
+    good = f"committed: {judged.sentence}" if judged.already else "healthy and committed"
+    report(f"{trial.version} is {good}")
+    return Result(trial.version, Phase.COMMITTED, committed=True)
+
+
+def _judge_old(system: System, trial: Trial, report: Report, seconds: float) -> Result:
+    """Find out whether the rollback has solved the problems of the new version."""
+    state = Store(system).load()
+    before, after = health.load(state.before), health.load(state.after)
+    returned = _settled(system, before, seconds, report, returned=True)
+    judged: Judgement | None = None
+    if after is not None:
+        judged = health.judge(before, after, returned)
+    trial.conclude(judged)
+    return Result(trial.version, Phase.ROLLED_BACK, save(system, trial, returned))
+
+
+def _settled(
+    system: System,
+    before: Condition | None,
+    seconds: float,
+    report: Report,
+    *,
+    returned: bool = False,
+) -> Condition:
+    from proa.machine.health import workload  # not at every boot
+    from proa.machine.update.probe import Probe
+
+    seconds = seconds and max(seconds, workload.longest_start(system))
+    system.run_dir.mkdir(parents=True, exist_ok=True)
+    system.path(_UNTIL).write_text(str(system.uptime + seconds))
+    probe = Probe(system, before or {})
+    return observe.settle(system, before, seconds, report, returned=returned, more=probe)
+
+
+def seconds_left(system: System) -> float | None:
+    """Return how long the health check of a trial still waits, or None if it has not begun."""
+    until = system.text(_UNTIL)
+    return float(until) - system.uptime if until else None
+
+
+def save(system: System, trial: Trial, condition: Condition) -> tuple[str, ...]:
+    """Save the problems of this machine for `proactl status`, and return them."""
+    found = health.problems(condition)
+    reasons = tuple(found.values())
+    checked = Health(system.now(), system.boot_id, trial.version, reasons, tuple(found))
+    trial.record(lambda state: dataclasses.replace(state, health=checked))
+    return reasons
+
+
+def _fail(
+    system: System, trial: Trial, reasons: tuple[str, ...], report: Report, *, last: bool = False
+) -> Result:
+    """Record why this boot failed, and ask for a reboot if there is another version to run."""
+    reason, loaders = "; ".join(reasons), Loaders(system)
+    trial.advance(Trigger.UNHEALTHY, reason, last=last)
+    if last or system.updated_quietly:
+        loaders.fail(trial.slot)
+    entries = loaders.entries()
+    if slot.other(trial.slot) not in entries:
+        report(f"{trial.version} is unhealthy: {reason}; there is no other version to run")
+        return Result(trial.version, Phase.ON_TRIAL, reasons)
+    tries = entries[trial.slot].left if trial.slot in entries else 0
+    consequence = f"{tries} tries left" if tries else "rolling back"
+    report(f"{trial.version} is unhealthy: {reason}; rebooting ({consequence})")
+    return Result(trial.version, Phase.ON_TRIAL, reasons, reboot=True)
+
+
+def at_deadline(system: System, report: Report) -> Result:
+    """End a trial whose health check does not begin, or does not finish."""
+    trial = Trial(system, report)
+    timeout = max(settings.read(system).health_timeout, _TIMER_SECONDS)
+    end = system.uptime - _TIMER_SECONDS + timeout
+    while (phase := trial.phase) in (Phase.ON_TRIAL, Phase.RETURNED):
+        left = seconds_left(system)
+        if (end - system.uptime if left is None else left + _LAST_CHECKS_SECONDS) > 0:
+            system.sleep(10)
+        elif phase is Phase.RETURNED or (left is None and _waits_for_unit(system)):
+            return _check(system, trial, report, 0)
+        else:
+            reason = f"the health check did not finish within {timeout / 60:.0f} min"
+            return _fail(system, trial, (reason,), report)
+    return Result(trial.version, phase)
+
+
+def _waits_for_unit(system: System) -> bool:
+    """Return whether a unit holds up the boot, and a record can tell whether it did so before."""
+    from proa.machine.health import workload
+
+    found = workload.observe(system).values() if Store(system).load().before else ()
+    return any(one.problem.startswith(workload.HOLDS_UP) for one in found)
+
+
+def at_shutdown(system: System, report: Report) -> Result:
+    """Return the try of this boot if the owner reboots before the health check has finished."""
+    candidate = Store(system).load().candidate
+    if candidate is None:  # without looking at /boot: it cannot be mounted during a shutdown
+        return Result(str(running(system).version), Phase.COMMITTED)
+    trial = Trial(system, report)
+    if (phase := trial.phase) is Phase.ON_TRIAL:
+        failed = any(boot.boot_id == system.boot_id for boot in candidate.boots)
+        # Limited, because a version may reboot by itself before each health check.
+        if not failed and candidate.given_back < TRIES and trial.advance(Trigger.SHUTDOWN):
+            report(f"{trial.version} is still on trial; this boot does not count as a try")
+    return Result(trial.version, phase)

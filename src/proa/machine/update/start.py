@@ -1,0 +1,103 @@
+"""Let a staged version start with the reboot that is about to begin, or unstage it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Sequence
+
+from proa.machine.health import observe
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import UNCONFINED, Completed, System, running
+from proa.machine.update import plan, probe, progress, settings
+from proa.machine.update.server import Offer, Server
+from proa.machine.update.state import Blocked, Event, Store
+from proa.machine.update.trial import Phase, Report, Trial, Trigger
+from proa.wire import health
+from proa.wire.health import Condition, Finding, State
+from proa.wire.omaha import EventResult, EventType
+
+AskCluster = Callable[[str], str | None]
+"""Returns why the group must not start a version, or "", or None if no cluster answers."""
+
+
+def arm(system: System, condition: Condition, *, reachable: bool) -> None:
+    """Record the condition of this machine, and give the staged version a boot entry.
+
+    ``reachable`` is whether the update server has just answered.
+    """
+    store, before = Store(system), dict(condition)
+    masked = system.run(["systemctl", "is-enabled", probe.UNIT], 60).output.startswith("masked")
+    if settings.read(system).server != settings.DISABLED and not masked:
+        before |= {part: one for part, one in probe.prerequisites(system).items() if one.is_up}
+        down = probe.finding(State.UNREACHABLE, "the update server does not answer")
+        before[probe.PART] = Finding(State.HEALTHY) if reachable else down
+    state = store.load()
+    if state.candidate and (doubt := state.inconclusive.get(state.candidate.version)):
+        # What an earlier attempt may have broken must not count as "already broken".
+        for part in health.problems(before).keys() & set(doubt.parts):
+            before[part] = Finding(State.HEALTHY, role=before[part].role)
+    store.reserve()
+    store.update(before=health.dump(before), after="")
+    if not Trial(system).advance(Trigger.ARM):
+        raise MachineError(Code.NO_ROOM, f"cannot write {store.path}")
+
+
+def blocked(offer: Offer | None, ask_cluster: AskCluster) -> str:
+    """Return why the group must not start the offered version, or "". A cluster decides itself."""
+    if offer is None:
+        return ""
+    reason = ask_cluster(str(offer.version))
+    return offer.blocked if reason is None else reason
+
+
+def review(system: System, offered: str, block: str, report: Report) -> bool:
+    """Unstage a version that this machine would not stage now; return whether it did.
+
+    ``block`` is why the group must not start the version that is ``offered``. The caller holds the
+    updater's lock.
+    """
+    store, trial = Store(system), Trial(system, report)
+    staged = store.load().candidate if trial.phase is Phase.STAGED else None
+    reason = plan.why_unstage(staged, offered, block) if staged else ""
+    if staged and reason:
+        trial.advance(Trigger.CANCEL)
+        report(f"{staged.version} is no longer staged: {reason}")
+        event = Event(EventType.UPDATE_COMPLETE, EventResult.CANCELLED, reason=reason)
+        store.change(lambda state: state.with_events(event))
+    store.update(blocked=Blocked(offered, block) if block and (reason or not staged) else None)
+    return bool(reason)
+
+
+def at_reboot(system: System, ask_cluster: AskCluster, report: Report) -> None:
+    """Prepare the trial that the owner's reboot begins. No service has stopped yet."""
+    system = _without_units(system)
+    store, trial = Store(system), Trial(system, report)
+    candidate = store.load().candidate
+    if candidate is None:
+        return
+    if candidate.passed_in == system.boot_id:
+        store.update(before=health.dump(observe.condition(system)))
+    elif trial.phase is Phase.STAGED and not (trial.is_armed and store.load().before):
+        server = Server(system, settings.read(system), running(system), probe.PATIENCE)
+        with progress.lock(system, seconds=30):
+            try:
+                offer, reachable = server.check(store), True
+                offered, block = str(offer.version) if offer else "", blocked(offer, ask_cluster)
+            except MachineError:
+                offered, reachable = candidate.version, False
+                block = ask_cluster(offered) or ""
+            if review(system, offered, block, report):
+                server.deliver(store)
+            else:
+                arm(system, observe.condition(system), reachable=reachable)
+                report(f"{candidate.version} starts with this reboot")
+
+
+def _without_units(system: System) -> System:
+    """Return a system that runs the owner's checks directly: no unit starts during a shutdown."""
+
+    def run(command: Sequence[str], seconds: float) -> Completed:
+        in_unit = tuple(command[: len(UNCONFINED)]) == UNCONFINED
+        return system.run(command[command.index("--") + 1 :] if in_unit else command, seconds)
+
+    return dataclasses.replace(system, run=run)

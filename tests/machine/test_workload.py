@@ -1,0 +1,145 @@
+"""A machine that has been in use judges a version by its real units and containers.
+
+The tests share one machine in systemd-nspawn, and each needs those before it.
+"""
+
+import json
+
+import pytest
+
+from proa import paths
+from proa.lab import machine, releases, site, tour, up
+from proa.lab.emulator import Emulator
+from proa.lab.qemu import Firmware
+from proa.wire import health
+
+pytestmark = pytest.mark.machine
+
+# Programs that call /srv/works fail with the versions that /srv/broken matches.
+WORKLOAD = r"""
+mkdir -p /srv /etc/proa/services; cd /srv; echo none >broken
+echo '! grep -q "IMAGE_VERSION=.*$(cat /srv/broken)" /usr/lib/os-release' >works
+sh='--stop-signal=KILL -v /srv:/srv -v /usr/lib/os-release:/usr/lib/os-release hello /bin/sh -c'
+sh="-v /srv/busybox:/bin/sh $sh"
+docker cp hello:/bin/busybox busybox
+serve='sh /srv/works && exec sleep 9999'
+unit() {
+    name=$1; shift
+    printf '%s\n' [Unit] After=docker.service [Install] WantedBy=multi-user.target [Service] "$@" \
+        >/etc/systemd/system/$name.service
+    systemctl enable --now $name || true
+}
+docker run -d --name policy --restart=unless-stopped $sh "$serve"
+docker run -d --name checked --restart=always --health-cmd='sh /srv/works' --health-interval=2s \
+    $sh 'sleep 9999'
+docker run -d --name late --restart=always $sh "$serve; sleep 3"
+unit attached Restart=always RestartSec=3 KillMode=none "ExecStop=-docker rm -f attached" \
+    "ExecStart=docker run --rm --name attached $sh '$serve'"
+unit detached Type=oneshot RemainAfterExit=yes "ExecStartPre=-docker rm -f detached" \
+    "ExecStart=docker run -d --rm --name detached $sh '$serve'"
+printf 'PORT=80\nCHECK="sh /srv/works"\n' >/etc/proa/services/api
+printf '#!/bin/sh\nsh /srv/works\n' >/etc/proa/health.d/own; chmod +x /etc/proa/health.d/own
+
+# None of these may count against a version.
+docker run -d --name by-hand $sh 'sleep 9999'
+docker run -d --name looping --restart=always $sh false
+docker run -d --name stopped --restart=unless-stopped $sh 'sleep 9999'; docker stop stopped
+docker run -d --name database --restart=always --tmpfs /run --health-cmd='ls /run/ready' \
+    --health-interval=2s $sh 'sleep 25; touch /run/ready; sleep 9999'
+unit job "ExecStart=sh -c '[ -e /srv/done ] || { touch /srv/done; sleep 9999; }'"
+unit backup Type=oneshot ExecStart=false
+until docker ps | grep -q '(healthy).*database'; do sleep 1; done
+echo HEALTH_TIMEOUT=60 >>/etc/proa/update.conf
+"""
+BREAKABLE = {
+    *("container policy", "container checked", "container late", "container detached"),
+    *("unit attached.service", "service api", "check own"),
+}
+
+
+@pytest.fixture(scope="module")
+def used():
+    with tour.stage(paths.cache_dir(), keep=False) as stage:
+        releases.make_keys(stage.site)
+        for version in ("1.0.0", "1.1.0"):
+            tour.build(stage, version)
+            up.publish(stage.site, version, deltas=0)
+        stage.server_port, log = site.server_port(), stage.site.home / "server.log"
+        stage.server = stage.site.serve(port=stage.server_port, log=log, die_with_parent=True)
+        tour.boot_new(stage, "web-1", Firmware.BIOS)
+        stage.run(tour.STOP_TIMER)
+        tour.container(stage)
+        stage.shell.run("sudo sh -e", stdin=WORKLOAD.encode(), timeout=300)
+        yield stage
+
+
+@pytest.fixture(autouse=True)
+def _log(used):
+    yield
+    print(used.run("sudo journalctl -n 50 -t proactl -t before-reboot -t reboot; proactl status"))
+
+
+def update(used, *options):
+    used.run(f"{tour.STOP_TIMER} sudo proactl update {' '.join(options)}")
+    assert used.status()["staged"]["version"] == "1.1.0"
+
+
+def reported(used):
+    used.run("while systemctl is-active --quiet proa-reboot; do sleep 0.5; done")
+    return used.server_record()["verdict"]
+
+
+def test_a_power_cut_does_not_start_a_staged_version(used):
+    update(used)
+    before = machine.boot_id(used.shell)
+    used.shell.close()
+    used.machine.cut_power()
+    used.machine.start(Emulator.from_cache(used.site.cache, print), die_with_parent=True)
+    assert tour.wait_for_commit(used, "1.0.0", before)["staged"]["version"] == "1.1.0"
+
+
+def test_a_reboot_does_not_start_a_version_that_is_no_longer_offered(used):
+    used.run(tour.STOP_TIMER)
+    used.site.proa("channel", "set", "alpha", "1.0.0")
+    assert tour.reboot_into(used, "1.0.0")["staged"] is None
+    assert used.server_record()["status_text"] == "up to date"
+    used.site.proa("channel", "set", "alpha", "1.1.0")
+
+
+def test_each_kind_of_workload_counts_against_the_version_that_breaks_it(used):
+    used.run("echo 1.1.0 | sudo tee /srv/broken; sudo rm /srv/done; sudo systemctl restart job")
+    update(used)
+    used.run("until sudo docker ps | grep -q '(healthy).*database'; do sleep 1; done")
+    tour.reboot(used)
+
+    def compared(shell):
+        state = json.loads(shell.run("sudo cat /var/lib/proa/update/state.json", timeout=10))
+        return state if state["after"] else None
+
+    state = used.machine.wait_until(used.shell, compared, what="a failed trial", timeout=300)
+    judged = health.judge(health.load(state["before"]), health.load(state["after"]))
+    assert set(judged.worse) == BREAKABLE
+    assert set(judged.already) == {"container looping", "unit backup.service"}
+    assert "1.1.0" in tour.wait_for_commit(used, "1.0.0", "")["failed"]
+    assert reported(used)["verdict"] == "bad"
+
+
+def test_a_problem_that_remains_after_the_rollback_is_inconclusive(used):
+    used.run("echo none | sudo tee /srv/broken")
+    check = b"#!/bin/sh\nls /run/registry\n"
+    used.shell.run("sudo install /dev/stdin /etc/proa/health.d/registry", stdin=check)
+    used.run("sudo touch /run/registry")
+    update(used, "--force")
+    status = tour.reboot_into(used, "1.0.0")
+    assert (status["failed"], list(status["inconclusive"])) == ({}, ["1.1.0"])
+    assert reported(used)["verdict"] == "inconclusive"
+    assert "is tried again later" in tour.run_update(used)[-1]
+
+
+def test_the_version_is_committed_when_that_problem_has_ended(used):
+    used.run("sudo rm /etc/proa/health.d/registry")
+    assert "1.1.0 is staged" in tour.run_update(used)[-1]
+    status = tour.reboot_into(used, "1.1.0")
+    assert status["inconclusive"] == {}
+    assert "(healthy)" in used.run("sudo docker ps --filter name=database")
+    assert "unit backup.service failed" in reported(used)["sentence"]
