@@ -418,12 +418,11 @@ def test_a_check_right_after_a_rollback_does_not_install_the_failed_version(
     output.readouterr()
     assert world.proactl("update") == Code.FAILED_BEFORE
     assert "1.1.0 was rolled back to 1.0.0" in output.readouterr().err
-    # This check has also reported the failure to the server.
+    assert world.proactl("health", "--boot") == 0
+    assert world.proactl("update") == Code.FAILED_BEFORE
     (report,) = admin.list_machines(world.database)
     assert report.failure is not None
     assert report.failure.version == "1.1.0"
-    assert world.proactl("health", "--boot") == 0
-    assert world.proactl("update") == Code.FAILED_BEFORE
     assert Store(world.system).load().failed.keys() == {"1.1.0"}
 
 

@@ -100,6 +100,12 @@ def _publish(args: argparse.Namespace, extension: str = "") -> tuple[Published, 
     # Report errors before making payloads, which takes long, and publish everything together.
     with progress.step(f"Checking {release}") as step:
         published = publish_release(dry_run=True, report=step.report)
+    if not extension and (previous := publish.loses_server(release, repo_dir)):
+        print(
+            f"warning: the recipe of {previous} sets os.server, but that of {published.version} "
+            "does not.\n  Machines without SERVER in their own update.conf cannot update from it.",
+            file=sys.stderr,
+        )
     origins = [] if args.no_payloads else _missing_payloads(args, repo_dir, published.version)
     if args.dry_run:
         print(_plan(published, origins), file=sys.stderr)

@@ -17,7 +17,7 @@ from proa.factory.payload.make import Release, Report
 from proa.factory.signing import repository
 from proa.factory.signing.repository import Listed
 from proa.wire.errors import UserError
-from proa.wire.manifest import EXTENSIONS, MANIFEST
+from proa.wire.manifest import EXTENSIONS, MANIFEST, load
 from proa.wire.version import Version, parse
 
 FULL = ""  # instead of the version that a delta updates
@@ -35,6 +35,18 @@ def missing(version: Version, listed: Sequence[Listed], deltas: int, full: bool)
     origins = {payload.origin for payload in payloads if payload.source}
     new_origins = [name for name in older[:deltas] if name not in origins]
     return new_origins if not full or any(not p.source for p in payloads) else [FULL, *new_origins]
+
+
+def loses_server(release: Path, repo: Path) -> str:
+    """Return the previous version if it has an update server and ``release`` has none, or ""."""
+    new = load((release / MANIFEST).read_bytes())
+    if new.inputs.get("update server") != "disabled" or not (repo / "metadata").is_dir():
+        return ""
+    versions = (parse(one.version) for one in repository.list_versions(repo) if not one.withdrawn)
+    previous = max((version for version in versions if version < new.version), default="")
+    files = repo.glob(f"targets/{previous}/*.{MANIFEST}")
+    servers = {load(file.read_bytes()).inputs.get("update server", "disabled") for file in files}
+    return str(previous) if servers - {"disabled"} else ""
 
 
 def tools(release: Release, store: Path, cache: Path) -> payload.Tools:

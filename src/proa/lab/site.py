@@ -115,7 +115,13 @@ class Site:
         return [sys.executable, "-m", "proa.cli", *(str(argument) for argument in arguments)]
 
     def _environment(self) -> dict[str, str]:
-        return {**os.environ, "PROA_HOME": str(self.home), "PROA_CACHE": str(self.cache)}
+        # A relative PYTHONPATH would not work in the server's directory.
+        paths = {
+            "PROA_HOME": self.home,
+            "PROA_CACHE": self.cache,
+            "PYTHONPATH": Path(__file__).resolve().parents[2],
+        }
+        return {**os.environ, **{name: str(path) for name, path in paths.items()}}
 
 
 def server_port(preferred: int | None = None) -> int:

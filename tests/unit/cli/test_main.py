@@ -78,3 +78,10 @@ def test_sigterm_does_not_interrupt_the_cleanup(first: signal.Signals) -> None:
         assert process.stdout.readline() == "cleaning\n"
         process.send_signal(signal.SIGTERM)
         assert process.stdout.read() == "clean\n"
+
+
+@pytest.mark.parametrize("name", ["web 1", "../web", "", "web-", "wëb", "w" * 64])
+def test_the_name_of_a_machine_is_a_hostname(name, capsys):
+    with pytest.raises(SystemExit):
+        main.main(["status", "--name", name])
+    assert "is not a hostname" in capsys.readouterr().err

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing
@@ -13,7 +14,7 @@ import pytest
 
 from proa.server import store
 from proa.server.policy import Channel, Status
-from proa.server.store import Group, Machine, Store
+from proa.server.store import MIGRATIONS, Group, Machine, Store
 from proa.wire.errors import UserError
 from proa.wire.omaha import Event
 
@@ -163,3 +164,20 @@ def test_reading_does_not_create_a_database(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no server database"):
         Store(tmp_path / "server.db", create=False)
     assert not (tmp_path / "server.db").exists()
+
+
+def test_an_older_server_keeps_a_database_that_it_can_open(tmp_path, monkeypatch):
+    path = tmp_path / "server.db"
+
+    def open_as_old_server(file):
+        with monkeypatch.context() as patch:
+            patch.setattr("proa.server.store.MIGRATIONS", MIGRATIONS[:1])
+            with contextlib.closing(Store(file)) as old:
+                assert len(old.channels()) == 3
+
+    open_as_old_server(path)
+    Store(path, reading=True).close()
+    open_as_old_server(path)
+    Store(path).close()
+    assert (tmp_path / "server.db.schema-1").stat().st_mode & 0o777 == 0o600
+    open_as_old_server(tmp_path / "server.db.schema-1")

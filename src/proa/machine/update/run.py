@@ -161,9 +161,14 @@ class _Updater:
         if not self._disk.slots:
             where = "the network or a new medium"
             return Outcome(f"{offer.version} is available; boot it from {where}", self._offered)
-        if (phase := last_trial.phase) is Phase.RETURNED:
-            message = f"{offer.version} is available, but the last update has no verdict yet"
-            raise MachineError(Code.ON_TRIAL, message, "`proactl status` shows it in a few minutes")
+        if (phase := last_trial.phase) is Phase.RETURNED and (
+            tried := self._store.load().candidate
+        ):
+            raise MachineError(
+                Code.FAILED_BEFORE if tried.version == self._offered else Code.ON_TRIAL,
+                f"{tried.version} was rolled back to {self._running.version}, and has no verdict yet",
+                "`proactl status` shows it when the health check has finished",
+            )
         if nothing := plan.decide(self._situation(offer, phase, blocked)):
             if nothing.staged:
                 expect_reboot(self._system)
