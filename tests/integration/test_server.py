@@ -244,7 +244,7 @@ def test_the_server_starts_before_the_first_release(tmp_path: Path) -> None:
         name = "0" * 64 + ".usr.erofs"
         for path in ("metadata/timestamp.json", f"targets/1.0.0/{name}", "targets/x/y"):
             assert httpx.get(f"{url}/repository/{path}").status_code == 404
-        assert httpx.get(url + "/healthz").json() == {"status": "ok", "versions": 0}
+        assert httpx.get(url + "/healthz").json() == {"status": "ok", "versions": 0, "machines": 1}
 
 
 def test_an_unreadable_repository_fails_health_and_gives_noupdate(url: str, site: Site) -> None:
@@ -408,7 +408,10 @@ def test_no_machine_reboots_into_a_version_that_has_failed_on_another_one(url: s
     ask(url, replace(APP, machine_id="m2", next_version="1.1.0"))
     refusal = asyncio.run(FleetLock(url, "alpha", "m2").take(Reboot("1.0.0", "1.1.0", 0), ""))
     assert refusal is not None
-    assert refusal.reason == f"{url}: 1.1.0 has failed on web-1: port 80 does not answer"
+    assert refusal.reason == (
+        f"{url}: 1.1.0 has failed on web-1: port 80 does not answer; "
+        "to continue anyway, run `proa reboots resume alpha`"
+    )
 
 
 def test_the_operator_sees_what_a_reboot_waits_for(url: str, site: Site) -> None:

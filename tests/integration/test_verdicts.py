@@ -108,7 +108,8 @@ def test_an_inconclusive_version_gets_three_attempts_and_its_damage_keeps_counti
     world.machine.failed_units = BACKUP
     for attempt, code in ((1, 0), (2, 0), (3, Code.FAILED_BEFORE)):
         world.machine.boot_until_stable()
-        sentence = f"1.1.0 is inconclusive: unit backup.service failed, also after the rollback (attempt {attempt}"
+        sentence = "1.1.0 is inconclusive: unit backup.service failed, also after the rollback"
+        sentence += f" (attempt {attempt} of 3)"
         assert all(sentence in text for text in shown(world, capsys))
         assert world.proactl("update", "--scheduled") == code
         assert (state(world).candidate, state(world).failed) == (None, {})

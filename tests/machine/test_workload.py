@@ -113,7 +113,8 @@ def test_each_kind_of_workload_counts_against_the_version_that_breaks_it(used):
     tour.reboot(used)
 
     def compared(shell):
-        state = json.loads(shell.run("sudo cat /var/lib/proa/update/state.json", timeout=10))
+        text = shell.run("sudo cat /var/lib/proa/update/state.json", timeout=10)
+        state = json.loads(text[text.index("{") :])  # a login during the boot prints a notice
         return state if state["after"] else None
 
     state = used.machine.wait_until(used.shell, compared, what="a failed trial", timeout=300)

@@ -9,6 +9,7 @@ import sys
 import pytest
 
 from proa.cli import main as cli
+from proa.cli.main import main
 
 
 def test_help_names_every_command(capsys: pytest.CaptureFixture[str]) -> None:
@@ -83,5 +84,5 @@ def test_sigterm_does_not_interrupt_the_cleanup(first: signal.Signals) -> None:
 @pytest.mark.parametrize("name", ["web 1", "../web", "", "web-", "wëb", "w" * 64])
 def test_the_name_of_a_machine_is_a_hostname(name, capsys):
     with pytest.raises(SystemExit):
-        main.main(["status", "--name", name])
+        main(["status", "--name", name])
     assert "is not a hostname" in capsys.readouterr().err

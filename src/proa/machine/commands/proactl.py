@@ -308,7 +308,8 @@ def _judge(system: System, options: argparse.Namespace) -> int:
         "good": not result.reasons,
         "action": situation if phase == "rolled back" else action,
     }
-    _print(options, document, "; ".join([f"{result.version} is {phase}", *result.reasons]))
+    condition = phase if result.phase.uncommitted else "committed"
+    _print(options, document, "; ".join([f"{result.version} is {condition}", *result.reasons]))
     # An unhealthy version that is committed keeps running, so the unit has not failed.
     return 1 if options.boot and result.reboot else 0
 

@@ -22,7 +22,7 @@ _RESTARTS, _RECOVERED = 3, 60
 
 _PROPERTIES = (
     "Id,Type,ActiveState,SubState,UnitFileState,WantedBy,RequiredBy,FragmentPath,NRestarts,Job,"
-    "ExecStart,Transient,ActiveEnterTimestampMonotonic,ExecMainExitTimestampMonotonic"
+    "ExecStart,ExecMainStatus,Transient,ActiveEnterTimestampMonotonic,ExecMainExitTimestampMonotonic"
 )
 # These start and end all the time, or run the health check.
 _IGNORED = re.compile(r".*getty.*|user(-runtime-dir)?@.*|modprobe@.*|proa-(?!cluster|names).*")
@@ -122,7 +122,9 @@ def of_unit(name: str, unit: Unit, now: float, *, booting: bool) -> Finding | No
     if state == "failed":
         return Finding(State.FAILED, f"{name} failed")
     if unit["Type"] == "oneshot":
-        return None  # a job counts only if it fails
+        # A job counts only if it fails. `systemctl reset-failed` hides that, but keeps its status.
+        hidden = state == "inactive" and int(unit["ExecMainStatus"] or 0)
+        return Finding(State.STOPPED, f"{name} failed", Role.TEMPORARY) if hidden else None
     if state in ("activating", "deactivating") or (state == "inactive" and unit["Job"]):
         return Finding(State.STARTING, f"{name} is still starting", role)
     if int(unit["ExecMainExitTimestampMonotonic"] or 0):

@@ -307,4 +307,4 @@ class FleetLock:
                 reason = json.loads(answer.read(_MAX_ANSWER))["value"]
             except (ValueError, KeyError, TypeError, RecursionError):
                 reason = f"the server answered {answer.status}"
-            return printable(str(reason))[:200]
+            return printable(str(reason))[:500]

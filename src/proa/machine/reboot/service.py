@@ -371,9 +371,10 @@ def _problem(system: System, saved: Permission) -> str:
     state = Store(system).load()
     if state.outcome and not state.outcome.shared:
         return "it has not reported its verdict yet"
-    before = health.load(saved.before)
+    if saved.next in state.inconclusive:
+        return ""  # the next machine shows whether the version is to blame
+    now = observe.condition(system)
+    worse = health.judge(health.load(saved.before), now).worse
     # What the owner stops or removes to repair the machine does not count.
-    worse = health.judge(before, observe.condition(system), removing=True).worse
-    # After an inconclusive result, the next machine shows whether the version is to blame.
-    doubt = state.inconclusive.get(saved.next)
-    return "" if doubt else health.listed(worse)
+    left = (part for part in worse if part in now and now[part].state is not health.State.STOPPED)
+    return health.listed({part: worse[part] for part in left})

@@ -166,7 +166,7 @@ class _Updater:
         ):
             raise MachineError(
                 Code.FAILED_BEFORE if tried.version == self._offered else Code.ON_TRIAL,
-                f"{tried.version} was rolled back to {self._running.version}, and has no verdict yet",
+                f"{tried.version} was rolled back to {self._running.version}; the verdict follows",
                 "`proactl status` shows it when the health check has finished",
             )
         if nothing := plan.decide(self._situation(offer, phase, blocked)):
