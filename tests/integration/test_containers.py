@@ -99,3 +99,8 @@ def test_a_job_may_end(ready: Tour) -> None:
     job_state = containers(ready)["job"]
     assert (job_state["state"], job_state["failure"]) == ("stopped", "")
     assert "container-job" not in ready.run("systemctl --failed --no-legend")
+
+
+def test_a_privileged_container_starts(ready: Tour) -> None:
+    status = "sudo docker run --rm --privileged hello busybox grep CapEff /proc/self/status"
+    assert ready.run(status).split()[1] == ready.run("grep CapBnd /proc/1/status").split()[1]
