@@ -12,7 +12,8 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
 from proa.lab import machine, node, process, qemu
@@ -109,9 +110,7 @@ def create(
         (new / "usr").mkdir()
         subprocess.run(["cp", "--sparse=always", str(disk), str(new / node.DISK)], check=True)
         _copy_boot_files(emulator, disk, new / node.BOOT)
-        for path, text in node.files(address).items():
-            (new / path).parent.mkdir(parents=True, exist_ok=True)
-            (new / path).write_text(text)
+        _write_files(new, address)
         (new / node.CLOUD_CONFIG).write_text(user_data)
         metadata = {"instance-id": record.name, "local-hostname": record.name}
         (new / node.METADATA).write_text(json.dumps({**metadata, "public-keys": list(ssh_keys)}))
@@ -119,10 +118,44 @@ def create(
         new.rename(directory)
     created = Machine(directory, record)
     if network is not None:
-        created.network = network
-        network.forward(record.ssh_port, address, SSH)
-        network.forward(record.application_port, address, APPLICATION)
+        _connect(created, network, address)
     return created
+
+
+def copy(original: Machine, name: str, metadata: Mapping[str, str], address: str = "") -> Machine:
+    """Copy a stopped machine, and change these keys of its ``metadata``.
+
+    In a network, the copy gets another MAC address, and a new IP address unless one is given.
+    """
+    directory = original.directory.with_name(name)
+    subprocess.run(["cp", "-aT", "--sparse=always", original.directory, directory], check=True)
+    record = replace(
+        original.record,
+        name=name,
+        ssh_port=machine.free_port(),
+        application_port=machine.free_port(),
+    )
+    machine.save(directory, record)
+    file = directory / node.METADATA
+    file.write_text(json.dumps({**json.loads(file.read_text()), **metadata}))
+    copied = Machine(directory, record)
+    if original.network is not None:
+        address = address or original.network.new_address()
+        _write_files(directory, address)
+        _connect(copied, original.network, address)
+    return copied
+
+
+def _write_files(directory: Path, address: str) -> None:
+    for path, text in node.files(address).items():
+        (directory / path).parent.mkdir(parents=True, exist_ok=True)
+        (directory / path).write_text(text)
+
+
+def _connect(guest: Machine, network: Network, address: str) -> None:
+    guest.network = network
+    network.forward(guest.record.ssh_port, address, SSH)
+    network.forward(guest.record.application_port, address, APPLICATION)
 
 
 def _copy_boot_files(emulator: Emulator, disk: Path, boot: Path) -> None:

@@ -43,9 +43,10 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.document.parse import MAX_BYTES, Problem
 from proa.machine.cloudconfig.document.values import digest
 from proa.machine.cloudconfig.machine import Machine, root_ids, run_program
+from proa.machine.identity import signs
 from proa.machine.system import files
 from proa.machine.system.assignments import assignments
-from proa.machine.system.errors import CommandFailed
+from proa.machine.system.errors import CommandFailed, MachineError
 from proa.machine.system.record import asdict, dataclass, field, replace
 
 if TYPE_CHECKING:  # the final stage makes no plan, and most boots find nothing to plan for
@@ -129,6 +130,9 @@ def boot(machine: Machine, file: Path | None = None, at: Stage = "local") -> int
     if at == "local":
         result = replace(result, results=(*result.results, *_refresh_certificates(machine)))
     result = _start_next(machine, result)
+    by_hand = file is not None or (at == "local" and files.exists(machine.root, STATUS))
+    if at != "final" and not by_hand:
+        _notice_copy(machine, result.source)
     if result.state in _CODES:  # the next boot needs a new plan
         with contextlib.suppress(files.FileProblem):
             files.remove(machine.root, PLAN)
@@ -381,6 +385,26 @@ def _refresh_certificates(machine: Machine) -> tuple[Result, ...]:
         return (Result(title, "done"),) if certificates.refresh(machine) else ()
     except (files.FileProblem, CommandFailed, OSError) as error:
         return (Result(title, "failed", str(error)),)
+
+
+def _notice_copy(machine: Machine, source: Source | None) -> None:
+    """Compare where this disk runs with the record. Without a record, it is no copy."""
+    try:
+        seen = signs.observe(machine.root, source.metadata.instance_id if source else "")
+        record = signs.load(machine.root)
+        if record is None:
+            signs.save(machine.root, signs.Record(seen))
+        elif record.becoming or signs.updated(record.signs, seen) != record.signs:
+            from proa.machine.identity import doubt  # not needed at most boots
+            from proa.machine.system.machine import Completed, System
+
+            def run(command: Sequence[str], _timeout: float) -> Completed:
+                machine.run(command, b"")
+                return Completed(0, "")
+
+            doubt.notice(System(machine.root, run=run), record, seen)
+    except (files.FileProblem, OSError, CommandFailed, MachineError) as error:
+        _print(3, f"cannot check whether this machine is a copy: {error}")
 
 
 def _start_next(machine: Machine, result: StageResult) -> StageResult:

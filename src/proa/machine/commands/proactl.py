@@ -13,7 +13,7 @@ from functools import partial
 from pathlib import Path
 from types import FrameType
 
-from proa.machine.commands import cluster, config, containers, extension, group, reboot
+from proa.machine.commands import cluster, config, containers, extension, group, identity, reboot
 from proa.machine.commands.progress import ProgressLine, log
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import Completed, System, system_from_environment
@@ -33,6 +33,7 @@ examples:
   proactl config status       show what the cloud-config changed; see also: proactl config -h
   proactl cluster status      show the members of this machine's cluster
   proactl group status web    show how far a group's new configuration is
+  proactl identity            show whether this machine is a copy of another one
 
 exit status: 0 success, or nothing to do; 2 wrong usage; 10 update server unreachable; 12 metadata
 expired; 17 disk full; 18 another updater is running. Proa's docs/updating.md lists all codes.
@@ -45,6 +46,7 @@ _READ_ONLY = (
     "slots",
     "containers",
     "cluster status",
+    "identity status",
     "reboot status",
     *(f"group {a}" for a in group.READ_ONLY),
 )
@@ -79,6 +81,7 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
         "cluster": cluster.run,
         "group": group.run,
         "reboot": reboot.run,
+        "identity": identity.run,
     }[options.command]
     try:
         return command(system, options)
@@ -146,6 +149,7 @@ def _parser() -> argparse.ArgumentParser:
     cluster.add(commands)
     group.add(commands)
     reboot.add(commands)
+    identity.add(commands)
     for command in commands.choices.values():
         command.add_argument("--json", action="store_true", help="print JSON")
     return parser

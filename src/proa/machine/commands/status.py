@@ -8,6 +8,7 @@ from dataclasses import dataclass, replace
 
 from proa.machine.boot import TRIES, Entry, Loaders, slot
 from proa.machine.health import observe
+from proa.machine.identity import doubt
 from proa.machine.reboot import manager
 from proa.machine.system.machine import System, running, size_words
 from proa.machine.update import judging, progress, settings, trial
@@ -108,7 +109,7 @@ def gather(system: System) -> Status:
         skipped=state.download.skipped if state.download else (),
         transfer=state.transfer,
         messages_waiting=len(state.events),
-        warnings=config.warnings,
+        warnings=(*config.warnings, *doubt.warnings(system)),
     )
 
 

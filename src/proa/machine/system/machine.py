@@ -27,6 +27,9 @@ from proa.wire.version import Version, VersionError, parse
 # that has started the kernel.
 STARTED = "/run/proa/started"
 
+# Exists while this machine must not use its identity, which may be that of another machine.
+HELD = "/run/proa-identity/held"
+
 # Runs a command in a unit of its own, for programs whose own units have few rights.
 UNCONFINED = ("systemd-run", "--quiet", "--collect", "--pipe", "--wait")
 
@@ -192,6 +195,10 @@ class System:
     def in_memory(self) -> bool:
         """Return whether the whole system is in memory, and no disk has slots."""
         return self.path("/run/proa/memory").exists()  # os/init.c creates it
+
+    @property
+    def identity_is_held(self) -> bool:
+        return self.path(HELD).exists()
 
     @property
     def uefi(self) -> bool:

@@ -72,6 +72,9 @@ class Server:
 
     def _ask(self, store: Store, *, check: bool) -> omaha.AppResponse:
         url = self.config.server
+        if self.system.identity_is_held:
+            message = "this machine may be a copy, so it does not contact the update server"
+            raise MachineError(Code.SERVER_UNREACHABLE, message, "see `proactl identity`")
         if urlsplit(url).scheme not in ("http", "https"):
             raise MachineError(
                 Code.SERVER_UNREACHABLE,

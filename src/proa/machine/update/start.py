@@ -73,7 +73,7 @@ def at_reboot(system: System, ask_cluster: AskCluster, report: Report) -> None:
     system = _without_units(system)
     store, trial = Store(system), Trial(system, report)
     candidate = store.load().candidate
-    if candidate is None:
+    if candidate is None or system.identity_is_held:
         return
     if candidate.passed_in == system.boot_id:
         store.update(before=health.dump(observe.condition(system)))

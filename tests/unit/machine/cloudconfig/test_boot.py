@@ -689,3 +689,27 @@ def test_passwords_are_not_stored_in_plain_text(lab: Lab) -> None:
         stored = [path.read_bytes() for path in (lab.root / "var").rglob("*") if path.is_file()]
         assert stored
         assert not any(b"swordfish" in content for content in stored)
+
+
+@pytest.mark.parametrize(
+    ("instance", "board", "recorded", "started"),
+    [
+        ("i-2", "two", True, ["proa-identity-renew.service"]),
+        ("i-1", "two", True, ["proa-identity.service"]),
+        ("i-2", "one", True, []),
+        ("i-2", "two", False, []),  # an earlier release has made the disk
+    ],
+)
+def test_a_boot_notices_that_its_disk_is_in_a_new_place(lab, instance, board, recorded, started):
+    uuid = lab.root / "sys/class/dmi/id/product_uuid"
+    uuid.parent.mkdir(parents=True)
+    uuid.write_text("one")
+    lab.plug("config-2", drive(b"#cloud-config\n", uuid="i-1"))
+    lab.boot()
+    (lab.root / "run/proa/cloudinit.json").unlink()
+    if not recorded:
+        (lab.root / "var/lib/proa/identity.json").unlink()
+    uuid.write_text(board)
+    lab.plug("config-2", drive(b"#cloud-config\n", uuid=instance))
+    lab.boot()
+    assert [unit for unit in lab.started if "identity" in unit] == started

@@ -1,0 +1,129 @@
+"""Keep a possible copy from acting as its original until the case is decided."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+
+from proa.machine.identity import belongings, decide, neighbours, signs
+from proa.machine.identity.signs import Record, Signs
+from proa.machine.system.files import FileProblem
+from proa.machine.system.machine import HELD, System
+from proa.machine.system.record import replace
+
+_SEEN = "/run/proa-identity/seen.json"
+"""The signs of this boot, if they do not match the record."""
+_GREETING = "/run/motd.d/proa-identity"
+
+_CHECK, _RENEW = "proa-identity.service", "proa-identity-renew.service"
+_TIMER = "proa-identity.timer"
+
+# These use the identity with other machines. Docker does so only in a swarm.
+_SERVICES = ("proa-cluster.service", "etcd.service", "proa-reboot.service", "proa-update.service")
+
+
+def notice(system: System, record: Record, seen: Signs) -> None:
+    """Act on signs that differ from the record, before the services of a cluster start."""
+    member = bool(belongings.memberships(system))
+    finding = "copy" if record.becoming else decide.at_boot(record.signs, seen, member=member)
+    if finding == "same":
+        signs.save(system.root, replace(record, signs=signs.updated(record.signs, seen)))
+        return
+    if earlier := signs.load(system.root, _SEEN):  # only one stage of a boot knows the instance
+        seen = signs.updated(earlier.signs, seen)
+    signs.save(system.root, Record(seen), _SEEN)
+    hold(system)
+    system.output("systemctl", "start", "--no-block", _RENEW if finding == "copy" else _CHECK)
+
+
+def check(system: System) -> None:
+    """Look for the original, then renew the identity, continue with it, or check again later."""
+    record = signs.load(system.root)
+    if record is None or not system.identity_is_held:
+        return
+    old = neighbours.recorded(system)
+    current = neighbours.links(system.output("ip", "-json", "address"))
+    member = bool(belongings.memberships(system))
+    action = decide.on_network(
+        record,
+        current_signs(system),
+        member=member,
+        original_answers=neighbours.answers(old, record.signs.cards, current),
+        address=neighbours.compare(old, current),
+    )
+    if action == "continue":
+        with contextlib.suppress(FileProblem):  # a full disk must not stop a member
+            signs.save(system.root, replace(record, continued=member))
+        _release(system)
+    else:
+        system.output("systemctl", "start", "--no-block", _RENEW if action == "renew" else _TIMER)
+    _write(system, _GREETING, "".join(f"Warning: {line}\n" for line in warnings(system)))
+
+
+def keep(system: System) -> None:
+    """Record that the identity on this disk belongs to this machine."""
+    system.output("systemctl", "stop", _TIMER, _CHECK)
+    record = signs.load(system.root) or Record(Signs())
+    signs.save(system.root, replace(record, signs=current_signs(system), continued=False))
+    for path in (_SEEN, _GREETING):
+        system.path(path).unlink(missing_ok=True)
+    if system.identity_is_held:
+        _release(system)
+
+
+def current_signs(system: System) -> Signs:
+    """Return the signs of this boot."""
+    if seen := signs.load(system.root, _SEEN):
+        return signs.observe(system.root, seen.signs.instance)
+    status = json.loads(system.text("/run/proa/cloudinit.json") or "{}")
+    return signs.observe(system.root, status.get("instance_id") or "")
+
+
+def changes(system: System) -> tuple[str, ...]:
+    """Return the signs that make this disk a possible copy."""
+    seen = signs.load(system.root, _SEEN)
+    record = signs.load(system.root) if seen else None
+    return decide.changes(record.signs, seen.signs) if record and seen else ()
+
+
+def warnings(system: System) -> tuple[str, ...]:
+    """Tell the owner what is unclear and what to do."""
+    changed = changes(system)
+    if not changed:
+        return ()
+    held = ", so it stays out of its cluster and does not update" if system.identity_is_held else ""
+    return (
+        f"this machine may be a copy (new {', new '.join(changed)}){held}. If it is one, run "
+        "`sudo proactl identity renew`. If it was moved, repaired or restored, run "
+        "`sudo proactl identity keep`",
+    )
+
+
+# --- Holding services back ----------------------------------------------------------------------
+
+
+def hold(system: System) -> list[str]:
+    """Keep the services that use the identity from starting in this boot, and return them."""
+    units = sorted({*_SERVICES, *belongings.memberships(system)})
+    _write(system, HELD, "")
+    drop_in = f"[Unit]\nAfter={_CHECK}\nConditionPathExists=!{HELD}\n"
+    for unit in units:
+        _write(system, f"/run/systemd/system/{unit}.d/zz-proa-identity.conf", drop_in)
+    system.output("systemctl", "daemon-reload")
+    return units
+
+
+def _release(system: System) -> None:
+    system.path(HELD).unlink()
+    system.output("systemctl", "stop", _TIMER)
+    # During the boot, the services are still waiting for the first check.
+    for unit in (*belongings.memberships(system), "proa-reboot.service"):
+        if system.output("systemctl", "show", "-P", "ConditionTimestamp", unit).strip():
+            if unit == "docker.service":  # the socket fails if its service does not start
+                system.run(["systemctl", "reset-failed", "docker.socket"], 60)
+            system.output("systemctl", "start", "--no-block", unit)
+
+
+def _write(system: System, path: str, text: str) -> None:
+    system.path(path).parent.mkdir(parents=True, exist_ok=True)
+    system.path(path).write_text(text)
