@@ -15,6 +15,7 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
+from proa.factory import needs
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME, SHORT_NAME
 from proa.wire.version import VersionError, parse
@@ -134,6 +135,8 @@ def _load(path: Path, extended_by: tuple[Path, ...]) -> Recipe:
         base = _load(base_path, (*extended_by, path))
     recipe = _merge(base, document, source)
     _check(recipe, source)
+    if not extended_by:
+        _check_complete(recipe, source)
     return recipe
 
 
@@ -282,3 +285,19 @@ def _check(recipe: Recipe, source: _Source) -> None:
     for option in recipe.cmdline:
         if not option.isprintable() or '"' in option:
             raise source.error("kernel", "cmdline", f"{option!r} is not a valid kernel option")
+
+
+def _check_complete(recipe: Recipe, source: _Source) -> None:
+    """Reject a recipe that leaves out something that Proa's own programs need."""
+    if not recipe.initrd_required:
+        problem = 'is empty, so the release cannot boot; add extends = "proa" to [os]'
+        raise source.error("initrd", "required", problem)
+    for need in needs.of(recipe.packages):
+        advice = f"keep it, or also exclude {need.beside}" if need.beside else "keep it"
+        if need.package not in recipe.packages:
+            key = "exclude" if need.package in recipe.exclude else "include"
+            problem = f"Proa needs {need.package} to {need.purpose}; {advice}"
+            raise source.error("packages", key, problem)
+        if any(map(need.is_removed_by, recipe.remove)):
+            problem = f"Proa needs /{need.path} to {need.purpose}; {advice}"
+            raise source.error("remove", "paths", problem)

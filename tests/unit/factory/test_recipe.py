@@ -32,7 +32,7 @@ def test_a_recipe_adds_to_lists_and_replaces_values(tmp_path: Path) -> None:
     path = write(
         tmp_path,
         BASE
-        + 'group = "web"\n[packages]\ninclude = ["strace"]\nexclude = ["jq"]\n'
+        + 'group = "web"\n[packages]\ninclude = ["strace"]\nexclude = ["vim-tiny"]\n'
         + '[kernel]\nflavour = "generic"\ncmdline_extra = ["quiet"]\n'
         + '[[files]]\npath = "/usr/share/x"\ncontent = "y"\nmode = "0755"\n',
     )
@@ -40,7 +40,7 @@ def test_a_recipe_adds_to_lists_and_replaces_values(tmp_path: Path) -> None:
     assert mine.group == "web"
     assert mine.name == own.name
     assert "strace" in mine.packages
-    assert "jq" not in mine.packages
+    assert "vim-tiny" not in mine.packages
     assert "linux-image-amd64" in mine.packages
     assert "linux-image-cloud-amd64" not in mine.packages
     assert mine.cmdline == (*own.cmdline, "quiet")
@@ -136,3 +136,23 @@ def test_any_text_is_a_recipe_or_gives_a_recipe_error(
             recipe.load(path)
     except recipe.RecipeError as error:
         assert str(path) in error.message
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (BASE + '[packages]\nexclude = ["jq"]', "packages.exclude: Proa needs jq to start Docker"),
+        (BASE + '[packages]\nexclude = ["python3-tuf"]', "to verify updates"),
+        (BASE + '[remove]\npaths = ["usr/sbin/nf*"]', "remove.paths: Proa needs /usr/sbin/nft"),
+        (BASE + '[remove]\npaths = ["usr/lib/python3"]', "to verify updates"),
+        ('[os]\nid = "own"', "initrd.required: is empty"),
+    ],
+)
+def test_a_recipe_cannot_leave_out_what_proa_needs(tmp_path, text, message):
+    with pytest.raises(recipe.RecipeError, match=message):
+        recipe.load(write(tmp_path, text))
+
+
+def test_a_release_without_docker_needs_no_jq(tmp_path):
+    path = write(tmp_path, BASE + '[packages]\nexclude = ["jq", "docker.io", "docker-cli"]')
+    assert "jq" not in recipe.load(path).packages
