@@ -187,6 +187,7 @@ def build_from(
                 **{f"index {suite}": value for suite, value in state.indices.items()},
                 **{f"tool {name}": value for name, value in tools.versions().items()},
                 "compression": compression,
+                "update server": _without_secrets(plan.server),
                 "recipe": hashlib.sha256(repr(plan).encode()).hexdigest(),
                 "system files": digest.of_tree(SYSTEM),
                 "trusted root": digest.of_file(options.root_json),
@@ -246,3 +247,8 @@ def unpack(packages: Path, root: Path) -> None:
     )
     if result.returncode != 0:
         raise UserError(f"cannot unpack {packages}: {result.stderr.strip()}")
+
+
+def _without_secrets(server: str) -> str:
+    """Identify an update server. Its URL can contain a password."""
+    return server if server == "disabled" else hashlib.sha256(server.encode()).hexdigest()
