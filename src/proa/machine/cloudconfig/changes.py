@@ -24,7 +24,7 @@ UPDATE_CONF = "/etc/coreos/update.conf"
 ENVIRONMENT = "/etc/environment"
 SUDOERS = "/etc/sudoers.d/90-proa-cloud-config"
 SSHD = "/etc/ssh/sshd_config.d/05-proa-cloud-config.conf"
-"""sshd uses the first value that it reads: this file comes before the image's 10-proa.conf."""
+"""sshd uses the first value that it reads: this file comes before the image's ~proa.conf."""
 CLUSTER_CONF = "/etc/proa/cluster.conf"
 CLUSTER_SERVICE = "proa-cluster.service"
 DOCKER_CONF = "/etc/docker/daemon.json"
@@ -579,12 +579,17 @@ def fingerprint(change: Change, like: str = "") -> str:
     To compare it with an earlier fingerprint, pass that as ``like``: it may have a salt. What
     contains a password gets a slow and salted digest, because fingerprints are kept on disk.
     """
-    values = _values(change)
+    values = values_of(change)
     if change.formerly[0]:
         outer, name = change.formerly
         values = (outer, (name, values))
+    return fingerprint_of(values, salted=change.has_password, like=like)
+
+
+def fingerprint_of(values: Any, *, salted: bool, like: str) -> str:
+    """Return the fingerprint of a change with these values."""
     content = repr(values).encode()
-    if not change.has_password:
+    if not salted:
         return digest(content)
     salt = like.partition(":")[0] if ":" in like else os.urandom(8).hex()
     import hashlib  # few documents contain a password
@@ -593,7 +598,7 @@ def fingerprint(change: Change, like: str = "") -> str:
     return f"{salt}:{hashlib.scrypt(content, salt=salt.encode(), n=8192, r=8, p=1).hex()}"
 
 
-def _values(obj: Any) -> Any:
+def values_of(obj: Any) -> Any:
     """Return the values of a dataclass with their names, recursively, without the defaults.
 
     So a new field in a later version of Proa does not change the fingerprint, and an update does
@@ -601,6 +606,6 @@ def _values(obj: Any) -> Any:
     """
     if is_dataclass(obj):
         values = ((f.name, getattr(obj, f.name), f.default) for f in fields(obj))
-        changed = ((name, _values(value)) for name, value, default in values if value != default)
+        changed = ((name, values_of(value)) for name, value, default in values if value != default)
         return (type(obj).__name__, *changed)
-    return tuple(_values(item) for item in obj) if isinstance(obj, tuple) else obj
+    return tuple(values_of(item) for item in obj) if isinstance(obj, tuple) else obj

@@ -64,6 +64,9 @@ from proa.machine.system.unitfile import command_word
 if TYPE_CHECKING:
     from proa.machine.cloudconfig.keys.system import System
 
+# How the first release remembered these files.
+_FIRST_IDENTITIES = {SUDOERS: "sudo", SSHD: "sshd"}
+
 
 @dataclass(frozen=True)
 class Given:
@@ -308,7 +311,7 @@ def _settings(
     if text:
         head = "# Written by proa-cloudinit from the machine's cloud-config.\n"
         yield WriteFile(path, (head + text).encode(), **how)
-    elif f"file:{path}" in applied:
+    elif f"file:{path}" in applied or _FIRST_IDENTITIES.get(path) in applied:
         yield RemoveFile(path)
 
 

@@ -86,12 +86,15 @@ def apply(
     """
     outcome, context = Outcome(remembered=dict(remembered)), Context()
     status: Status
+    changes = tuple(changes)
     for change in changes:
         if change.starts_programs:
             outcome.results += _reload(machine, context)
         name = change.identity
         old = remembered.get(name, "") if name else ""
         new = fingerprint(change, like=old)
+        if name and remembered and old != new and _was_made_earlier(change, changes, remembered):
+            old = new = old or new  # after a rollback, that release needs its own fingerprint
         context.same, context.ours = old == new, bool(old)
         if name in remembered and change.only_once:
             note = "it was done already, and is not repeated for a changed document"
@@ -117,6 +120,12 @@ def apply(
             remember(outcome)
     outcome.results += _reload(machine, context)
     return outcome
+
+
+def _was_made_earlier(change: Change, plan: Iterable[Change], known: Mapping[str, str]) -> bool:
+    from proa.machine.cloudconfig.apply import first_release  # most boots change nothing
+
+    return first_release.has_made(change, plan, known)
 
 
 def _reload(machine: Machine, context: Context) -> Iterator[Result]:

@@ -1,0 +1,109 @@
+"""Recognize changes that the first release has made under other identities and fingerprints.
+
+Otherwise, an update would make them again, and undo what the owner has edited since.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from proa.machine.cloudconfig.changes import (
+    SSHD,
+    SUDOERS,
+    UPDATE_CONF,
+    Change,
+    CommandUnit,
+    EnableUnit,
+    EnsureGroup,
+    FileChange,
+    SetVariables,
+    WriteFile,
+    fingerprint_of,
+    values_of,
+)
+from proa.machine.system.record import replace
+
+_HOST_KEYS = "/etc/ssh/ssh_host_"
+_CHECK_HEADS = (
+    b"# Written at boot from proa.health_checks in this machine's cloud-config.",
+    b"# Made at boot from the cloud-config of this machine: proa.health_checks.",
+)
+
+
+def has_made(change: Change, plan: Iterable[Change], remembered: Mapping[str, str]) -> bool:
+    """Return whether the first release has made this change of a plan, and none after it."""
+    for name, values in _earlier_forms(change, plan):
+        if name and change.identity in remembered:
+            continue
+        old = remembered.get(name or change.identity or "")
+        if old and old == fingerprint_of(values, salted=change.has_password, like=old):
+            return True
+    return False
+
+
+def _record(kind: str, /, **fields: Any) -> tuple[Any, ...]:
+    """Return the values of a record. ``None`` stands for the default of a field."""
+    return (kind, *((name, value) for name, value in fields.items() if value is not None))
+
+
+def _earlier_forms(change: Change, plan: Iterable[Change]) -> Iterator[tuple[str, Any]]:
+    """Yield the identities that the change may have had, or "" for the same, with its values."""
+    match change:
+        case EnsureGroup(name, members=members) if members:
+            yield "", _record("JoinGroup", group=name, members=members)
+        case SetVariables(path, variables) if path == UPDATE_CONF:
+            yield "update", _record("SetUpdateSettings", settings=variables)
+        case SetVariables(_, variables):
+            yield "environment", _record("SetEnvironment", variables=variables)
+        case EnableUnit(name, enable=False):
+            yield "", _record("DisableUnit", name=name)
+        case CommandUnit(name, command, stage):
+            later = None if stage == "local" else stage
+            yield "", _record("CommandUnitOnce", name=name, command=command, stage=later)
+        case WriteFile():
+            yield from _earlier_files(change)
+            if change.owner and change.owner.endswith(":0"):  # the document may name only the user
+                plain = replace(change, owner=change.owner.removesuffix(":0"))
+                yield "", values_of(plain)
+                yield from _earlier_files(plain)
+        case _ if change.identity == "link:/etc/localtime":
+            zone = vars(change)["target"].partition("/zoneinfo/")[2]
+            yield "timezone", _record("SetTimezone", zone=zone)
+    if isinstance(change, FileChange) and change.path.startswith(_HOST_KEYS):
+        yield _earlier_host_key(change.path.removeprefix(_HOST_KEYS).partition("_")[0], plan)
+
+
+def _earlier_files(file: WriteFile) -> Iterator[tuple[str, Any]]:
+    path, content = file.path, file.content
+    given = {"mode": file.mode, "owner": file.owner}
+    unusual = {name: None if v in (0o644, "root:root") else v for name, v in given.items()}
+    if file.source:
+        origin = {"path": path, "source": values_of(file.source)}
+        yield "", _record("DownloadFile", **origin, **unusual, overwrite=file.overwrite or None)
+        origin = {"path": path, "url": file.source.url, "headers": file.source.headers or None}
+        how = {"append": file.append or None, "defer": file.defer or None}
+        yield "", _record("FetchFile", **origin, content=content or None, **given, **how)
+    elif file.append:
+        yield (
+            "",
+            _record("AppendFile", path=path, content=content, **given, defer=file.defer or None),
+        )
+    elif not file.overwrite:
+        yield "", _record("CreateFile", path=path, content=content, **unusual)
+    elif path.startswith("/etc/proa/health.d/"):
+        yield "", _record("WriteFile", path=path, content=content.replace(*_CHECK_HEADS), **unusual)
+    elif path in (SSHD, SUDOERS):
+        lines = tuple(content.decode("utf-8", "replace").splitlines()[1:])
+        yield "sshd", _record("SshdSettings", lines=lines)
+        yield "sudo", _record("SudoRules", rules=tuple(tuple(line.split(" ", 1)) for line in lines))
+
+
+def _earlier_host_key(kind: str, plan: Iterable[Change]) -> tuple[str, Any]:
+    """The files of a host key were one change."""
+    files = {file.path: file.content for file in plan if isinstance(file, WriteFile)}
+    parts = {
+        name: files.get(f"{_HOST_KEYS}{kind}_key{end}", b"").decode("utf-8", "replace") or None
+        for name, end in (("private", ""), ("public", ".pub"), ("certificate", "-cert.pub"))
+    }
+    return f"host-key:{kind}", _record("PlaceHostKey", key=_record("HostKey", kind=kind, **parts))
