@@ -51,6 +51,8 @@ def run(args: argparse.Namespace) -> int:
     tests = ALL if args.all else TESTS[:1] if args.quick else TESTS
     together = ["-n", "auto", "--dist", "loadgroup", "--no-loadscope-reorder"]
     options = ["-o", f"cache_dir={cache}/pytest", *together]
+    if not args.all:
+        options += ["-m", "not slow"]
     # Ctrl-C must reach pytest and its workers only once, so that they can stop their machines: they
     # get a session of their own. Shells let programs in the background ignore SIGINT.
     pytest = ["env", "--default-signal=INT", sys.executable, "-m", "pytest"]

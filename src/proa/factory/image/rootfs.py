@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from proa.factory.debian.sdk import Sdk
+from proa.factory.image import defaults
 from proa.factory.recipe import Recipe
 from proa.wire.errors import UserError
 from proa.wire.version import Version
@@ -93,6 +94,7 @@ def make(
     for unit in _AFTER_SSH:
         _start_after_ssh(tree / _UNITS / unit)
     _create_users_once(tree)
+    defaults.prepare_logins(tree)
     overlay(files, tree)
     # sudo requires this mode.
     for path in (tree / "etc/sudoers.d").iterdir():
@@ -105,8 +107,8 @@ def make(
     share = tree / "usr/share/proa"
     share.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(root_json, share / "root.json")
-    defaults = f"GROUP={recipe.group}\nSERVER={recipe.server}\n"
-    (share / "update.conf").write_text(defaults)
+    settings = f"GROUP={recipe.group}\nSERVER={recipe.server}\n"
+    (share / "update.conf").write_text(settings)
     known = {name: extension.packages for name, extension in sorted(recipe.extensions.items())}
     (share / "extensions.json").write_text(json.dumps(known))
     for extra in recipe.files:
@@ -116,6 +118,7 @@ def make(
         target.chmod(extra.mode)
     tools.run(["ldconfig", "-r", "/work/tree"], work=tree.parent)
     _var(tree)
+    defaults.arrange(tree)
     shutil.move(tree / "etc", share / "etc")
     shutil.rmtree(tree / "boot")
 

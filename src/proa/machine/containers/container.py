@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from proa.machine.system.record import asdict, dataclass, field, fields
+from proa.machine.system.record import asdict, dataclass, field, fields, replace
 from proa.machine.system.unitfile import command_word
 
 STATE = "/var/lib/proa/containers"
@@ -36,6 +36,7 @@ class Container:
     options: tuple[str, ...] = field(default=(), repr=False)
     restart: str = "always"
     pull: str = "missing"
+    """Empty in a declaration that leaves it to the machine's default."""
     health_check: tuple[str, ...] | str = field(default="", repr=False)
     """A list of words, or a text for /bin/sh."""
     health_timeout: int = HEALTH_SECONDS
@@ -81,8 +82,12 @@ class Container:
 
 
 def dump(containers: tuple[Container, ...]) -> bytes:
-    """Return containers as JSON, without default values."""
-    return f"{json.dumps([plain(container) for container in containers], indent=1)}\n".encode()
+    """Return declarations as JSON, without default values. That of ``pull`` is not known here."""
+    values = [
+        {**plain(one), "pull": one.pull} if one.pull else plain(replace(one, pull="missing"))
+        for one in containers
+    ]
+    return f"{json.dumps(values, indent=1)}\n".encode()
 
 
 def plain(container: Container) -> dict[str, Any]:
@@ -141,7 +146,7 @@ def _docker_unit(container: Container) -> str:
     Each value of the document is one quoted word of the command line.
     """
     name, image = container.name, container.image_name
-    words = (name, *_docker_options(container), image, *container.command)
+    words = (name, *docker_options(container), image, *container.command)
     # "-": without a network, the image from an earlier boot is used.
     pull = f"ExecStartPre=-/usr/bin/docker pull --quiet {command_word(image)}"
     return _lines(
@@ -173,7 +178,8 @@ def _docker_unit(container: Container) -> str:
     )
 
 
-def _docker_options(container: Container) -> list[str]:
+def docker_options(container: Container) -> list[str]:
+    """Return the options for `docker run`."""
     options = [
         f"--label={label}={value}"
         for label, value in (("proa.service", container.service), ("proa.keep", container.keep))

@@ -18,7 +18,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from proa.machine.containers import DECLARED, docker, images
+from proa.machine.containers import DECLARED, docker, first_release, images
 from proa.machine.containers.container import (
     STATE,
     Container,
@@ -27,12 +27,12 @@ from proa.machine.containers.container import (
     secret_files,
     unit_files,
 )
-from proa.machine.system import files
+from proa.machine.system import defaults, files
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import UNCONFINED, System, system_from_environment
-from proa.machine.system.record import dataclass
+from proa.machine.system.record import dataclass, replace
 
 _TRY_AGAIN = 75
 """Exit status if an image is missing. systemd then starts this program again."""
@@ -100,8 +100,17 @@ def declared(system: System) -> dict[str, Container]:
     found: dict[str, Container] = {}
     for path in (own, *(other for other in others if other != own)):
         for value in json.loads(system.text(path, "[]")):
-            found[value["name"]] = load(value)
+            found[value["name"]] = _with_defaults(system, value)
     return found
+
+
+def _with_defaults(system: System, value: Mapping[str, Any]) -> Container:
+    container = load(value)
+    if "pull" in value or container.has_init or container.is_archive:
+        return container
+    return (
+        replace(container, pull="always") if defaults.is_kept(system, "containers") else container
+    )
 
 
 def known(system: System) -> set[str]:
@@ -203,6 +212,8 @@ def _fetch(system: System, container: Container) -> None:
         # The words of Docker, and of curl.
         if not any(words in error.message for words in ("no space left", "writing output")):
             raise
+        if defaults.is_kept(system, "images"):
+            raise
         docker.remove_unused_images(system, image_names(system), now=True)
         images.fetch(system, container)
 
@@ -235,7 +246,7 @@ def _start(
         _stop(system, instead_of)
     if container.cloud_metadata:
         _create_network(system)
-    changed = write_unit(system, container)
+    changed = write_unit(system, container, is_changed=instead_of is not None)
     directory, tree = f"{images.MACHINES}/{container.name}", images.tree(container)
     if container.has_init and files.target_of(system.root, directory) != tree:
         system.run(["systemctl", "stop", container.unit], 120)
@@ -250,11 +261,20 @@ def _start(
         system.run(["systemctl", "restart" if changed else "start", container.unit], 1000)
 
 
-def write_unit(system: System, container: Container) -> bool:
+def write_unit(system: System, container: Container, *, is_changed: bool = False) -> bool:
     """Write the files with which systemd runs a container. Return whether any has changed."""
-    changed = [_write(system, p, text, 0o644) for p, text in unit_files(container).items()]
-    secrets = secret_files(container)
-    changed += [_write(system, path, text, 0o600) for path, text in secrets.items()]
+    units, secrets = unit_files(container), secret_files(container)
+    keep_edits = False
+    if first_release.applies(system, container):
+        units = dict.fromkeys(units, first_release.unit(container))
+        secrets = {first_release.env_file(container): text for text in secrets.values()}
+        keep_edits = not is_changed
+    changed = [
+        _write(system, path, text, mode)
+        for texts, mode in ((units, 0o644), (secrets, 0o600))
+        for path, text in texts.items()
+        if not (keep_edits and first_release.has_written(system, path, text, mode))
+    ]
     for file in system.path(f"{STATE}/{container.name}/secrets").glob("*"):
         if f"/{file.relative_to(system.root)}" not in secrets:
             file.unlink()
@@ -286,7 +306,7 @@ def _stop(system: System, container: Container) -> None:
     system.run(["systemctl", "disable", "--quiet", "--now", container.unit], 300)
     if not container.has_init:  # the unit may not have been attached to it
         system.run(["docker", "rm", "--force", container.name], 60)
-    for path in unit_files(container):
+    for path in (*unit_files(container), first_release.env_file(container)):
         files.remove(system.root, path)
 
 

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping
-from pathlib import Path
 from typing import Any
 
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
-ROOT = Path("/var/lib/docker")
 DOWNLOAD_SECONDS = 3600.0
 
 # In percent of the disk: images are removed above the first limit, until it is below the second.
@@ -70,5 +68,6 @@ def remove_unused_images(system: System, needed: Collection[str], *, now: bool =
 def _used_percent(system: System) -> float:
     import shutil
 
-    usage = shutil.disk_usage(system.path(str(ROOT)))
+    root = docker(system, "info", "--format", "{{.DockerRootDir}}").rpartition("\n")[2]
+    usage = shutil.disk_usage(system.path(root))
     return 100 * usage.used / (usage.used + usage.free)

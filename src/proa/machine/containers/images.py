@@ -54,7 +54,11 @@ def fetch(system: System, container: Container) -> None:
             with _archive(system, container) as source:
                 _load(system, source, name)
         elif container.pull != "never":
-            docker(system, "pull", "--quiet", name, seconds=DOWNLOAD_SECONDS)
+            try:
+                docker(system, "pull", "--quiet", name, seconds=DOWNLOAD_SECONDS)
+            except MachineError:
+                if not has_image(system, name):  # otherwise, use the local copy, as the unit does
+                    raise
     found = docker(system, "image", "inspect", "--format", "{{.Architecture}}", name)
     if found not in (system.architecture, ""):
         raise Unusable(

@@ -13,6 +13,6 @@ from proa.machine.system.machine import System
 KEPT = "/etc/proa/kept-defaults"
 
 
-def is_kept(system: System, name: Literal["containers", "reboots"]) -> bool:
+def is_kept(system: System, name: Literal["containers", "images", "reboots"]) -> bool:
     """Return whether this machine keeps a default of the first release."""
     return system.path(f"{KEPT}/{name}").exists()

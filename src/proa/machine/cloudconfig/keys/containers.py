@@ -82,7 +82,7 @@ def _container(r: Reader, node: Node, key: str) -> Container | None:
         command=_words_of_command(r, *entries.at("command")),
         options=_words(r, *entries.at("options"), _OPTION, '"--network=host"'),
         restart=_one_of(r, *entries.at("restart"), RESTARTS),
-        pull=_one_of(r, *entries.at("pull"), PULLS),
+        pull=_one_of(r, *entries.at("pull"), PULLS) if entries.at("pull")[0] else "",
         health_check=read_command(r, *entries.at("health_check")),
         health_timeout=int(
             r.match(*entries.at("health_timeout"), _NUMBER.fullmatch, "a number of seconds") or 60

@@ -180,7 +180,7 @@ def _dhcp(link: Link) -> Iterator[Section]:
         if not enabled:
             continue
         options = configured or DhcpOptions()
-        # As for interfaces without a description (80-proa-dhcp.network).
+        # As for interfaces without a description (~proa-dhcp.network).
         settings: list[Setting] = [("UseDomains", options.use_domains or "yes")]
         if version == 4:
             settings += [
