@@ -62,7 +62,7 @@ class Moment:
     fraction: float | None = None
     event: str = ""
     serial: str = ""
-    boots: Sequence[str] = (OLD, NEW)
+    boots: Sequence[str] = (OLD,)
 
     def __str__(self) -> str:
         return f"{self.payload}: {self.description}"
@@ -83,28 +83,28 @@ _HALF = _until(
     " END { exit !ok }'"
 )
 _BOOT_IMAGE = _until("test -s /boot/proa/incoming.efi.part")
-_ARMED = _until("ls /boot/EFI/Linux/proa-b*.efi")
+_STAGED = _until("ls /boot/proa/staged-b.efi")
 _VERIFIES = _until(f"grep -q verifying {PROGRESS}")
 
 # Without PROA_KILLS, only the first three are tested.
 EVENTS = (
-    Moment("image", "half written", event=_HALF, boots=(OLD,)),
+    Moment("image", "half written", event=_HALF),
     Moment("reboot", "1.1.0 starts", serial=r"cloud-config: ", boots=(NEW,)),
-    Moment("quiet", "services stop", fraction=0.3, boots=(NEW,)),
-    Moment("image", "the boot image is written", event=_BOOT_IMAGE, boots=(OLD,)),
-    Moment("auto", "writing begins", event=_logged(f"writing {NEW} to slot"), boots=(OLD,)),
+    Moment("quiet", "services stop", fraction=0.3, boots=(OLD, NEW)),
+    Moment("image", "the boot image is written", event=_BOOT_IMAGE),
+    Moment("auto", "writing begins", event=_logged(f"writing {NEW} to slot")),
     Moment("auto", "verification begins", event=_VERIFIES),
     Moment("quiet", "services start", fraction=0.5, boots=(NEW,)),
     Moment("reboot", "the kernel reboots", serial="reboot: Restarting system", boots=(NEW,)),
     Moment("image", "verification begins", event=_VERIFIES),
-    Moment("auto", "the boot entry appears", event=_ARMED),
+    Moment("auto", "it is staged", event=_STAGED),
     Moment("quiet", "the health check runs", fraction=0.8, boots=(NEW,)),
     Moment("reboot", "the boot loader starts", serial="BdsDxe: starting", boots=(NEW,)),
-    Moment("image", "the boot entry appears", event=_ARMED),
+    Moment("image", "it is staged", event=_STAGED),
     Moment("auto", "the candidate is recorded", event=_until(f"grep -q '\"armed\"' {STATE}")),
     Moment("reboot", "the health check runs", serial=r"1\.1\.0 is on trial", boots=(NEW,)),
-    Moment("auto", "half written", event=_HALF, boots=(OLD,)),
-    Moment("auto", "the repository is checked", event=_logged(f"{NEW} is available"), boots=(OLD,)),
+    Moment("auto", "half written", event=_HALF),
+    Moment("auto", "the repository is checked", event=_logged(f"{NEW} is available")),
 )
 
 

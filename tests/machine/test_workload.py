@@ -37,23 +37,25 @@ unit attached Restart=always RestartSec=3 KillMode=none "ExecStop=-docker rm -f 
     "ExecStart=docker run --rm --name attached $sh '$serve'"
 unit detached Type=oneshot RemainAfterExit=yes "ExecStartPre=-docker rm -f detached" \
     "ExecStart=docker run -d --rm --name detached $sh '$serve'"
+unit unnamed Type=oneshot RemainAfterExit=yes "ExecStart=docker run -d $sh '$serve'"
 printf 'PORT=80\nCHECK="sh /srv/works"\n' >/etc/proa/services/api
 printf '#!/bin/sh\nsh /srv/works\n' >/etc/proa/health.d/own; chmod +x /etc/proa/health.d/own
 
 # None of these may count against a version.
-docker run -d --name by-hand $sh 'sleep 9999'
+docker run -d --name by-hand --label "note=$(printf '\302\205')" $sh 'sleep 9999'
 docker run -d --name looping --restart=always $sh false
 docker run -d --name stopped --restart=unless-stopped $sh 'sleep 9999'; docker stop stopped
 docker run -d --name database --restart=always --tmpfs /run --health-cmd='ls /run/ready' \
     --health-interval=2s $sh 'sleep 25; touch /run/ready; sleep 9999'
 unit job "ExecStart=sh -c '[ -e /srv/done ] || { touch /srv/done; sleep 9999; }'"
+unit hourly Restart=always RestartSec=1h ExecStart=true
 unit backup Type=oneshot ExecStart=false
 until docker ps | grep -q '(healthy).*database'; do sleep 1; done
 echo HEALTH_TIMEOUT=60 >>/etc/proa/update.conf
 """
 BREAKABLE = {
     *("container policy", "container checked", "container late", "container detached"),
-    *("unit attached.service", "service api", "check own"),
+    *("unit attached.service", "service api", "check own", "container of unnamed.service"),
 }
 
 

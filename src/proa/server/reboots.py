@@ -35,10 +35,11 @@ class Refused(Exception):
 
 @dataclass(frozen=True)
 class Client:
-    """The machine that sends a request."""
+    """The machine that sends a request. Its owner may have ``forced`` a version that has failed."""
 
     id: str
     group: str
+    forced: bool = False
 
 
 @dataclass(frozen=True)
@@ -64,7 +65,7 @@ def parse(headers: Mapping[str, str], body: bytes) -> Client:
         raise Refused(400, "invalid_client_identity", "the request has no client ID and group")
     if not _GROUP.fullmatch(group):
         raise Refused(400, "unknown_group", f"unknown group {printable(group)!r}")
-    return Client(printable(identity)[:200], group)
+    return Client(printable(identity)[:200], group, headers.get("proa-forced") == "true")
 
 
 def start(store: Store, client: Client, now: datetime) -> None:
@@ -88,7 +89,7 @@ def start(store: Store, client: Client, now: datetime) -> None:
 def _failure(store: Store, client: Client) -> str:
     """Return why the group must not start the version that a machine has staged, or ""."""
     own = store.machine(OUR_APP, client.id)
-    if own is None or not own.next_version:
+    if own is None or not own.next_version or client.forced:
         return ""
     return blocks.reason(store, own.group_name, own.next_version, client.id)
 

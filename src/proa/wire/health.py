@@ -9,6 +9,7 @@ from enum import StrEnum
 
 MAX_INCONCLUSIVE = 2
 """After so many inconclusive results in a row, a group waits: the change may damage data."""
+_LONGEST_JOB = 6 * 3600
 
 
 class State(StrEnum):
@@ -77,6 +78,8 @@ class Judgement:
     verdict: Verdict
     worse: Mapping[str, str]
     already: Mapping[str, str]
+    missing: tuple[str, ...] = ()
+    """The parts that are stopped or gone even after the change was undone."""
 
     @property
     def sentence(self) -> str:
@@ -110,7 +113,13 @@ def judge(
     remaining = _worse(before, returned, removing) if returned is not None else {}
     if caused := {part: text for part, text in worse.items() if part not in remaining}:
         return Judgement(Verdict.BAD, caused, already)
-    return Judgement(Verdict.INCONCLUSIVE, worse, already)
+    down = problems(returned or {})
+    missing = (
+        part
+        for part, was in (before or {}).items()
+        if part in worse and part not in down and was.role is Role.PERMANENT
+    )
+    return Judgement(Verdict.INCONCLUSIVE, worse, already, tuple(missing))
 
 
 def _worse(before: Condition | None, after: Condition, removing: bool) -> dict[str, str]:
@@ -118,10 +127,17 @@ def _worse(before: Condition | None, after: Condition, removing: bool) -> dict[s
         return {part: f.problem for part, f in after.items() if f.problem and f.role is Role.SYSTEM}
     gone = {part: Finding(State.STOPPED, f"{part} does not run") for part in before}
     found = sorted({**gone, **after}.items())
-    return {part: now.problem for part, now in found if _is_worse(before.get(part), now, removing)}
+    return {
+        part: now.problem or f"{part} has exited"
+        for part, now in found
+        if _is_worse(before.get(part), now, removing)
+    }
 
 
 def _is_worse(was: Finding | None, now: Finding, removing: bool) -> bool:
+    if now.state is State.FINISHED and was and was.is_up and was.role is Role.PERMANENT:
+        # What had a health check, or has run for this long, is no job.
+        return not removing and (was.state is State.HEALTHY or (was.age or 0) > _LONGEST_JOB)
     if not now.problem:
         return False
     if now.state is State.STOPPED:
@@ -131,7 +147,7 @@ def _is_worse(was: Finding | None, now: Finding, removing: bool) -> bool:
     if was.state is State.STOPPED:
         # A reboot starts what the owner has stopped. A configuration does so on purpose.
         return removing and now.role is not Role.TEMPORARY
-    return was.is_up or (was.state, now.state) == (State.UNREACHABLE, State.FAILED)
+    return was.is_up or (was.state is State.UNREACHABLE and now.state is not State.UNREACHABLE)
 
 
 def problems(condition: Condition) -> dict[str, str]:

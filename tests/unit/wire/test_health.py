@@ -29,6 +29,8 @@ def condition(role="permanent", **states):
         ("permanent", "running", None, "bad"),
         ("permanent", "running", "stopped", "bad"),
         ("permanent", "running", "finished", "good"),
+        ("permanent", "healthy", "finished", "bad"),
+        ("system", "unreachable", "broken", "bad"),
         ("permanent", "finished", "failed", "bad"),
         ("permanent", "healthy", "starting", "bad"),
         ("permanent", "starting", "broken", "bad"),
@@ -80,3 +82,8 @@ def test_the_verdict_follows_what_the_change_and_the_rollback_did(before, after)
 @pytest.mark.parametrize("text", ["", "[]", '{"x": 1}', '{"x": {"state": "unknown"}}'])
 def test_a_damaged_record_is_no_record(text):
     assert health.load(text) is None
+
+
+def test_what_has_disappeared_on_both_versions_is_remembered():
+    after = condition(shop="broken")
+    assert judge(condition(shop="running", db="running"), after, after).missing == ("db",)

@@ -167,8 +167,7 @@ def _status(system: System, options: argparse.Namespace) -> int:
     from proa.machine.commands import status
 
     report = status.gather(system)
-    old_names = {"restart": report.reboot, "given_up": report.skipped}
-    _print(options, {**dataclasses.asdict(report), **old_names}, status.as_text(report))
+    _print(options, status.as_json(system, report), status.as_text(report))
     return 0
 
 
@@ -269,9 +268,12 @@ def _health(system: System, options: argparse.Namespace) -> int:
         return _before_reboot(system)
     if options.boot or options.deadline or options.shutdown:
         return _judge(system, options)
-    found = observe.condition(system)
-    if os.access(system.state_dir, os.W_OK):
+    if os.access(system.root, os.W_OK):
+        found = observe.condition(system)
         judging.save(system, Trial(system), found)
+    else:
+        log("proactl: containers are checked only with sudo")
+        found = observe.condition(system, with_workload=False)
     reasons = list(health.problems(found).values())
     document = {"healthy": not reasons, "good": not reasons, "reasons": reasons}
     _print(options, document, "\n".join(reasons) or "healthy")

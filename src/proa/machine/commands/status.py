@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import time
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import asdict, dataclass, replace
 
 from proa.machine.boot import TRIES, Entry, Loaders, slot
 from proa.machine.health import observe
 from proa.machine.identity import doubt
-from proa.machine.reboot import manager
+from proa.machine.reboot import gates, manager
 from proa.machine.system.machine import System, running, size_words
 from proa.machine.update import judging, progress, settings, trial
 from proa.machine.update.state import (
@@ -162,6 +162,15 @@ def _slots(
         tries = entry.left if entry and condition != Phase.COMMITTED.value else None
         views.append(SlotView(name, is_running, known, condition, tries))
     return tuple(views)
+
+
+def as_json(system: System, status: Status) -> dict[str, object]:
+    """Return what `proactl status --json` prints, with the fields of the first release."""
+    document = {**asdict(status), "restart": status.reboot, "given_up": status.skipped}
+    if status.staged:
+        at = gates.expected_time(system, settings.read(system), status.reboot or "")
+        document["staged"]["reboot_at"] = at
+    return document
 
 
 def as_text(status: Status) -> str:

@@ -40,7 +40,7 @@ def inspected(system: System) -> list[Mapping[str, Any]]:
         return []
     shown = system.run(["docker", "inspect", "--format", "{{json .}}", *ids], 120).output
     # Other lines are errors: a container has just ended.
-    return [json.loads(line) for line in shown.splitlines() if line.startswith("{")]
+    return [json.loads(line) for line in shown.split("\n") if line.startswith("{")]
 
 
 def remove_unused_images(system: System, needed: Collection[str], *, now: bool = False) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -18,6 +19,8 @@ _OWN_UNITS = frozenset({"proa-health.service", "proa-trial.service", "proa-trial
 # The release is not to blame if a command of the owner's cloud-config fails, or if a user's session
 # had to be killed.
 _OWNERS = ("proa-script@", "session-")
+# Each connection to a socket, and each call of systemd-run, has a unit with a new name.
+_NUMBERED = re.compile(r"(?<=@)[0-9]+-[0-9].*|(?<=^run-)[rup][0-9a-f-]+(i[0-9]+)?(?=\.s)")
 
 
 def failed_units(system: System) -> Condition:
@@ -27,7 +30,10 @@ def failed_units(system: System) -> Condition:
         return {"systemd": Finding(State.BROKEN, f"systemctl --failed: {_last_line(result)}")}
     units = [line.split()[0] for line in result.output.splitlines() if line.strip()]
     counted = (u for u in units if u not in _OWN_UNITS and not u.startswith(_OWNERS))
-    return {f"unit {unit}": Finding(State.FAILED, f"unit {unit} failed") for unit in counted}
+    return {
+        f"unit {_NUMBERED.sub('*', unit)}": Finding(State.FAILED, f"unit {unit} failed")
+        for unit in counted
+    }
 
 
 def network(system: System) -> Condition:

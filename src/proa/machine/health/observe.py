@@ -2,20 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from proa.machine.health import checks
 from proa.machine.system.machine import System
-from proa.wire.health import Condition, Role, State, judge, listed
+from proa.wire.health import Condition, Finding, Role, State, judge, listed
 
 _POLL = 2.0
 
 Report = Callable[[str], None]
 
 
-def condition(system: System) -> Condition:
+def condition(system: System, *, with_workload: bool = True) -> Condition:
     """Return the condition of this machine."""
-    return {**states(system), **programs(system)}
+    found = states(system, with_workload=with_workload)
+    return {**found, **programs(system, with_workload=with_workload)}
 
 
 def states(system: System, *, with_workload: bool = True) -> Condition:
@@ -25,7 +26,11 @@ def states(system: System, *, with_workload: bool = True) -> Condition:
         return found
     from proa.machine.health import workload  # not at every boot
 
-    return {**workload.observe(system), **found}
+    try:
+        return {**workload.observe(system), **found}
+    except (OSError, ValueError, KeyError, TypeError) as error:  # a trial must still end
+        problem = f"cannot list the containers: {error}"
+        return {"containers": Finding(State.BROKEN, problem, Role.PERMANENT), **found}
 
 
 def programs(system: System, *, with_workload: bool = True) -> Condition:
@@ -46,12 +51,13 @@ def settle(
     removing: bool = False,
     returned: bool = False,
     more: Callable[[], Condition] = dict,
+    only: Collection[str] = (),
 ) -> Condition:
     """Wait until nothing is worse than ``before``, waiting cannot help, or ``seconds`` are over.
 
-    With ``returned``, a change was undone, and the question is whether its problems remain. They
-    get less time then, so that the end of an outage elsewhere is not mistaken for a result of the
-    rollback. ``more`` returns additional findings.
+    With ``returned``, a change was undone, and the question is whether its problems remain. A host
+    that does not answer gets less time then, so that the end of its outage is not mistaken for a
+    result of the rollback. ``more`` returns additional findings. ``only`` selects some parts.
     """
     watch = Watch(before, seconds, removing=removing, returned=returned)
     started, reported, full = system.uptime, "", before is not None
@@ -59,11 +65,14 @@ def settle(
     checked = {part: one for part, one in (before or {}).items() if is_program(part)}
     while True:
         seen, elapsed = states(system, with_workload=full), system.uptime - started
+        seen = {part: one for part, one in seen.items() if part in only or not only}
         if failed := watch.failed(seen):
             # What is still starting has had no chance, and must not count.
             return {**(before or {}), **failed}
         waiting = watch.waits_for({**seen, **checked}, elapsed)
         if not waiting:
+            if only:
+                return seen
             seen = {**seen, **programs(system, with_workload=full), **more()}
             if failed := watch.failed(seen):
                 return {**(before or {}), **failed}
@@ -113,7 +122,9 @@ class Watch:
         # An application may fail until its database is ready, which can take minutes.
         hopeful = {State.STARTING, State.UNHEALTHY}
         if not self._returned:
-            hopeful |= {State.RUNNING, State.UNREACHABLE}
+            hopeful.add(State.UNREACHABLE)
+        if any(part not in now or now[part].state is not State.UNREACHABLE for part in worse):
+            hopeful.add(State.RUNNING)
         if any(one.state in hopeful for one in watched.values()):
             self._last_hope = elapsed
         if unsolved := {p: text for p, text in worse.items() if not self._is_final(p, now)}:

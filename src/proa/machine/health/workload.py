@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime
@@ -15,14 +16,13 @@ from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import UNCONFINED, System
 from proa.wire.health import Condition, Finding, Role, State
 
-HOLDS_UP = "the boot waits for"
-
 # After so many restarts, a program has to run for so many seconds before it counts as running.
 _RESTARTS, _RECOVERED = 3, 60
 
 _PROPERTIES = (
     "Id,Type,ActiveState,SubState,UnitFileState,WantedBy,RequiredBy,FragmentPath,NRestarts,Job,"
-    "ExecStart,ExecMainStatus,Transient,ActiveEnterTimestampMonotonic,ExecMainExitTimestampMonotonic"
+    "ExecStart,ExecMainStatus,Transient,ActiveEnterTimestampMonotonic,ExecMainExitTimestampMonotonic,"
+    "RestartUSec"
 )
 # These start and end all the time, or run the health check.
 _IGNORED = re.compile(r".*getty.*|user(-runtime-dir)?@.*|modprobe@.*|proa-(?!cluster|names).*")
@@ -52,7 +52,7 @@ def observe(system: System) -> Condition:
     for unit in units:
         part, container = f"unit {unit['Id']}", declared.get(unit["Id"])
         name = f"container {container.name}" if container else part
-        finding = of_unit(name, unit, system.monotonic(), booting=booting)
+        finding = of_unit(name, unit, system.monotonic())
         inner = containers.pop(container.name, None) if container else None
         if finding and container and finding.state is State.RUNNING:
             health = deploy.check(system, container) if container.has_init else _health(inner)
@@ -61,25 +61,30 @@ def observe(system: System) -> Condition:
             found[part] = finding
     pid = system.path("/run/docker.pid")
     started = pid.stat().st_mtime if pid.exists() else 0
-    for name, one in containers.items():
-        owners = [unit for unit in units if _starts(unit, name, one)]
+    for name, one in _by_lasting_name(containers, units, started).items():
+        owners = [unit for unit in units if _starts(unit, one)]
         if any((f := found.get(f"unit {unit['Id']}")) and f.is_down for unit in owners):
             continue  # its unit has the problem
         if finding := of_container(f"container {name}", one, owners, system.now(), started):
             found[f"container {name}"] = finding
+    if booting:
+        slow = ", ".join(unit["Id"] for unit in units if unit["SubState"].startswith("start"))
+        problem = f"the boot waits for {slow}" if slow else "the boot has not finished"
+        found["boot"] = Finding(State.UNHEALTHY, problem, Role.PERMANENT)
     return found
 
 
 def longest_start(system: System) -> int:
     """Return how many seconds the slowest declared container may need to start."""
-    return max((one.health_timeout for one in deploy.declared(system).values()), default=0)
+    running = (deploy.state(system, name).container for name in deploy.known(system))
+    return max((one.health_timeout for one in running if one), default=0)
 
 
 # --- Units --------------------------------------------------------------------------------------
 
 
 def _units(system: System) -> tuple[list[Unit], bool]:
-    """Return the services that may belong to the workload, and whether the boot waits for any."""
+    """Return the services that may belong to the workload, and whether the boot is unfinished."""
     command = ["systemctl", "list-units", "--all", "--plain", "--no-legend", "--full"]
     lines = system.run([*command, "*.service", "multi-user.target"], 60).output.splitlines()
     rows = [row for line in lines if len(row := line.split()) > 3 and row[1] == "loaded"]
@@ -97,24 +102,27 @@ def _units(system: System) -> tuple[list[Unit], bool]:
     units: list[Unit] = []
     for block in shown.split("\n\n"):
         unit = dict.fromkeys(_PROPERTIES.split(","), "")
-        for key, _, value in (line.partition("=") for line in block.splitlines()):
+        for key, _, value in (line.partition("=") for line in block.split("\n")):
             unit[key] = unit.get(key, "") + value  # each command has a line
         if unit["Id"] and unit["Transient"] != "yes":
             units.append(unit)
     return units, any(row[:3] == ["multi-user.target", "loaded", "inactive"] for row in rows)
 
 
-def of_unit(name: str, unit: Unit, now: float, *, booting: bool) -> Finding | None:
+def of_unit(name: str, unit: Unit, now: float) -> Finding | None:
     """Return the finding for a service, or None if it is no part of the workload."""
     state, role = unit["ActiveState"], Role.PERMANENT if _enabled(unit) else Role.TEMPORARY
     running = state in ("active", "reloading", "refreshing") and unit["SubState"] != "exited"
     age = now - int(unit["ActiveEnterTimestampMonotonic"] or 0) / 1e6 if running else None
     young = state in ("activating", "deactivating") or (age is not None and age < _RECOVERED)
+    if re.search("min|h|d", unit["RestartUSec"]) and unit["ExecMainStatus"] == "0":
+        # A job that repeats itself after a long pause.
+        if unit["SubState"].startswith("auto-restart"):
+            return Finding(State.FINISHED, "", role)
+        young = False
     restarted = int(unit["NRestarts"] or 0) >= _RESTARTS
     if unit["SubState"].startswith("auto-restart") or (restarted and young):
         return Finding(State.BROKEN, f"{name} keeps restarting", Role.PERMANENT, age)
-    if state == "activating" and booting and role is Role.PERMANENT:
-        return Finding(State.UNHEALTHY, f"{HOLDS_UP} {name}", role)
     if unit["FragmentPath"].startswith("/usr/") and not _ENGINE.search(unit["ExecStart"]):
         return None  # a release may add and remove services
     if running:
@@ -137,15 +145,50 @@ def _enabled(unit: Unit) -> bool:
     return enabled and bool(unit["WantedBy"] or unit["RequiredBy"])
 
 
-def _starts(unit: Unit, name: str, container: Inspected) -> bool:
+def _starts(unit: Unit, container: Inspected) -> bool:
     """Return whether the commands of a unit name a container, or its Compose file."""
-    commands = unit["ExecStart"]
-    files = (container["Config"].get("Labels") or {}).get("com.docker.compose.project.config_files")
-    named = rf"(--name[ =]|docker start( -\S+)* ){re.escape(name)} "
-    return bool(re.search(named, commands) or (files and f" {files} " in commands))
+    commands, files = unit["ExecStart"], _label(container, "compose.project.config_files")
+    named = rf"(--name[ =]|docker start( -\S+)* ){re.escape(container['Name'][1:])} "
+    found = re.search(named, commands) or (files and f" {files} " in commands)
+    return bool(found) or _starts_unnamed(unit, container)
+
+
+def _starts_unnamed(unit: Unit, container: Inspected) -> bool:
+    """Return whether a unit runs the image of a container that Docker has chosen a name for."""
+    commands, image = unit["ExecStart"], re.escape(container["Config"]["Image"])
+    unnamed = "--name" not in commands and re.fullmatch(r"/[a-z]+_[a-z]+[0-9]?", container["Name"])
+    return bool(unnamed and re.search(rf"docker run( \S+)* {image} ", commands))
 
 
 # --- Containers ---------------------------------------------------------------------------------
+
+
+def _by_lasting_name(
+    containers: Mapping[str, Inspected], units: Sequence[Unit], docker_started: float
+) -> dict[str, Inspected]:
+    """Return one container for each unit or swarm service whose containers change their names."""
+    found: dict[str, Inspected] = {}
+    crashes: Counter[str] = Counter()
+    # One that runs comes last, and replaces the others.
+    for name, one in sorted(
+        containers.items(), key=lambda c: (c[1]["State"]["Running"], _started(c[1]))
+    ):
+        if service := _label(one, "swarm.service.name"):
+            crashes[service] += one["State"]["ExitCode"] != 0 and _started(one) > docker_started
+            if one["State"]["Running"] or crashes[service] >= _RESTARTS:  # or it has moved
+                found[f"of {service}"] = {**one, "RestartCount": crashes[service]}
+        else:
+            owners = (f"of {unit['Id']}" for unit in units if _starts_unnamed(unit, one))
+            found[next(owners, name)] = one
+    return found
+
+
+def _label(container: Inspected, name: str) -> str:
+    return str((container["Config"].get("Labels") or {}).get(f"com.docker.{name}", ""))
+
+
+def _started(container: Inspected) -> float:
+    return datetime.fromisoformat(container["State"]["StartedAt"]).timestamp()
 
 
 def of_container(
@@ -156,7 +199,7 @@ def of_container(
     # A unit that stays attached to its container has a finding itself.
     detached = any(_enabled(unit) and unit["SubState"] == "exited" for unit in owners)
     role = Role.PERMANENT if policy not in ("", "no") or detached else Role.TEMPORARY
-    started = datetime.fromisoformat(state["StartedAt"]).timestamp()
+    started = _started(container)
     age = abs(now - started) if state["Status"] == "running" else None
     restarted = container["RestartCount"] >= _RESTARTS
     if state["Status"] == "restarting" or (restarted and age is not None and age < _RECOVERED):
@@ -193,11 +236,12 @@ def _checked(name: str, running: Finding, health: str, output: str) -> Finding:
 
 
 def _lxc(system: System) -> Iterator[tuple[str, Finding]]:
-    """Yield the running containers of LXC that start at every boot."""
+    """Yield the running containers of LXC."""
     for group in system.path("/sys/fs/cgroup").glob("lxc.payload.*"):
         name = group.name.removeprefix("lxc.payload.")
-        if re.search(r"(?m)^lxc\.start\.auto *= *1", system.text(f"/var/lib/lxc/{name}/config")):
-            yield f"LXC container {name}", Finding(State.RUNNING, "", Role.PERMANENT)
+        config = system.text(f"/var/lib/lxc/{name}/config")
+        role = Role.PERMANENT if re.search(r"(?m)^lxc.start.auto *= *1", config) else Role.TEMPORARY
+        yield f"LXC container {name}", Finding(State.RUNNING, "", role)
 
 
 # --- Services that the cluster knows by name ----------------------------------------------------

@@ -29,12 +29,16 @@ def after_outcome(entries: Mapping[str, Entry], group: str, name: str, result: O
     prefix = f"{turns.scope(group)}inconclusive/{result.version}/"
     doubts = {key for key in entries if key.startswith(prefix)}
     document = {"machine": name, "reason": result.sentence}
+    others = turns.failed_machines(entries.get(failed))
+    others.pop(name, None)
     if result.verdict == Verdict.BAD:
-        return {failed: document}
+        return {failed: {**document, "earlier": others}}
     if result.verdict == Verdict.GOOD:
-        block = entries[failed].document if failed in entries else {}
-        ends = block.get("machine") == name or block.get("inconclusive")
-        return dict.fromkeys([*doubts, failed] if ends else doubts)
+        if not others:
+            return dict.fromkeys(doubts | ({failed} & entries.keys()))
+        machine, reason = others.popitem()
+        left = {"machine": machine, "reason": reason, "earlier": others}
+        return {**dict.fromkeys(doubts), failed: left}
     mine = f"{prefix}{name}/{result.attempt}"
     if failed in entries or len(doubts | {mine}) < MAX_INCONCLUSIVE:
         return {mine: document}

@@ -90,6 +90,14 @@ def describe(system: System, config: Config) -> str:
     return f"waiting: {wait.reason}" + (f" (for {minutes} min)" if wait.since and minutes else "")
 
 
+def expected_time(system: System, config: Config, description: str) -> float:
+    """Return when a reboot with this description begins, or 0 if that is not known."""
+    if not description.startswith(_STARTS):
+        return 0
+    ends = (at + config.reboot_delay - system.uptime for at in read(system, WARNED).values())
+    return system.now() + float(max([0, *ends]))
+
+
 def obstacle(system: System, config: Config, reboot: Reboot) -> Wait | None:
     """Return what speaks against a reboot now on this machine. Operators do not wait."""
     if reboot.by:

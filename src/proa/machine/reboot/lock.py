@@ -280,7 +280,7 @@ class FleetLock:
     machine_id: str
 
     async def take(self, reboot: Reboot, ticket: str, *, keep: bool = False) -> Wait | None:
-        refusal = await asyncio.to_thread(self._post, "pre-reboot")
+        refusal = await asyncio.to_thread(self._post, "pre-reboot", reboot.forced)
         return Wait(f"{http.shown(self.url)}: {refusal}") if refusal else None
 
     async def wait(self, seconds: float) -> None:
@@ -293,12 +293,13 @@ class FleetLock:
         if refusal := await asyncio.to_thread(self._post, "steady-state"):
             raise FetchError(refusal, place=http.shown(self.url))
 
-    def _post(self, action: str) -> str:
+    def _post(self, action: str, forced: bool = False) -> str:
         """Return why the server has refused, or ""."""
         # The protocol allows no other characters.
         group = re.sub("[^A-Za-z0-9.-]", "-", self.group)
         body = json.dumps({"client_params": {"id": self.machine_id, "group": group}}).encode()
         headers = {"fleet-lock-protocol": "true", "Content-Type": "application/json"}
+        headers |= {"proa-forced": "true"} if forced else {}
         url = f"{self.url.rstrip('/')}/v1/{action}"
         with http.request("POST", url, headers, body, seconds=30, any_status=True) as answer:
             if 200 <= answer.status < 300:

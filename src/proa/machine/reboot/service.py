@@ -92,6 +92,7 @@ class Service:
         self._system = system
         self._lock: Lock | None = None
         self._checked = 0.0
+        self._recorded: Condition = {}
         self._server_block: str | None = None
 
     async def step(self) -> Wait | None:
@@ -141,7 +142,7 @@ class Service:
         if gates.find(system, config) != pending:
             return Wait("checking again", 0)
         # Before the owner's programs, which may stop the workload.
-        before = await asyncio.to_thread(observe.condition, system)
+        before = await asyncio.to_thread(self._record)
         if (saved := self._permission()) and saved.boot == system.boot_id:
             self._save(replace(saved, before=health.dump(before)))
         if problem := await asyncio.to_thread(_run_hooks, system):
@@ -157,6 +158,15 @@ class Service:
         problem = await asyncio.to_thread(self._reboot, pending, before, quietly)
         await self._leave(config)
         return Wait(problem)
+
+    def _record(self) -> Condition:
+        """Return this machine's condition, with what an earlier attempt to reboot has stopped."""
+        stopped = (health.State.STOPPED, health.State.FINISHED)
+        self._recorded = {
+            part: self._recorded.get(part, one) if one.state in stopped else one
+            for part, one in observe.condition(self._system).items()
+        }
+        return self._recorded
 
     def _reboot(self, pending: Reboot, before: Condition, quietly: bool) -> str:
         """Reboot now, or return why that is not possible."""
@@ -376,5 +386,9 @@ def _problem(system: System, saved: Permission) -> str:
     now = observe.condition(system)
     worse = health.judge(health.load(saved.before), now).worse
     # What the owner stops or removes to repair the machine does not count.
-    left = (part for part in worse if part in now and now[part].state is not health.State.STOPPED)
+    left = (
+        part
+        for part in worse
+        if part in now and now[part].state is not health.State.STOPPED and now[part].problem
+    )
     return health.listed({part: worse[part] for part in left})

@@ -28,7 +28,8 @@ REBOOTS = "/proa/reboots/"
 * ``groups/GROUP/stopped``: the same for a group
 * ``groups/GROUP/max``: how many of its machines may reboot at a time, like ``2`` or ``10%``
 * ``groups/GROUP/failed/VERSION``: the ``machine`` on which an update failed, and the ``reason``.
-  It may be ``inconclusive``, and is ``replaced`` while a newer version is offered
+  ``earlier`` has other such machines. It may be ``inconclusive``, and
+  is ``replaced`` while a newer version is offered
 * ``groups/GROUP/inconclusive/VERSION/MACHINE/ATTEMPT``: such results since the last good one
 """
 STARTED, QUEUE, BLOCKED = (f"{REBOOTS}{name}/" for name in ("started", "queue", "blocked"))
@@ -153,10 +154,19 @@ def failure(entries: Mapping[str, Entry], group: str, version: str, name: str = 
     machine, reason = (printable(str(entry.document.get(k, "?"))) for k in ("machine", "reason"))
     doubtful = bool(entry.document.get("inconclusive"))
     own = f"{scope(group)}inconclusive/{version}/{name}/"
-    if name == machine or (doubtful and any(key.startswith(own) for key in entries)):
+    if name in failed_machines(entry) or (doubtful and any(key.startswith(own) for key in entries)):
         return ""
     command = f"proactl reboot resume --group {printable(group)}"
     return health.block(printable(version), machine, reason, command, inconclusive=doubtful)
+
+
+def failed_machines(entry: Entry | None) -> dict[str, object]:
+    """Return the machines that have judged a version bad, with their reasons."""
+    if entry is None or entry.document.get("inconclusive"):
+        return {}
+    found, earlier = entry.document, entry.document.get("earlier")
+    last = {str(found.get("machine", "?")): found.get("reason", "?")}
+    return {**earlier, **last} if isinstance(earlier, dict) else last
 
 
 def notices(entries: Mapping[str, Entry]) -> list[str]:

@@ -68,11 +68,12 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
         # The first boot after a quiet update, and after a crash. The version has run well, maybe
         # for weeks, so only what a boot adds can count against it.
         essential = {"network", *(f"unit {name}" for name in checks.SERVICES)}
-        after = _settled(system, None, seconds, report)
-        before = {part: one for part, one in after.items() if part not in essential}
+        after = observe.settle(system, None, seconds, report, only=essential)
     else:
         after = _settled(system, before, seconds, report)
-    save(system, trial, after)
+    reasons = save(system, trial, after)
+    if (phase := trial.phase) is not Phase.ON_TRIAL:  # the owner has rolled back meanwhile
+        return Result(trial.version, phase, reasons)
     judged = health.judge(before, after)
     if judged.worse:
         trial.record(lambda state: dataclasses.replace(state, after=health.dump(after)))
@@ -162,7 +163,7 @@ def at_deadline(system: System, report: Report) -> Result:
         left = seconds_left(system)
         if (end - system.uptime if left is None else left + _LAST_CHECKS_SECONDS) > 0:
             system.sleep(10)
-        elif phase is Phase.RETURNED or (left is None and _waits_for_unit(system)):
+        elif phase is Phase.RETURNED or (left is None and _is_held_up(system)):
             return _check(system, trial, report, 0)
         else:
             reason = f"the health check did not finish within {timeout / 60:.0f} min"
@@ -170,12 +171,9 @@ def at_deadline(system: System, report: Report) -> Result:
     return Result(trial.version, phase)
 
 
-def _waits_for_unit(system: System) -> bool:
-    """Return whether a unit holds up the boot, and a record can tell whether it did so before."""
-    from proa.machine.health import workload
-
-    found = workload.observe(system).values() if Store(system).load().before else ()
-    return any(one.problem.startswith(workload.HOLDS_UP) for one in found)
+def _is_held_up(system: System) -> bool:
+    """Return whether the boot has not finished, and a record can tell whether it did before."""
+    return bool(Store(system).load().before) and "boot" in observe.states(system)
 
 
 def at_shutdown(system: System, report: Report) -> Result:

@@ -87,7 +87,8 @@ def decide(situation: Situation) -> Nothing | None:
 
 def is_due(doubt: Doubt, broken: Collection[str], now: float) -> bool:
     """Return whether to try a version again: its problems have ended, or hours have passed."""
-    return set(doubt.parts).isdisjoint(broken) or abs(now - doubt.time) >= _RETRY_SECONDS
+    ended = not doubt.missing and set(doubt.parts).isdisjoint(broken)
+    return ended or abs(now - doubt.time) >= _RETRY_SECONDS
 
 
 def why_unstage(staged: Candidate, offered: str, blocked: str) -> str:

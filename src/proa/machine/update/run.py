@@ -190,6 +190,11 @@ class _Updater:
 
     def _review(self, offer: Offer | None) -> str:
         """Unstage what must not start any more. Return why the offered version must not, or ""."""
+        if offer and self._config.uses_etcd:
+            # The server does not know whether the cluster has ended a block.
+            last = self._store.load().blocked
+            known = last.reason if last and last.version == self._offered else ""
+            offer = dataclasses.replace(offer, blocked=known)
         blocked = start.blocked(offer, self._options.ask_cluster)
         if not self._options.check_only and start.review(
             self._system, self._offered, blocked, self._report
@@ -317,7 +322,8 @@ class _Updater:
             state = dataclasses.replace(state.allowing(transfer.version), transfer=transfer)
             if self._options.force:  # the owner accepts what earlier attempts have left broken
                 accepted = {
-                    v: dataclasses.replace(d, parts=()) for v, d in state.inconclusive.items()
+                    v: dataclasses.replace(d, parts=(), missing=())
+                    for v, d in state.inconclusive.items()
                 }
                 return dataclasses.replace(state, inconclusive=accepted)
             return state

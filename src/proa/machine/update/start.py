@@ -13,7 +13,7 @@ from proa.machine.update.server import Offer, Server
 from proa.machine.update.state import Blocked, Event, Store
 from proa.machine.update.trial import Phase, Report, Trial, Trigger
 from proa.wire import health
-from proa.wire.health import Condition, Finding, State
+from proa.wire.health import Condition, Finding, Role, State
 from proa.wire.omaha import EventResult, EventType
 
 AskCluster = Callable[[str], str | None]
@@ -36,6 +36,7 @@ def arm(system: System, condition: Condition, *, reachable: bool) -> None:
         # What an earlier attempt may have broken must not count as "already broken".
         for part in health.problems(before).keys() & set(doubt.parts):
             before[part] = Finding(State.HEALTHY, role=before[part].role)
+        before |= dict.fromkeys(doubt.missing, Finding(State.HEALTHY, role=Role.PERMANENT))
     store.reserve()
     store.update(before=health.dump(before), after="")
     if not Trial(system).advance(Trigger.ARM):

@@ -172,12 +172,16 @@ class Avoided:
 
 @dataclass(frozen=True)
 class Doubt:
-    """The inconclusive ``attempts`` with a version, and the ``parts`` that did not work."""
+    """The inconclusive ``attempts`` with a version, and the ``parts`` that did not work.
+
+    Those that are ``missing`` do not show up as a problem, because they are stopped or gone.
+    """
 
     time: float
     reason: str
     attempts: int = 1
     parts: tuple[str, ...] = ()
+    missing: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)

@@ -168,7 +168,9 @@ def _roll_back(state: State, tried: Candidate, now: Moment) -> State:
         attempt = state.inconclusive[version].attempts + 1 if version in state.inconclusive else 1
         reason = f"{reason[: MAX_REASON - 20]} (attempt {attempt} of {max(attempt, MAX_ATTEMPTS)})"
         event = dataclasses.replace(event, result=_DEFERRED, errorcode=_BACKOFF, reason=reason)
-        doubts = {version: Doubt(now.time, reason, attempt, tuple(now.judged.worse))}
+        doubts = {
+            version: Doubt(now.time, reason, attempt, tuple(now.judged.worse), now.judged.missing)
+        }
         outcome = Outcome(now.time, version, Verdict.INCONCLUSIVE, reason, attempt)
     else:
         state = dataclasses.replace(state, failed={**state.failed, **avoided})

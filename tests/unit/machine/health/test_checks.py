@@ -176,3 +176,18 @@ def test_waiting_ends_at_the_limit(fake: Fake) -> None:
     fake.properties = unit("docker.socket", "activating")
     reasons = settle(fake.system(), 60, lambda line: None)
     assert reasons == ("docker.socket is enabled, but activating",)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "verdict"),
+    [
+        ("agent@1-10.0.0.1:80-10.0.0.2:4711", "agent@7-10.0.0.1:80-10.0.0.2:815", "good"),
+        ("run-p12-i13", "run-p4-i5", "good"),
+        ("web@1", "web@2", "bad"),
+    ],
+)
+def test_a_unit_that_gets_a_new_name_each_time_was_already_broken(fake, old, new, verdict):
+    fake.failed = f"{old}.service loaded failed failed\n"
+    before = checks.failed_units(fake.system())
+    fake.failed = f"{new}.service loaded failed failed\n"
+    assert health.judge(before, checks.failed_units(fake.system())).verdict == verdict

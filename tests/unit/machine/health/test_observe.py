@@ -41,8 +41,10 @@ def test_a_container_that_crashes_every_twenty_seconds_does_not_run(settle):
 
 
 @pytest.mark.parametrize("state", ["starting", "unhealthy", "running"])
-def test_a_database_gets_minutes_and_so_does_the_shop_that_needs_it(settle, state):
+@pytest.mark.parametrize("returned", [False, True])
+def test_a_database_gets_minutes_and_so_does_the_shop_that_needs_it(settle, state, returned):
     assert settle(
+        returned,
         db=lambda t: part(state if t < 400 else "healthy", t),
         shop=lambda t: part("broken") if t < 410 else part("healthy", t - 410),
     ) == ([], 440)
@@ -61,4 +63,4 @@ def test_an_outage_that_ends_minutes_after_the_rollback_was_not_the_versions_fau
         return part("unreachable" if t < 300 else "healthy")
 
     assert settle(server=server) == ([], 300)
-    assert settle(server=server, returned=True) == (["server"], 90)
+    assert settle(server=server, db=lambda t: part("running", t), returned=True) == (["server"], 90)

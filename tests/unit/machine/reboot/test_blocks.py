@@ -54,6 +54,8 @@ def tell_cluster(entries, word):
         ("a-", "bc"),
         ("a- b+", "bc"),
         ("a- a+", ""),
+        ("a- b- b+", "bc"),
+        ("a- b- b+ a+", ""),
         ("a+ a-", "bc"),
         ("a?1", ""),
         ("a?1 a?1", ""),

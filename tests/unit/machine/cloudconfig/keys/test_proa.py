@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proa.machine import checks
 from proa.machine.cloudconfig.apply.run import apply
 from proa.machine.cloudconfig.changes import (
     CLUSTER_CONF,
@@ -25,6 +24,7 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.keys.proa import CHECK_SECONDS, HealthCheck
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cluster import joining, services
+from proa.machine.health import checks
 from proa.machine.system.machine import System, run_command
 from proa.machine.update import settings as config
 from support.cloudconfig import plan
