@@ -14,15 +14,21 @@ A rollback cannot undo what a script or a unit did, and does not remove a new us
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
+import fnmatch
 import json
 import os
+import re
 import shutil
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from pathlib import PurePosixPath
 from typing import Any
 
 from proa.machine import containers
+from proa.machine.cloudconfig.apply.run import Context
+from proa.machine.cloudconfig.apply.units import RELOADS
 from proa.machine.cloudconfig.changes import (
     AuthorizeKeys,
     Change,
@@ -40,6 +46,10 @@ APPLIED = f"{FOLDER}/applied"
 LOCK = "/var/lib/proa/config-try.lock"
 TIMER = "proa-config-revert"
 MAX_MANIFEST = 16 * 1024 * 1024
+_UNIT_FILE = re.compile(
+    r"/(etc|run)/systemd/system/(?P<unit>[^/]+\.(service|socket|timer|path|(auto)?mount|swap|target))"
+    r"(?P<drop_in>\.d/[^/]+)?"
+)
 
 # What a change touches.
 
@@ -93,6 +103,9 @@ def begin(machine: Machine, changes: Sequence[Change], minutes: int, also: Seque
         "until": now + 60 * minutes,
         "files": [_keep(machine, path, number) for number, path in enumerate(paths)],
         "units": [_unit_state(machine, unit, unit in disabled) for unit in units],
+        "directories": _missing_directories(machine, paths),
+        "active": _units_in(machine, "active"),
+        "failed": _units_in(machine, "failed"),
     }
     content = json.dumps(manifest, indent=1).encode()
     files.write(machine.root, f"{FOLDER}.new/manifest.json", content, 0o600, *root_ids())
@@ -119,6 +132,17 @@ def _keep(machine: Machine, path: str, number: int) -> dict[str, Any]:
     return {"path": path, "kind": "file", "mode": file.mode, **ids, "copy": str(number)}
 
 
+def _missing_directories(machine: Machine, paths: Iterable[str]) -> list[str]:
+    """Return the directories that writing these files creates, each before its parent."""
+    parents = {str(parent) for path in paths for parent in PurePosixPath(path).parents[:-1]}
+    return sorted((one for one in parents if not files.exists(machine.root, one)), reverse=True)
+
+
+def _units_in(machine: Machine, state: str) -> list[str]:
+    command = ("systemctl", "list-units", "--plain", "--no-legend", "--full", f"--state={state}")
+    return [line.split()[0] for line in machine.ask(command, b"")[1].splitlines() if line.strip()]
+
+
 def _unit_state(machine: Machine, unit: str, will_be_disabled: bool) -> dict[str, Any]:
     """Return the unit's state, and whether a rollback has to enable or disable it."""
     enabled = _succeeds(machine, "systemctl", "--quiet", "is-enabled", "--", unit)
@@ -143,6 +167,7 @@ def arm(machine: Machine, seconds: float) -> None:
         (
             *("systemd-run", "--quiet", "--collect", f"--unit={TIMER}"),
             *(f"--on-active={max(int(seconds), 1)}s", "--timer-property=AccuracySec=1s"),
+            *(f"--property=RestartForceExitStatus={Code.NO_ROOM:d}", "--property=RestartSec=30s"),
             *("--description=Roll back a configuration that nobody confirmed",),
             *("--", "/usr/bin/proactl", "config", "revert"),
         ),
@@ -189,34 +214,105 @@ def revert(machine: Machine, *, early: bool = False) -> tuple[str, ...]:
         raise MachineError(Code.UNEXPECTED, "no configuration is on trial")
     failed: list[str] = []
     files.remove(machine.root, APPLIED)  # if interrupted from here on, the next boot continues
-    for unit in manifest["units"]:  # while the unit's file, which names the links, is still there
-        if unit["links"] in ("enable", "disable"):  # fails for a unit that the trial added
-            _succeeds(machine, "systemctl", unit["links"], "--no-reload", "--", unit["name"])
-    for entry in manifest["files"]:
+    added = _added_units(manifest)
+    _retire_units(machine, manifest, added, early=early)
+    for entry in sorted(manifest["files"], key=lambda one: one.get("kind") != "absent"):
         try:
             _restore(machine, entry)
         except (files.FileProblem, OSError, KeyError, TypeError) as error:
             failed.append(f"{entry.get('path', '?')}: {error}")
+    for directory in manifest.get("directories", ()):
+        with contextlib.suppress(OSError):  # a program has stored something in it
+            if files.is_directory(machine.root, directory):
+                (machine.root / directory[1:]).rmdir()
     _try(machine, failed, ("systemctl", "daemon-reload"))
     hostname = files.read(machine.root, "/etc/hostname", 4096)
     if hostname is not None and hostname.content.strip():
         machine.set_hostname(hostname.content.decode("utf-8", "replace").strip())
+    if any(os.strerror(errno.ENOSPC) in text for text in failed):  # keep the backups
+        hint = "free some space, and run `proactl config revert`"
+        raise MachineError(Code.NO_ROOM, "cannot undo all changes: the disk is full", hint)
     if not early:
-        network = ("systemctl", "--no-block", "try-restart", "systemd-networkd.service")
-        if any("/systemd/network/" in entry["path"] for entry in manifest["files"]):
-            _try(machine, failed, network)
-        if any(entry["path"].startswith("/etc/ssh/") for entry in manifest["files"]):
-            reload = ("systemctl", "--no-block", "try-reload-or-restart", "ssh.service")
-            _try(machine, failed, reload)
-        for unit in manifest["units"]:
-            # This service stops containers that are no longer declared.
-            if unit["active"] or unit["name"] == containers.SERVICE:
-                restart = ("systemctl", "--no-block", "restart", "--", unit["name"])
-                _try(machine, failed, restart)
-            else:
-                _succeeds(machine, "systemctl", "--no-block", "stop", "--", unit["name"])
+        _restart_units(machine, manifest, added, failed)
     _end(machine)
     return tuple(failed)
+
+
+def _added_units(manifest: dict[str, Any]) -> list[str]:
+    """Return the units that did not run before, and whose files the trial has added."""
+    paths = (one["path"] for one in manifest["files"] if one.get("kind") == "absent")
+    found = (_UNIT_FILE.fullmatch(path) for path in paths)
+    # Older releases did not record which units ran.
+    active = manifest.get("active")
+    return [
+        match["unit"]
+        for match in found
+        if match and not match["drop_in"] and active is not None
+        if not fnmatch.filter(active, _instances(match["unit"]))
+    ]
+
+
+def _instances(unit: str) -> str:
+    """Return a pattern for the instances of a template, or the name of any other unit."""
+    return unit.replace("@.", "@*.")
+
+
+def _retire_units(
+    machine: Machine, manifest: dict[str, Any], added: Sequence[str], *, early: bool
+) -> None:
+    """Disable and stop units while their files, which say how, are still there."""
+    own = [one for one in added if not files.exists(machine.root, f"/usr/lib/systemd/system/{one}")]
+    links = dict.fromkeys(own, "disable") | {one["name"]: one["links"] for one in manifest["units"]}
+    for name, verb in links.items():
+        if verb in ("enable", "disable"):
+            _succeeds(machine, "systemctl", verb, "--no-reload", "--", name)
+        if verb == "disable":
+            _succeeds(machine, "systemctl", verb, "--no-reload", "--runtime", "--", name)
+    if early:
+        return
+    started = [
+        unit["name"]
+        for unit in manifest["units"]
+        if not unit["active"] or _has_new_stop_command(machine, manifest, unit["name"])
+    ]
+    if names := dict.fromkeys(map(_instances, (*started, *added))):
+        _succeeds(machine, "systemctl", "stop", "--", *names)
+
+
+def _has_new_stop_command(machine: Machine, manifest: dict[str, Any], unit: str) -> bool:
+    def commands(path: str) -> list[bytes]:
+        with contextlib.suppress(files.FileProblem):  # a mask is a link
+            if file := files.read(machine.root, path, MAX_FILE):
+                return re.findall(rb"ExecStop.*", file.content)
+        return []
+
+    return any(
+        commands(entry["path"]) != commands(f"{FOLDER}/{entry.get('copy')}")
+        for entry in manifest["files"]
+        if (match := _UNIT_FILE.fullmatch(entry["path"])) and match["unit"] == unit
+    )
+
+
+def _restart_units(
+    machine: Machine, manifest: dict[str, Any], added: Sequence[str], failed: list[str]
+) -> None:
+    """Bring units back to their earlier state, with the restored files."""
+    context = Context()
+    for entry in manifest["files"]:
+        context.wrote(entry["path"])
+    for service in sorted(context.stale.intersection(RELOADS) - {"systemd"}):
+        _try(machine, failed, RELOADS[service])
+    # Other units may have failed because of a file. A job that has failed meanwhile stays failed.
+    broken = [name for name in _units_in(machine, "failed") if name in manifest.get("active", ())]
+    ran = {unit["name"]: unit["active"] for unit in manifest["units"]}
+    for name, active in (dict.fromkeys(added, False) | ran | dict.fromkeys(broken, True)).items():
+        if name not in manifest.get("failed", ()):
+            _succeeds(machine, "systemctl", "reset-failed", "--", _instances(name))
+        # This service stops containers that are no longer declared.
+        if active or name == containers.SERVICE:
+            _try(machine, failed, ("systemctl", "--no-block", "restart", "--", name))
+        else:
+            _succeeds(machine, "systemctl", "--no-block", "stop", "--", _instances(name))
 
 
 def _try(machine: Machine, failed: list[str], command: Sequence[str]) -> None:
@@ -237,6 +333,10 @@ def _restore(machine: Machine, entry: dict[str, Any]) -> None:
         if copy is None:
             raise files.FileProblem("its backup is missing")
         ids = int(entry["uid"]), int(entry["gid"])
+        with contextlib.suppress(files.FileProblem):
+            now, old = files.read(root, path, MAX_FILE), (copy.content, entry["mode"], *ids)
+            if now and (now.content, now.mode, now.uid, now.gid) == old:
+                return  # which needs no space
         files.write(root, path, copy.content, int(entry["mode"]), *ids)
 
 
@@ -249,7 +349,11 @@ def resume(machine: Machine) -> str | None:
     # If the clock is earlier than the start of the trial, it cannot tell when the trial ends.
     clock_is_wrong = remaining > manifest["until"] - manifest["started"]
     if remaining <= 0 or clock_is_wrong or not files.exists(machine.root, APPLIED):
-        failed = revert(machine, early=True)
+        try:
+            failed = revert(machine, early=True)
+        except MachineError as error:  # the disk is full
+            arm(machine, 30)
+            return error.message
         return "rolled back" + "".join(f"; {words}" for words in failed)
     arm(machine, remaining)
     return f"rolls back in {remaining / 60:.0f} minutes unless confirmed"

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 import socket
 import time
 from collections import Counter
-from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
-from proa.machine.system.record import asdict, replace
+from proa.machine.system.record import asdict
 
 if TYPE_CHECKING:  # imported only by the commands that need them
     from collections.abc import Iterable
@@ -93,11 +91,11 @@ def run(system: System, options: argparse.Namespace) -> int:
         return OK if valid else REFUSED
     # These import all of cloud-config.
     from proa.machine.cloudconfig import trial
-    from proa.machine.cloudconfig.machine import Machine, run_program
+    from proa.machine.cloudconfig.machine import Machine, ask_program, run_program
     from proa.machine.system.errors import CommandFailed
     from proa.machine.system.files import FileProblem
 
-    machine = Machine(system.root, run_program, socket.sethostname)
+    machine = Machine(system.root, run_program, socket.sethostname, ask=ask_program)
     try:
         if options.action == "diff":
             return _diff(machine, options)
@@ -157,28 +155,15 @@ def _lines(results: Iterable[Result], **verbs: str) -> list[str]:
 
 
 def _planned(machine: Machine, options: argparse.Namespace) -> Plan | None:
-    """Return the plan for the document; ``None`` if it is rejected, which is printed.
+    """Return the plan for the document; ``None`` if it is rejected, which is printed."""
+    from proa.machine.cloudconfig import examine, manual
 
-    It removes no SSH keys, because those from the cloud are not in this document.
-    """
-    from proa.machine.cloudconfig import boot, examine
-    from proa.machine.cloudconfig.changes import AuthorizeKeys, ImportKeys
-    from proa.machine.cloudconfig.document.metadata import NO_METADATA
-    from proa.machine.cloudconfig.sources import Source
-
-    source = Source(options.file, NO_METADATA, examine.content(options.file))
-    # Another document with the same name replaces the containers of this one.
-    name = re.sub("[^A-Za-z0-9_-]", "_", Path(options.file).name.partition(".")[0])
-    plan = boot.plan_by_hand(machine, source, f"file-{name}")
+    plan = manual.plan(machine, options.file, examine.content(options.file))
     if plan.refused:
         verdict = examine.Verdict(options.file, plan.problems, plan.refused)
         examine.show(verdict, as_json=options.json)
         return None
-    changes = tuple(
-        replace(change, keep=True) if isinstance(change, AuthorizeKeys | ImportKeys) else change
-        for change in plan.changes
-    )
-    return replace(plan, changes=changes)
+    return plan
 
 
 def _status(system: System, options: argparse.Namespace) -> int:
@@ -234,13 +219,12 @@ def status_text(report: dict[str, Any]) -> str:
 
 
 def _apply(machine: Machine, options: argparse.Namespace) -> int:
-    from proa.machine.cloudconfig import boot, trial
-    from proa.machine.cloudconfig.changes import ChangePower
+    from proa.machine.cloudconfig import boot, manual, trial
 
     plan = _planned(machine, options)
     if plan is None:
         return REFUSED
-    changes = tuple(change for change in plan.changes if not isinstance(change, ChangePower))
+    changes = manual.changes(plan)
     words = [str(problem) for problem in plan.problems]
     if len(changes) < len(plan.changes):
         words.append("power_state is ignored here; reboot the machine yourself")

@@ -18,6 +18,7 @@ from proa.machine.cloudconfig import trial
 from proa.machine.cloudconfig.changes import Stage
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.commands import config, proactl
+from proa.machine.system import files
 from proa.machine.system.errors import CommandFailed
 from proa.machine.system.machine import System
 
@@ -32,6 +33,7 @@ class Fake:
         self.root = root
         self.commands: list[str] = []
         self.active: set[str] = set()
+        self.failed: set[str] = set()
         self.interrupt_at = ""
         self.hostname = "old"
         for folder in ("etc/skel", "run/proa", "var/lib/proa"):
@@ -42,11 +44,15 @@ class Fake:
         (root / "etc/shadow").write_text("core:*:1::::::\n")
         (root / "etc/hostname").write_text("old\n")
         monkeypatch.setattr("proa.machine.cloudconfig.machine.run_program", self._run)
+        monkeypatch.setattr("proa.machine.cloudconfig.machine.ask_program", self._ask)
         monkeypatch.setattr("socket.sethostname", self._set_hostname)
         self.machine = Machine(root, self._run, self._set_hostname)
 
     def _set_hostname(self, name: str) -> None:
         self.hostname = name
+
+    def _ask(self, command, stdin=b""):
+        return 0, "\n".join(self.failed if "--state=failed" in command else self.active)
 
     def _run(self, command: Sequence[str], stdin: bytes = b"") -> None:
         line = " ".join(command)
@@ -445,6 +451,48 @@ def test_revert_restores_everything(fake: Fake) -> None:
         "systemctl stop proa-config-revert.timer",
     ):
         assert command in fake.commands
+
+
+def test_revert_stops_units_while_systemd_knows_their_stop_commands(fake: Fake) -> None:
+    fake.active = {"old.service", "same.service"}
+    body = """
+write_files:
+- {path: /etc/systemd/system/job@.service, content: x}
+- {path: /etc/systemd/system/old.service.d/a.conf, content: ExecStop=true}
+coreos:
+  units:
+  - {name: old.service, command: restart}
+  - {name: same.service, command: start}
+"""
+    assert fake.call("apply", "--try", "10", fake.document(body)) == 0
+    assert fake.call("revert") == 0
+    stop = fake.commands.index("systemctl stop -- old.service job@*.service")
+    assert stop < fake.commands.index("systemctl daemon-reload")
+    assert not (fake.root / "etc/systemd/system/old.service.d").exists()
+
+
+def test_revert_clears_only_the_failures_of_the_trial(fake: Fake) -> None:
+    fake.active, fake.failed = {"shop.service"}, {"b.service"}
+    assert fake.call("apply", "--try", "10", fake.document(BODY)) == 0
+    fake.failed |= {"a.service", "shop.service", "nightly.service"}
+    assert fake.call("revert") == 0
+    cleared = {line.split()[-1] for line in fake.commands if "reset-failed" in line}
+    assert cleared & fake.failed == {"a.service", "shop.service"}
+    assert "systemctl --no-block restart -- shop.service" in fake.commands
+
+
+def test_a_revert_on_a_full_disk_keeps_the_backups(fake: Fake, monkeypatch) -> None:
+    def full(root, path, *_):
+        raise files.FileProblem(f"{path}: No space left on device")
+
+    _existing_files(fake)
+    before = fake.tree()
+    assert fake.call("apply", "--try", "10", fake.document(BODY)) == 0
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "write", full)
+        assert fake.call("revert") == 17
+    assert fake.call("revert") == 0
+    assert fake.tree() == before
 
 
 def test_the_timer_is_started_before_the_first_change(fake: Fake) -> None:
