@@ -126,7 +126,7 @@ def delete(database: Path, name: str) -> None:
 
 def reports(database: Path) -> list[Report]:
     """Return all clusters."""
-    with _open(database) as store:
+    with contextlib.closing(Store(database, reading=True)) as store:
         tokens = registry.tokens(store)
         return [
             Report(

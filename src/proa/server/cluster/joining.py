@@ -90,12 +90,16 @@ def _members(
 ) -> tuple[Sequence[Machine], int]:
     """Return the members of the cluster, or how many machines are missing to form it."""
     machines = registry.machines(store, cluster.name)
+    if request.members and not cluster.formed:  # this database is older than the cluster
+        cluster = replace(cluster, formed=True)
+        registry.save_cluster(store, cluster, now)
     if cluster.formed:
         if request.members:
             machines = [replace(one, member=one.name in request.members) for one in machines]
             for one in machines:
                 registry.save_machine(store, one)
-        return [one for one in machines if one.member], 0
+        members = [one for one in machines if one.member]
+        return members, 0 if members else 1
     present = [one for one in machines if one.last_seen >= stamp(now - PRESENT)]
     if len(present) < cluster.size:
         return (), cluster.size - len(present)

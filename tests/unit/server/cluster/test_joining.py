@@ -211,3 +211,10 @@ def test_some_sizes_are_rejected_with_advice(database: Path, size: int) -> None:
 def test_only_the_owner_can_read_the_database(database: Path) -> None:
     invite(database)
     assert {path.stat().st_mode & 0o777 for path in database.parent.glob("server.db*")} == {0o600}
+
+
+def test_a_server_with_an_old_database_learns_that_the_cluster_exists(database, ask) -> None:
+    invitation = invite(database)
+    assert set(ask(invitation, 1, members=("web-1", "web-2", "web-3")).members) == {"web-1"}
+    for newcomer in (0, 4):  # they must not form a second cluster
+        assert set(ask(invitation, newcomer).members) == {"web-1"}
