@@ -123,6 +123,8 @@ def test_the_last_member_continues_alone(machines: Cluster) -> None:
     machines.machines["web-1"].cut_power()
     machines.start("web-1")
     wait_for(machines, "web-1", "web-1", "hostname")
+    status = wait_for(machines, "web-1", "web-1  member   waits for the other members")
+    assert "no quorum" in status and "proactl cluster restore" in status
     refused = machines.run("web-1", "sudo proactl cluster restore", check=False)
     assert "add --yes" in refused
     machines.run("web-1", "sudo proactl cluster restore --yes")

@@ -60,6 +60,11 @@ class Cluster:
         """Run a command on a machine."""
         return self.shells[name].run(command, check=check, timeout=timeout)
 
+    def cut_power(self, name: str) -> None:
+        """Power off a machine without a shutdown."""
+        self.shells[name].close()
+        self.machines[name].cut_power()
+
     def remove(self, name: str) -> None:
         """Power off a machine for good, as if it had burnt down."""
         self.shells.pop(name).close()

@@ -31,7 +31,7 @@ def find(system: System, *, own_etcd: bool = True) -> Access:
     A cluster is made with `proa cluster`, or with ``own_etcd`` also with ``coreos.etcd2``.
     """
     if answer := joining.joined(system):
-        urls = [members.client_url(address) for address in answer.members.values()]
+        urls = members.client_urls(answer)
         member = answer.name if system.path(members.ENVIRONMENT).exists() else ""
         return Access(answer.name, urls, joining.tls(system), member)
     if not (own_etcd and has_own_etcd(system)):

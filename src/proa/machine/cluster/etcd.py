@@ -13,11 +13,12 @@ from __future__ import annotations
 
 import asyncio
 import base64
+import contextlib
 import json
 import socket
 import ssl
 import time
-from collections.abc import AsyncIterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 from urllib.parse import urlsplit
@@ -60,6 +61,7 @@ class Entry:
     value: str
     created: int
     changed: int
+    lease: int = 0
 
     @property
     def document(self) -> dict[str, Any]:
@@ -128,6 +130,7 @@ class Etcd:
         """
         end = time.monotonic() + seconds
         while True:
+            self.refresh()
             url = self.urls[0]
             try:
                 limit = max(end - time.monotonic(), 0.1)
@@ -140,6 +143,37 @@ class Etcd:
                     raise Unavailable(f"{url}: {reason}") from None
             self._skip(url)
             await asyncio.sleep(0.05)
+
+    def refresh(self) -> None:
+        """Let a subclass update the members and the certificate before a request."""
+
+    async def choose(self, seconds: float, *, leader: bool = True) -> None:
+        """Ask all members at once, and continue with the first that answers.
+
+        Raises :class:`Unavailable` if none does within ``seconds``.
+        """
+
+        async def ask(url: str) -> str:
+            with contextlib.closing(Etcd([url], self.context)) as one:
+                body = {"key": _encoded("/proa/"), "serializable": not leader}
+                await one.call("/v3/kv/range", body, leader=leader, seconds=seconds)
+            return url
+
+        tasks, errors = [asyncio.create_task(ask(url)) for url in self.urls], []
+        try:
+            for task in asyncio.as_completed(tasks):
+                try:
+                    first = await task
+                except Unavailable as error:
+                    errors.append(error)
+                else:
+                    self.urls.sort(key=first.__ne__)
+                    return
+            raise errors[0]
+        finally:
+            for pending in tasks:
+                pending.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
 
     def use(self, urls: Sequence[str]) -> None:
         """Use these members from now on, beginning with the current one if it is among them."""
@@ -247,6 +281,24 @@ class Etcd:
                 self._skip(url)
         raise Unavailable("no member answers")
 
+    async def v2_keys(self) -> list[str]:
+        """Return the keys and directories at the top of the v2 API."""
+        with contextlib.closing(await _open(self.urls[0], self.context)) as connection:
+            async with asyncio.timeout(TRY_SECONDS):
+                status = await connection.send("/v2/keys/")
+                answer = b"".join([part async for part in connection.body()])
+        return [printable(one["key"]) for one in _checked(status, answer)["node"].get("nodes", ())]
+
+    async def wait(self, prefix: str, revision: int, seconds: float) -> None:
+        """Wait for a change after ``revision``, for at most ``seconds``. It may end earlier."""
+        # A watch moves on to the next member when it ends, which other requests should not.
+        changes = Etcd(self.urls, self.context).changes(prefix, revision + 1)
+        try:
+            async with asyncio.timeout(seconds), contextlib.aclosing(changes):
+                await anext(changes)
+        except (OSError, EOFError, EtcdError, StopAsyncIteration):
+            await asyncio.sleep(0.5)
+
     async def follow(self, prefix: str) -> AsyncIterator[dict[str, Entry]]:
         """Yield all keys that start with ``prefix``, now and after every change, for ever.
 
@@ -268,7 +320,7 @@ class Etcd:
 
     async def changes(
         self, prefix: str, revision: int
-    ) -> AsyncIterator[list[tuple[str, Entry | None]]]:
+    ) -> AsyncGenerator[list[tuple[str, Entry | None]], None]:
         """Yield changes from ``revision`` on, until the member fails. Deleted keys have no entry.
 
         It ends without an error, or with OSError, EOFError, TimeoutError or :class:`EtcdError`.
@@ -278,7 +330,8 @@ class Etcd:
             connection = await _open(url, self.context)
         try:
             request = {**_range(prefix), "start_revision": str(revision), "progress_notify": True}
-            status = await connection.send("/v3/watch", {"create_request": request})
+            async with asyncio.timeout(SILENT_SECONDS):
+                status = await connection.send("/v3/watch", {"create_request": request})
             line, parts = b"", connection.body()
             while True:
                 async with asyncio.timeout(SILENT_SECONDS):
@@ -297,6 +350,36 @@ class Etcd:
             connection.close()
 
 
+class Lease:
+    """Keys that disappear ``seconds`` after their owner has last called :meth:`hold`."""
+
+    def __init__(self, etcd: Etcd, seconds: int) -> None:
+        self._etcd, self._seconds = etcd, seconds
+        self._id = 0
+        self._keys: set[str] = set()
+
+    async def hold(self, values: Mapping[str, str]) -> bool:
+        """Keep these keys, and delete the earlier ones. Return whether any was written."""
+        for key in self._keys - values.keys():
+            await self._etcd.delete(key)
+        self._keys = set(values)
+        if not values:
+            return False
+        if not self._id or not await self._etcd.renew(self._id):
+            self._id = await self._etcd.lease(self._seconds)
+        written = False
+        for key, value in values.items():
+            entry = await self._etcd.get(key)
+            if entry is None or (entry.value, entry.lease) != (value, self._id):
+                await self._etcd.put(key, value, self._id)
+                written = True
+        return written
+
+    def forget(self) -> None:
+        """Leave the keys alone from now on."""
+        self._keys.clear()
+
+
 def _encoded(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
@@ -311,7 +394,8 @@ def _entry(item: Mapping[str, Any]) -> tuple[str, Entry]:
     key, value = (
         base64.b64decode(item.get(name, "")).decode(errors="replace") for name in ("key", "value")
     )
-    return key, Entry(value, int(item.get("create_revision", 0)), int(item.get("mod_revision", 0)))
+    numbers = (int(item.get(name, 0)) for name in ("create_revision", "mod_revision", "lease"))
+    return key, Entry(value, *numbers)
 
 
 def _change(event: Mapping[str, Any]) -> tuple[str, Entry | None]:

@@ -6,22 +6,29 @@ etcd.
 
 Every machine of the group follows the versions and decides for itself when to apply the newest one:
 first one machine alone, and when that has succeeded, a tenth of the group at a time. Each one
-applies it on trial. If its health check fails, the machine returns to its earlier configuration,
-and no other machine applies this version.
+applies it on trial (``cluster.attempt``), with one of three verdicts:
+
+* Good: the machine keeps the version.
+* Bad: it returns to its earlier configuration, and no other machine applies this version.
+* Inconclusive, also after an interruption: it returns too, and tries up to :data:`MAX_TRIES` times.
+
+A machine that disappears during its turn counts as inconclusive. The version may be the cause, so
+after two such machines in a row, the others wait for one of them or for `proactl group retry`.
 """
 
 from __future__ import annotations
 
 import json
-import time
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any, Literal
+from typing import Literal
 
 from proa.machine.cluster import joining
 from proa.machine.cluster.etcd import Entry, Etcd
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.wire.health import MAX_INCONCLUSIVE, Verdict
 from proa.wire.text import printable
 
 GROUPS = "/proa/groups/"
@@ -31,12 +38,19 @@ GROUPS = "/proa/groups/"
 * ``failed/N``: the ``machine`` that could not apply this version, and the ``reason``
 * ``machines/NAME``: the ``version`` that a machine has applied
 * ``applying/NAME``: a machine that waits for its turn, or the version that it has ``started``
-* ``reboot``: a signed :class:`RebootRequest`
+* ``passed/N``: exists if a machine has applied this version
+* ``retries/N/NAME``: a :class:`Retry`
+* ``blocked/NAME``: the ``reason`` why a machine lets the others go first
+* ``reboot``: a signed request of ``cluster.group_reboot``
 """
 
-_APPLIED = f"{joining.DIRECTORY}/group.json"
-_REBOOT = f"{joining.DIRECTORY}/reboot"
-"""The time of the last request to reboot that this machine has followed."""
+DOCUMENT, APPLIED = f"{joining.DIRECTORY}/group.yaml", f"{joining.DIRECTORY}/group.json"
+"""The configuration that this machine has applied, and its version."""
+
+MAX_TRIES = 5
+INTERRUPTED = "the machine was interrupted"
+LOST = "the machine stopped answering"
+_MAX_REASON = 500
 
 
 @dataclass(frozen=True)
@@ -52,12 +66,19 @@ class Version:
 
 
 @dataclass(frozen=True)
-class RebootRequest:
-    """All machines of a group that have booted before ``time`` reboot, one after another."""
+class Outcome:
+    """The result of an attempt to apply a version, and the reason unless it is good."""
 
-    group: str
-    by: str
-    time: int
+    verdict: Verdict
+    reason: str = ""
+
+
+@dataclass(frozen=True)
+class Retry:
+    """How often a version was inconclusive on a machine, and the last reason."""
+
+    count: int
+    reason: str
 
 
 @dataclass(frozen=True)
@@ -73,14 +94,30 @@ class Group:
     """What etcd has about a group. ``versions`` are signed, by number.
 
     ``applied`` has the version of each machine. ``started`` has the machines that apply a version
-    now, and ``waiting`` those that want to, in their order.
+    now, and ``waiting`` those that want to, in their order. ``revisions`` has the last change of
+    each key, and ``revision`` is the one at which they were read.
     """
 
+    name: str
     versions: Mapping[int, str]
     failed: Mapping[int, Failure]
+    passed: frozenset[int]
     applied: Mapping[str, int]
     started: Mapping[str, int]
     waiting: Sequence[str]
+    retries: Mapping[int, Mapping[str, Retry]]
+    blocked: Mapping[str, str]
+    revisions: Mapping[str, int]
+    revision: int
+
+    def key(self, rest: str) -> str:
+        """Return the full name of one of the group's keys."""
+        return f"{GROUPS}{self.name}/{rest}"
+
+    def tries(self, machine: str, number: int) -> int:
+        """Return how often a version was inconclusive on a machine."""
+        retry = self.retries.get(number, {}).get(machine)
+        return retry.count if retry else 0
 
     @property
     def newest(self) -> int:
@@ -88,41 +125,67 @@ class Group:
 
     @property
     def target(self) -> int:
-        """The newest version that has not failed, or 0."""
-        return max(self.versions.keys() - self.failed.keys(), default=0)
+        """The newest version. If it has failed, the last one that is known to be good, or 0."""
+        if self.newest not in self.failed:
+            return self.newest
+        return max(self.passed.intersection(self.versions).difference(self.failed), default=0)
 
     @property
-    def machines(self) -> set[str]:
-        failed = {failure.machine for failure in self.failed.values()}
-        return failed.union(self.applied, self.started, self.waiting)
+    def paused(self) -> bool:
+        """Whether the target was inconclusive on two machines since its last success."""
+        target = self.target
+        success = self.revisions.get(f"passed/{target}", 0)
+        doubts = [
+            name
+            for name in self.retries.get(target, {})
+            if self.revisions[f"retries/{target}/{name}"] > success
+        ]
+        return len(doubts) >= MAX_INCONCLUSIVE
 
 
-def parse(name: str, entries: Mapping[str, Entry]) -> Group:
+def parse(name: str, entries: Mapping[str, Entry], revision: int = 0) -> Group:
     """Return the group ``name`` from its keys. Invalid ones are ignored."""
-    found: dict[str, dict[str, Entry]] = {
-        "versions": {}, "failed": {}, "machines": {}, "applying": {},
-    }  # fmt: skip
-    for key, entry in entries.items():
-        kind, _, rest = key.removeprefix(f"{GROUPS}{name}/").partition("/")
-        if kind in found:
-            found[kind][printable(rest)] = entry
+    keys = {printable(key.removeprefix(f"{GROUPS}{name}/")): one for key, one in entries.items()}
+    found: dict[str, dict[str, Entry]] = defaultdict(dict)
+    for key, entry in keys.items():
+        kind, _, rest = key.rpartition("/")
+        found[kind][rest] = entry
     applying = sorted(found["applying"].items(), key=lambda item: item[1].created)
     started = {machine: _number(entry, "started") for machine, entry in applying}
+    versions = {int(n): entry.value for n, entry in found["versions"].items() if _is_number(n)}
+    applied = {machine: _number(one, "version") for machine, one in found["machines"].items()}
     return Group(
-        versions={int(n): entry.value for n, entry in found["versions"].items() if _is_number(n)},
+        name=name,
+        versions=versions,
         failed={
-            int(n): Failure(*(printable(str(entry.document.get(k))) for k in ("machine", "reason")))
+            int(n): Failure(_text(entry, "machine"), _text(entry, "reason"))
             for n, entry in found["failed"].items()
             if _is_number(n)
         },
-        applied={machine: _number(one, "version") for machine, one in found["machines"].items()},
+        passed=frozenset(int(n) for n in found["passed"] if _is_number(n)).union(applied.values()),
+        applied=applied,
         started={machine: number for machine, number in started.items() if number},
         waiting=[machine for machine, number in started.items() if not number],
+        retries={
+            number: {
+                machine: Retry(_number(entry, "count"), _text(entry, "reason"))
+                for machine, entry in found[f"retries/{number}"].items()
+                if applied.get(machine, 0) < number
+            }
+            for number in versions
+        },
+        blocked={machine: _text(entry, "reason") for machine, entry in found["blocked"].items()},
+        revisions={key: entry.changed for key, entry in keys.items()},
+        revision=revision,
     )
 
 
+def _text(entry: Entry, name: str) -> str:
+    return printable(str(entry.document.get(name)))
+
+
 def _is_number(text: str) -> bool:
-    return text.isascii() and text.isdigit() and len(text) < 10
+    return text.isascii() and text.isdigit() and len(text) < 10 and text[0] != "0"
 
 
 def _number(entry: Entry, name: str) -> int:
@@ -132,19 +195,21 @@ def _number(entry: Entry, name: str) -> int:
 
 def next_action(
     group: Group, machine: str
-) -> Literal["nothing", "queue", "leave", "wait", "apply", "give up"]:
+) -> Literal["nothing", "queue", "leave", "wait", "apply", "recover"]:
     """Return what a machine does now.
 
-    "give up": it has started, but not finished, before it was interrupted.
+    "recover": it has started, but not finished, before it was interrupted.
     """
     if machine in group.started:
-        return "give up"
-    if group.applied.get(machine, 0) >= group.target:
+        return "recover"
+    tries = group.tries(machine, group.target)
+    done = group.applied.get(machine, 0) >= group.target
+    if done or tries >= MAX_TRIES or (group.paused and not tries):
         return "leave" if machine in group.waiting else "nothing"
     if machine not in group.waiting:
         return "queue"
     # The first machine is alone: the others wait for its result.
-    tested = any(version >= group.target for version in group.applied.values())
+    tested = group.target in group.passed
     limit = max(1, len(group.applied) // 10) if tested else 1
     next_ones = group.waiting[: max(0, limit - len(group.started))]
     return "apply" if machine in next_ones else "wait"
@@ -153,13 +218,9 @@ def next_action(
 # --- Versions -----------------------------------------------------------------------------------
 
 
-def signed(system: System, content: Version | RebootRequest) -> str:
-    """Return a version or a request with the signature of this machine."""
-    signer = ("-signer", str(system.path(joining.CERTIFICATE)))
-    key = ("-inkey", str(system.path(joining.KEY)))
-    options = ("-sign", "-binary", "-nodetach", "-outform", "PEM", "-md", "sha256")
-    document = json.dumps(asdict(content)).encode()
-    return joining.openssl("cms", *options, *signer, *key, stdin=document).decode()
+def signed(system: System, version: Version) -> str:
+    """Return a version with the signature of this machine."""
+    return joining.sign(system, asdict(version))
 
 
 async def push(system: System, etcd: Etcd, version: Version) -> None:
@@ -173,7 +234,7 @@ async def push(system: System, etcd: Etcd, version: Version) -> None:
 def opened(system: System, group: str, number: int, signed: str) -> Version:
     """Return a version after checking who has signed it, or raise :class:`MachineError`."""
     try:
-        version = Version(**_verified(system, signed))
+        version = Version(**joining.verify(system, signed))
     except (MachineError, ValueError, TypeError):
         version = None
     if version is None or (version.group, version.number) != (group, number):
@@ -182,39 +243,10 @@ def opened(system: System, group: str, number: int, signed: str) -> Version:
     return version
 
 
-def _verified(system: System, signed: str) -> Any:
-    """Return a document that a machine of this cluster has signed."""
-    # By default, openssl also trusts the authorities of the web.
-    authority = ("-CAfile", str(system.path(joining.AUTHORITY)), "-no-CApath", "-no-CAstore")
-    # The certificate was valid when it was used, and may have expired since.
-    options = ("-verify", "-binary", "-inform", "PEM", "-purpose", "any", "-no_check_time")
-    return json.loads(joining.openssl("cms", *options, *authority, stdin=signed.encode()))
-
-
-async def request_reboot(system: System, etcd: Etcd, name: str, by: str) -> None:
-    """Let all machines of a group reboot, one after another."""
-    request = RebootRequest(name, by, int(time.time()))
-    await etcd.put(f"{GROUPS}{name}/reboot", signed(system, request))
-
-
-def requested_reboot(system: System, name: str, signed: str) -> str:
-    """Return who wants this machine to reboot, once, or "" if it has booted since the request."""
-    try:
-        request = RebootRequest(**_verified(system, signed))
-    except (MachineError, ValueError, TypeError):
-        return ""
-    path = system.path(_REBOOT)
-    last = int(path.read_text()) if path.exists() else 0
-    if request.group != name or request.time <= max(last, system.now() - system.kernel_uptime):
-        return ""
-    joining.write(path, str(request.time))
-    return request.by
-
-
 async def load(etcd: Etcd, name: str) -> Group:
     """Read a group from etcd."""
-    entries, _ = await etcd.entries(f"{GROUPS}{name}/")
-    return parse(name, entries)
+    entries, revision = await etcd.entries(f"{GROUPS}{name}/")
+    return parse(name, entries, revision)
 
 
 # --- A machine of the group ---------------------------------------------------------------------
@@ -225,45 +257,80 @@ def is_outdated(system: System, version: Version) -> bool:
 
     Every local user can delete versions from etcd, so that an old one seems to be the newest.
     """
-    try:
-        applied = json.loads(system.path(_APPLIED).read_text())
-    except FileNotFoundError:
-        return False
-    same_group = applied["group"] == version.group
-    newer = version.number > applied["number"] or version.time > applied["time"]
-    return same_group and not newer
+    number, pushed = last_applied(system, version.group)
+    # A cluster that has returned to a snapshot may use a number again.
+    return version.number <= number and version.time <= pushed
+
+
+def last_applied(system: System, name: str) -> tuple[int, int]:
+    """Return the number and time of this machine's version of a group's configuration, or zeros."""
+    applied = json.loads(system.text(APPLIED) or "{}")
+    return (applied["number"], applied["time"]) if applied.get("group") == name else (0, 0)
 
 
 def remember(system: System, version: Version) -> None:
     """Record that this machine has applied a version."""
     applied = {"group": version.group, "number": version.number, "time": version.time}
-    joining.write(system.path(_APPLIED), json.dumps(applied))
+    joining.write(system.path(DOCUMENT), version.document)
+    joining.write(system.path(APPLIED), json.dumps(applied))
 
 
-async def enter_queue(etcd: Etcd, group: str, machine: str, lease: int) -> None:
-    """Wait for the turn of this machine. It leaves the queue if it dies."""
-    await etcd.put(f"{GROUPS}{group}/applying/{machine}", "{}", lease)
+async def start(etcd: Etcd, group: Group, machine: str) -> bool:
+    """Begin the turn of a machine. Return False if it has lost its place in the queue.
 
-
-async def leave_queue(etcd: Etcd, group: str, machine: str) -> None:
-    """Let the machines behind this one continue."""
-    await etcd.delete(f"{GROUPS}{group}/applying/{machine}")
-
-
-async def start(etcd: Etcd, group: str, machine: str, version: int) -> None:
-    """Record that this machine has started, until it reports a result, even if it dies.
-
-    Otherwise, a configuration that cuts machines off would reach all of them, one after another.
+    The key has no lease, or a version that kills machines would reach one after another unnoticed.
     """
-    await etcd.put(f"{GROUPS}{group}/applying/{machine}", json.dumps({"started": version}))
+    key, value = f"applying/{machine}", json.dumps({"started": group.target})
+    return await etcd.replace(group.key(key), value, group.revisions[key])
 
 
-async def report(etcd: Etcd, group: str, machine: str, version: int, failed: str = "") -> None:
-    """Record that a machine has applied a version, or why it has ``failed``."""
-    if failed:
-        value = json.dumps(asdict(Failure(machine, failed)))
-        await etcd.put(f"{GROUPS}{group}/failed/{version}", value)
+async def finish(etcd: Etcd, group: Group, machine: str, outcome: Outcome) -> None:
+    """End the turn that a machine has begun in the state ``group``. This can be repeated."""
+    number, reason = group.target, outcome.reason[:_MAX_REASON]
+    retries = group.key(f"retries/{number}/{machine}")
+    if outcome.verdict is Verdict.GOOD:
+        await etcd.put(group.key(f"passed/{number}"), "{}")
+        await etcd.put(group.key(f"machines/{machine}"), json.dumps({"version": number}))
+        await etcd.delete(retries)
+    elif outcome.verdict is Verdict.BAD:
+        await etcd.put(group.key(f"failed/{number}"), json.dumps(asdict(Failure(machine, reason))))
     else:
-        value = json.dumps({"version": version})
-        await etcd.put(f"{GROUPS}{group}/machines/{machine}", value)
-    await leave_queue(etcd, group, machine)
+        await etcd.put(retries, _next_retry(group, machine, number, reason))
+    if entry := await etcd.get(group.key(f"applying/{machine}")):
+        # A copy of this request that arrives late must not end the next turn.
+        await etcd.delete(group.key(f"applying/{machine}"), entry.changed)
+
+
+async def release(etcd: Etcd, group: Group, machine: str, reason: str) -> None:
+    """End the turn of a machine that has no result."""
+    await _to_retry(etcd, group, f"applying/{machine}", group.started[machine], machine, reason)
+
+
+async def forgive_interruption(etcd: Etcd, group: Group) -> None:
+    """Continue after an interruption that a machine with an older release has called a failure."""
+    number = group.newest
+    failure = group.failed.get(number)
+    if (
+        failure
+        and failure.reason == INTERRUPTED
+        and group.tries(failure.machine, number) < MAX_TRIES
+    ):
+        await _to_retry(etcd, group, f"failed/{number}", number, failure.machine, INTERRUPTED)
+
+
+async def _to_retry(
+    etcd: Etcd, group: Group, key: str, number: int, machine: str, reason: str
+) -> None:
+    new, value = f"retries/{number}/{machine}", _next_retry(group, machine, number, reason)
+    await etcd.move(group.key(key), group.revisions[key], group.key(new), value)
+
+
+def _next_retry(group: Group, machine: str, number: int, reason: str) -> str:
+    return json.dumps(asdict(Retry(group.tries(machine, number) + 1, reason)))
+
+
+async def retry(etcd: Etcd, group: Group) -> None:
+    """Forget the failure and the inconclusive results of the newest version."""
+    for machine in group.retries[group.newest]:
+        await etcd.delete(group.key(f"retries/{group.newest}/{machine}"))
+    await etcd.delete(group.key(f"failed/{group.newest}"))

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import os
 import shutil
 import socket
 import ssl
-from collections.abc import Collection
-from dataclasses import dataclass
+import threading
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any
 from urllib.parse import urlsplit
 
 from proa.machine.system import http, programs
@@ -31,6 +34,7 @@ _REASONS = {
     410: "the join token has expired or was revoked",
     423: "this machine was expelled from the cluster",
 }
+_SAVING = threading.Lock()
 _HINT = "create a new token with `proa cluster token`"
 
 
@@ -64,9 +68,11 @@ def read_settings(system: System) -> Settings | None:
 def joined(system: System) -> Answer | None:
     """Return the answer with which this machine has joined, or None."""
     try:
-        return join.load_answer(system.path(_ANSWER).read_bytes())
+        answer = join.load_answer(system.path(_ANSWER).read_bytes())
     except (OSError, JoinError):
         return None
+    # Older releases also saved answers without members. The agent finds them again.
+    return answer if answer.members else replace(answer, members={answer.name: answer.address})
 
 
 def ask(
@@ -113,6 +119,27 @@ def ask(
     return answer
 
 
+def renew(system: System, settings: Settings, address: str, members: Collection[str]) -> Answer:
+    """Save a new certificate, and return the server's answer. The arguments are those of `ask`.
+
+    This machine keeps its name and its list of members: the server may have lost its records.
+    """
+    with _SAVING:
+        answer = ask(system, settings, address, members)
+        before = joined(system) or answer
+        save_certificates(system, answer)
+        save(system, replace(before, address=answer.address, certificate=answer.certificate))
+    return answer
+
+
+def save_members(system: System, members: Mapping[str, str]) -> None:
+    """Save the addresses of the members by name, unless one of them is invalid."""
+    with _SAVING, contextlib.suppress(JoinError):
+        before = joined(system)
+        if before is not None and members and members != before.members:
+            save(system, join.load_answer(join.dump(replace(before, members=members))))
+
+
 def save_certificates(system: System, answer: Answer) -> None:
     """Save this machine's certificate and that of the authority."""
     write(system.path(AUTHORITY), answer.authority)
@@ -134,7 +161,8 @@ def tls(system: System, protocol: str = "http/1.1") -> ssl.SSLContext:
 
 def _next_number(system: System) -> int:
     path = system.path(f"{DIRECTORY}/requests")
-    number = int(path.read_text()) + 1 if path.exists() else 1
+    # A disk from a backup has an old counter. The time lets it catch up at once.
+    number = max(int(path.read_text()) + 1 if path.exists() else 1, int(system.now() * 1000))
     write(path, str(number))
     return number
 
@@ -150,6 +178,22 @@ def _public_key(system: System) -> str:
         made = openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
         write(key, made.decode())
     return openssl("pkey", "-in", str(key), "-pubout").decode()
+
+
+def sign(system: System, document: Mapping[str, object]) -> str:
+    """Return a document with the signature of this machine."""
+    signer = ("-signer", str(system.path(CERTIFICATE)), "-inkey", str(system.path(KEY)))
+    options = ("-sign", "-binary", "-nodetach", "-outform", "PEM", "-md", "sha256")
+    return openssl("cms", *options, *signer, stdin=json.dumps(document).encode()).decode()
+
+
+def verify(system: System, signed: str) -> Any:
+    """Return a document that a machine of this cluster has signed, or raise MachineError."""
+    # By default, openssl also trusts the authorities of the web.
+    authority = ("-CAfile", str(system.path(AUTHORITY)), "-no-CApath", "-no-CAstore")
+    # The certificate was valid when it was used, and may have expired since.
+    options = ("-verify", "-binary", "-inform", "PEM", "-purpose", "any", "-no_check_time")
+    return json.loads(openssl("cms", *options, *authority, stdin=signed.encode()))
 
 
 def openssl(*arguments: str, stdin: bytes = b"") -> bytes:
@@ -188,3 +232,8 @@ def write(path: Path, text: str) -> None:
         file.flush()
         os.fsync(file.fileno())
     new.rename(path)
+    directory = os.open(path.parent, os.O_RDONLY | os.O_DIRECTORY)
+    try:
+        os.fsync(directory)
+    finally:
+        os.close(directory)

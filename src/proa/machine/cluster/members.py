@@ -9,6 +9,7 @@ that would stop the cluster.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import re
 import ssl
 import time
@@ -20,6 +21,7 @@ from proa.machine.cluster import joining
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.wire.join import Answer
 from proa.wire.text import printable
 
 LOCAL = "http://127.0.0.1:2379"
@@ -35,6 +37,8 @@ SIZE = "/proa/cluster/size"
 """The key with the number of members that the cluster should have."""
 MACHINES = "/proa/machines/"
 """The prefix of keys that describe the machines that are up, by name."""
+KNOWN = "/proa/known/"
+"""The prefix of keys for all machines that were up and have not been removed, by name."""
 
 
 @dataclass(frozen=True)
@@ -125,6 +129,16 @@ async def remove(etcd: Etcd, member_id: str) -> None:
 async def promote(etcd: Etcd, member_id: str) -> None:
     """Let a learner vote. etcd refuses this until the learner has all data."""
     await etcd.call("/v3/cluster/member/promote", {"ID": member_id}, repeat=False)
+
+
+async def change_leader(found: Sequence[Member], context: ssl.SSLContext | None) -> None:
+    """Let another one of these members lead, if the leader is among them."""
+    states = await asyncio.gather(*(_ask(one, context) for one in found))
+    roles = {state.role: one for one, state in zip(found, states, strict=True) if not state.problem}
+    if "leader" in roles and "member" in roles:
+        with contextlib.closing(Etcd([roles["leader"].client_url], context)) as leader:
+            body = {"targetID": roles["member"].id}
+            await leader.call("/v3/maintenance/transfer-leadership", body, repeat=False)
 
 
 # --- This machine's etcd ------------------------------------------------------------------------
@@ -229,6 +243,11 @@ def client_url(address: str) -> str:
     return f"https://{in_url(address)}:2379"
 
 
+def client_urls(answer: Answer) -> list[str]:
+    """Return the URLs of all members."""
+    return [client_url(address) for address in answer.members.values()]
+
+
 def in_url(address: str) -> str:
     """Return an IP address as it is written in URLs."""
     return f"[{address}]" if ":" in address else address
@@ -270,7 +289,11 @@ async def health(etcd: Etcd) -> Health:
     voters = [one.problem == "" for one in found if one.role != "learner"]
     quorum = 2 * sum(voters) > len(voters)
     # Without a quorum, this request would not be answered.
-    alarms = await etcd.call("/v3/maintenance/alarm", {"action": "GET"}) if quorum else {}
+    alarms: dict[str, Any] = {}
+    if quorum:
+        with contextlib.suppress(EtcdError):  # the members are electing a leader
+            alarms = await etcd.call("/v3/maintenance/alarm", {"action": "GET"}, seconds=4)
+    known, _ = await etcd.entries(KNOWN, leader=False)
     up, _ = await etcd.entries(MACHINES, leader=False)
     renewals = {
         printable(key.removeprefix(MACHINES)): renewal
@@ -278,7 +301,13 @@ async def health(etcd: Etcd) -> Health:
         if isinstance(renewal := entry.document.get("certificate_renewal"), int)
     }
     names = {member.id: member.name for member in members}
-    clients = [MachineHealth(name, "client") for name in renewals if name not in names.values()]
+    others = {printable(key.removeprefix(KNOWN)) for key in known}.union(renewals)
+    # Without a quorum, the keys of machines that are down do not disappear.
+    problems = dict.fromkeys(renewals, "" if quorum else "unknown")
+    clients = [
+        MachineHealth(name, "client", problems.get(name, "does not answer"))
+        for name in sorted(others.difference(names.values()))
+    ]
     return Health(
         machines=[
             replace(one, certificate_renewal=renewals.get(one.name)) for one in (*found, *clients)
@@ -289,6 +318,22 @@ async def health(etcd: Etcd) -> Health:
             for alarm in alarms.get("alarms", ())
         ],
     )
+
+
+async def health_without_etcd(addresses: Mapping[str, str]) -> Health:
+    """Return the state of a cluster in which none of the members at ``addresses`` answers."""
+
+    async def probe(name: str) -> MachineHealth:
+        # After its start, etcd accepts connections, but answers nothing until it has a quorum.
+        try:
+            async with asyncio.timeout(1):
+                _, writer = await asyncio.open_connection(addresses[name], 2379)
+        except OSError:
+            return MachineHealth(name, "member", "does not answer")
+        writer.close()
+        return MachineHealth(name, "member", "waits for the other members")
+
+    return Health(await asyncio.gather(*map(probe, sorted(addresses))), quorum=False, alarms=())
 
 
 async def status(url: str, context: ssl.SSLContext | None) -> dict[str, Any]:

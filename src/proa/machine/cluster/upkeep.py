@@ -50,6 +50,7 @@ def save_snapshot(system: System, url: str, size: int) -> None:
         partial.unlink()
     if done.code != 0:
         raise MachineError(Code.UNEXPECTED, f"no snapshot of etcd's data: {_last(done.output)}")
+    saved.sort(key=lambda one: one.name < new.name)  # first those from a clock that was ahead
     for old in saved[: 1 - _KEPT]:
         old.unlink()
 
@@ -86,7 +87,7 @@ async def shrink(
         entry = machines.get(members.MACHINES + member.name)
         free = entry.document.get("free_gib", 0) if entry is not None else 0
         with contextlib.suppress(EtcdError):  # this member is down
-            sizes.append(await _defragment(member, context, free, urgent=bool(full)))
+            sizes.append(await _defragment(member, context, free, revision, urgent=bool(full)))
     if max(sizes, default=0) < 0.9 * quota:
         for alarm in full:
             body = {"action": "DEACTIVATE", "memberID": alarm["memberID"], "alarm": "NOSPACE"}
@@ -94,11 +95,14 @@ async def shrink(
 
 
 async def _defragment(
-    member: Member, context: ssl.SSLContext | None, free_gib: int, *, urgent: bool
+    member: Member, context: ssl.SSLContext | None, free_gib: int, revision: int, *, urgent: bool
 ) -> int:
     """Defragment the data of a member if that at least halves it. Returns its size."""
     status = await members.status(member.client_url, context)
     size, used = int(status["dbSize"]), int(status["dbSizeInUse"])
+    # A member that lags may receive a snapshot meanwhile, which damages its data before 3.5.23.
+    if int(status["header"].get("revision", 0)) < revision or member.learner:
+        return size
     # etcd writes a new file first, and stops if there is no space for it.
     if not _SMALL < size < free_gib << 30 or used >= (0.9 if urgent else 0.5) * size:
         return size
@@ -134,8 +138,10 @@ def unpack(system: System, answer: Answer, snapshot: Path) -> Mapping[str, str]:
             "INITIAL_ADVERTISE_PEER_URLS",
         )
     ]
+    # An owner's recipe may leave out etcdutl. Before 3.6, etcdctl can do the same.
+    program = "etcdutl" if system.path("/usr/bin/etcdutl").exists() else "etcdctl"
     for command in (
-        ["etcdctl", "snapshot", "restore", str(snapshot), *options],
+        [program, "snapshot", "restore", str(snapshot), *options],
         ["chown", "--recursive", "etcd:etcd", variables["ETCD_DATA_DIR"]],
     ):
         done = system.run(command, _SECONDS)

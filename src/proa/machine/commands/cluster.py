@@ -34,6 +34,12 @@ nothing can be stored, because most members do not answer
 """
 
 DEGRADED, NO_QUORUM = 3, 4
+_ANSWER_SECONDS = 5.0
+"""Longer than the election of a leader."""
+_NO_QUORUM_HINT = (
+    "start the other members or repair the network; if they are lost for good, "
+    "run `sudo proactl cluster restore` on a remaining member"
+)
 
 
 def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -49,7 +55,7 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     actions.add_parser("status", help="show the machines and what is wrong")
     resize = actions.add_parser("resize", help="set the number of members")
     resize.add_argument("size", type=int, choices=(1, 3, 5, 7, 9), help="1, 3, 5, 7 or 9")
-    remove = actions.add_parser("remove", help="remove a member that will not come back")
+    remove = actions.add_parser("remove", help="remove a machine that will not come back")
     remove.add_argument("name", help="its name, as `proactl cluster status` shows it")
     restore = actions.add_parser(
         "restore", help="continue after most members were lost, or return to a snapshot"
@@ -69,32 +75,50 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
 def run(system: System, options: argparse.Namespace) -> int:
     """Run ``proactl cluster ACTION``."""
     actions: dict[str, Callable[..., Coroutine[Any, Any, int]]] = {
-        "status": _status,
+        "status": functools.partial(_status, system),
         "resize": _resize,
         "remove": _remove,
         "restore": functools.partial(_restore, system),
     }
     act = actions[options.action]
-    return connected(system, lambda etcd: act(etcd, options))
+    quorum = options.action not in ("status", "restore")
+    return connected(system, lambda etcd: act(etcd, options), quorum=quorum)
 
 
 def connected(
-    system: System, work: Callable[[Etcd], Coroutine[Any, Any, int]], *, own_etcd: bool = False
+    system: System,
+    work: Callable[[Etcd], Coroutine[Any, Any, int]],
+    *,
+    own_etcd: bool = False,
+    quorum: bool = True,
 ) -> int:
     """Call ``work`` with a client for this machine's cluster, and return its result.
 
     With ``own_etcd``, this may also be an etcd that the owner has set up with ``coreos.etcd2``.
+    If the work needs a ``quorum`` and there is none, this fails within seconds.
     """
     import asyncio
 
     from proa.machine.cluster import access, joining
-    from proa.machine.cluster.etcd import Etcd, EtcdError
+    from proa.machine.cluster.etcd import Etcd, EtcdError, Unavailable
 
     if joining.read_settings(system) is not None and joining.joined(system) is None:
         raise MachineError(Code.UNEXPECTED, _agent_status(system) or "not in the cluster yet")
     found = access.find(system, own_etcd=own_etcd)
+
+    async def connect() -> int:
+        etcd = Etcd(found.urls, found.context)
+        try:
+            if quorum:
+                await etcd.choose(_ANSWER_SECONDS)
+        except Unavailable as error:
+            message = f"no quorum: most members of etcd do not answer ({error})"
+            hint = _NO_QUORUM_HINT if joining.joined(system) else "check the members of your etcd"
+            raise MachineError(Code.UNEXPECTED, message, hint) from None
+        return await work(etcd)
+
     try:
-        return asyncio.run(work(Etcd(found.urls, found.context)))
+        return asyncio.run(connect())
     except EtcdError as error:
         raise MachineError(Code.UNEXPECTED, f"etcd: {error}") from None
 
@@ -104,14 +128,30 @@ def _agent_status(system: System) -> str:
     return done.output.strip() if done.code == 0 else ""
 
 
-async def _status(etcd: Etcd, options: argparse.Namespace) -> int:
-    from proa.machine.cluster import members
+async def _health(system: System, etcd: Etcd) -> Health:
+    from proa.machine.cluster import joining, members
+    from proa.machine.cluster.etcd import Unavailable
 
-    health = await members.health(etcd)
+    try:
+        try:
+            await etcd.choose(1)  # a member that is cut off has old data
+        except Unavailable:
+            await etcd.choose(2, leader=False)
+        return await members.health(etcd)
+    except Unavailable as error:
+        answer = joining.joined(system)
+        if answer is None or "SSL" in str(error):  # a certificate is the problem
+            raise
+        return await members.health_without_etcd(answer.members)
+
+
+async def _status(system: System, etcd: Etcd, options: argparse.Namespace) -> int:
+    health = await _health(system, etcd)
     print(json.dumps(asdict(health), indent=1) if options.json else as_text(health, time.time()))
     if not health.quorum:
         return NO_QUORUM
-    return DEGRADED if health.alarms or any(one.problem for one in health.machines) else 0
+    problems = [one for one in health.machines if one.problem and one.role != "client"]
+    return DEGRADED if health.alarms or problems else 0
 
 
 async def _resize(etcd: Etcd, options: argparse.Namespace) -> int:
@@ -131,20 +171,19 @@ async def _resize(etcd: Etcd, options: argparse.Namespace) -> int:
 
 
 async def _remove(etcd: Etcd, options: argparse.Namespace) -> int:
-    from proa.machine.cluster import members
-    from proa.machine.reboot.turns import STARTED
+    from proa.machine.cluster import machines, members
 
     found = {member.name: member.id for member in await members.listed(etcd)}
-    if options.name not in found:
-        hint = f"members: {', '.join(found)}"
-        raise MachineError(Code.UNEXPECTED, f"there is no member {options.name}", hint)
-    await members.remove(etcd, found[options.name])
-    await etcd.delete(members.MACHINES + options.name)
-    await etcd.delete(STARTED + options.name)  # other machines need not wait for its reboot
+    is_member = options.name in found
+    if is_member:
+        await members.remove(etcd, found[options.name])
+    if not await machines.forget(etcd, options.name, reboots=True) and not is_member:
+        hint = "see `proactl cluster status`"
+        raise MachineError(Code.UNEXPECTED, f"there is no member or client {options.name}", hint)
     if options.json:
         print(json.dumps({"removed": options.name}))
     else:
-        print(f"{options.name} is no longer a member.")
+        print(f"{options.name} is no longer {'a member' if is_member else 'in the cluster'}.")
     return 0
 
 
@@ -179,6 +218,9 @@ async def _restore(system: System, etcd: Etcd, options: argparse.Namespace) -> i
     try:
         await etcd.call("/v3/kv/range", {"key": "AA=="}, seconds=60)
         members.keep_others(system)
+        for one in await members.listed(etcd):  # before 3.5.25, etcd may keep a learner
+            if one.learner:
+                await members.remove(etcd, one.id)
     finally:
         members.systemctl(system, "start", "proa-cluster.service")
     if options.json:
@@ -232,7 +274,13 @@ def as_text(health: Health, now: float) -> str:
         words += [f"leader {leader.name}", f"etcd {leader.etcd}", size_words(leader.size)]
     lines = [", ".join(words), *(f"alarm: {alarm}" for alarm in health.alarms)]
     width = max(len(one.name) for one in health.machines)
-    return "\n".join([*lines, *(_line(one, width, now) for one in health.machines)])
+    lines += [_line(one, width, now) for one in health.machines]
+    lost = [one.name for one in health.machines if one.problem.startswith("does not answer")]
+    if not health.quorum:
+        lines.append(_NO_QUORUM_HINT)
+    elif lost:
+        lines.append(f"if {lost[0]} is lost for good, run `sudo proactl cluster remove {lost[0]}`")
+    return "\n".join(lines)
 
 
 def _line(one: MachineHealth, width: int, now: float) -> str:

@@ -6,7 +6,7 @@ import argparse
 import json
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
@@ -15,13 +15,13 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
 if TYPE_CHECKING:  # imported only by the commands that need them
-    from proa.machine.cluster.etcd import Etcd
+    from proa.machine.cluster.etcd import Entry, Etcd
     from proa.machine.cluster.group import Group, Version
 
 EPILOG = """\
 A group's configuration is a cloud-config that every machine of the group applies in addition to
-its own. One machine applies a new version first. If it stays healthy, the others follow, a tenth of
-them at a time. If not, it returns to the earlier version, and no other machine changes.
+its own. One machine applies a new version first. If nothing is worse than before, the others
+follow, a tenth of them at a time. If not, it undoes the changes, and no other machine applies them.
 
 examples:
   sudo proactl group push web web.yaml -m "Add the new certificate"
@@ -29,6 +29,7 @@ examples:
   proactl group history web            list all versions
   proactl group diff web               compare the newest version with the one before it
   sudo proactl group rollback web      push the version before the newest one again
+  sudo proactl group retry web         try the newest version again after it has stopped
 
 The group of a machine is GROUP in its /etc/proa/update.conf, like for updates.
 
@@ -55,7 +56,8 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     history = actions.add_parser("history", help="list all versions")
     diff = actions.add_parser("diff", help="show what a version changed")
     rollback = actions.add_parser("rollback", help="push an earlier version again")
-    for action in (push, status, history, diff, rollback):
+    retry = actions.add_parser("retry", help="try the newest version again")
+    for action in (push, status, history, diff, rollback, retry):
         action.add_argument("group", metavar="GROUP")
         action.add_argument(
             "--json", action="store_true", default=argparse.SUPPRESS, help="print one JSON object"
@@ -73,7 +75,7 @@ def run(system: System, options: argparse.Namespace) -> int:
         return REFUSED
 
     async def work(etcd: Etcd) -> int:
-        from proa.machine.cluster import group
+        from proa.machine.cluster import group, machines
 
         found = await group.load(etcd, options.group)
         if options.action == "push":
@@ -82,11 +84,18 @@ def run(system: System, options: argparse.Namespace) -> int:
             hint = f"push one with `proactl group push {options.group} FILE`"
             raise MachineError(Code.UNEXPECTED, f"group {options.group} has no configuration", hint)
         if options.action == "rollback":
-            number = options.version or found.newest - 1
+            number = options.version or _previous(found, found.newest)
             old = _version(system, options.group, found, number)
             message = f"Return to version {number}"
             return await _push(system, etcd, options, found, old.document, message)
-        show = {"status": _status, "history": _history, "diff": _diff}[options.action]
+        if options.action == "retry":
+            await group.retry(etcd, found)
+            text = f"machines without version {found.newest} try it again"
+            _print(options, {"group": options.group, "number": found.newest}, text)
+            return 0
+        if options.action == "status":
+            return _status(system, options, found, await machines.up(etcd))
+        show = {"history": _history, "diff": _diff}[options.action]
         return show(system, options, found)
 
     return cluster.connected(system, work)
@@ -115,12 +124,14 @@ async def _push(
 ) -> int:
     import socket
 
-    from proa.machine.cluster import group
+    from proa.machine.cluster import group, machines
 
+    # After the cluster has returned to a snapshot, machines have versions that etcd has lost.
+    applied = await machines.highest(etcd, options.group, "configuration", below=10**8)
     user = os.environ.get("SUDO_USER") or "root"
     version = group.Version(
         group=options.group,
-        number=found.newest + 1,
+        number=max(found.newest, applied) + 1,
         document=document,
         author=f"{user}@{socket.gethostname()}",
         message=message,
@@ -143,27 +154,22 @@ def _version(system: System, name: str, found: Group, number: int) -> Version:
     return group.opened(system, name, number, found.versions[number])
 
 
-def _status(system: System, options: argparse.Namespace, found: Group) -> int:
+def _status(
+    system: System, options: argparse.Namespace, found: Group, up: Mapping[str, Entry]
+) -> int:
+    from proa.machine.cluster import rollout
+
     newest = _version(system, options.group, found, found.newest)
-    failure = found.failed.get(newest.number)
-    applied = sorted(name for name, one in found.applied.items() if one == newest.number)
-    applying = sorted(name for name, one in found.started.items() if one == newest.number)
+    progress = rollout.progress(found, up)
     title = f"version {newest.number}, {_day(newest)} by {newest.author}"
     lines = [f"{title}: {newest.message}" if newest.message else title]
-    lines.append(f"applied on {len(applied)} of {len(found.machines)} machines")
-    lines += [f"{name} applies it now" for name in applying]
-    if failure:
-        lines.append(f"{failure.machine} returned to its earlier configuration: {failure.reason}")
-        lines.append("stopped: no other machine applies this version")
-    document = {
-        **asdict(newest),
-        "applied": applied,
-        "applying": applying,
-        "waiting": sorted(found.machines.difference(applied, applying)),
-        "failed": asdict(failure) if failure else None,
-    }
-    _print(options, document, "\n".join(lines))
-    return FAILED if failure else 0
+    lines += rollout.describe(found, progress)
+    _print(options, {**asdict(newest), **asdict(progress)}, "\n".join(lines))
+    return FAILED if progress.failed else 0
+
+
+def _previous(found: Group, number: int) -> int:
+    return max((one for one in found.versions if one < number), default=0)
 
 
 def _history(system: System, options: argparse.Namespace, found: Group) -> int:
@@ -179,8 +185,8 @@ def _history(system: System, options: argparse.Namespace, found: Group) -> int:
 def _diff(system: System, options: argparse.Namespace, found: Group) -> int:
     number = options.version or found.newest
     new = _version(system, options.group, found, number)
-    if number - 1 in found.versions:
-        old = _version(system, options.group, found, number - 1)
+    if previous := _previous(found, number):
+        old = _version(system, options.group, found, previous)
     else:
         old = replace(new, number=0, document="")
     lines = list(_lines(old, new))

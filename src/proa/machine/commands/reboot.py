@@ -126,10 +126,10 @@ _Result = tuple[object, str]
 async def _reboot_group(
     system: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, Entry]
 ) -> _Result:
-    from proa.machine.cluster import group
+    from proa.machine.cluster import group_reboot
 
     by = f"{_user()}@{socket.gethostname()}"
-    await group.request_reboot(system, etcd, options.group, by)
+    await group_reboot.request(system, etcd, options.group, by)
     text = f"the machines of {options.group} reboot in turn; see `proactl reboot status`"
     return {"group": options.group, "by": by}, text
 

@@ -16,7 +16,17 @@ from proa.machine.boot import slot
 from proa.machine.system import http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, System, running, size_words
-from proa.machine.update import extensions, payload, plan, probe, progress, settings, stage, start
+from proa.machine.update import (
+    etcd,
+    extensions,
+    payload,
+    plan,
+    probe,
+    progress,
+    settings,
+    stage,
+    start,
+)
 from proa.machine.update.server import Offer, Server
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Check, Event, State, Store, Transfer
@@ -246,6 +256,7 @@ class _Updater:
                 "identical slots cannot be distinguished",
                 "build the release again with its own version",
             )
+        etcd.check(self._system, release.manifest)
         return release
 
     def _choose_download(self, release: stage.Release) -> plan.Choice:

@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from proa.machine.cluster import group, joining
+from proa.machine.cluster import group, joining, rollout
 from proa.machine.cluster.etcd import Entry
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
@@ -106,14 +106,66 @@ def test_a_new_machine_gets_the_newest_good_version() -> None:
     assert fleet.state.applied == {"web-0": 1, "web-1": 1}
 
 
-def test_a_machine_that_was_interrupted_gives_up() -> None:
+def test_a_machine_that_was_interrupted_keeps_its_turn_until_it_recovers() -> None:
     fleet = Fleet(2)
     fleet.push(1)
     for _ in range(2):
         fleet.act("web-0", frozenset())
-    assert group.next_action(fleet.state, "web-0") == "give up"
+    assert group.next_action(fleet.state, "web-0") == "recover"
     fleet.act("web-1", frozenset())
     assert group.next_action(fleet.state, "web-1") == "wait"
+
+
+def test_a_version_that_nobody_has_tried_is_no_fallback() -> None:
+    fleet = Fleet(2)
+    for number in (1, 2, 3):
+        fleet.push(number)
+    fleet.put("passed/1", {})
+    fleet.put("failed/3", {"machine": "web-0", "reason": "unhealthy"})
+    assert fleet.state.target == 1
+
+
+def status(fleet, *down):
+    up = {name: Entry('{"group": "web"}', 1, 1) for name in fleet.names if name not in down}
+    return "\n".join(rollout.describe(fleet.state, rollout.progress(fleet.state, up)))
+
+
+def test_an_inconclusive_version_is_tried_a_limited_number_of_times() -> None:
+    fleet = Fleet(2)
+    fleet.push(1)
+    for count, action in ((1, "queue"), (group.MAX_TRIES, "nothing")):
+        fleet.put("retries/1/web-0", {"count": count, "reason": "the registry is down"})
+        assert group.next_action(fleet.state, "web-0") == action
+        assert group.next_action(fleet.state, "web-1") == "queue"
+    assert "proactl group retry web" in status(fleet)
+
+
+def test_the_others_wait_after_two_inconclusive_machines_in_a_row() -> None:
+    fleet = Fleet(3)
+    fleet.push(1)
+    for name in ("web-0", "web-1"):
+        fleet.put(f"retries/1/{name}", {"count": 1, "reason": group.LOST})
+    actions = [group.next_action(fleet.state, name) for name in fleet.names]
+    assert actions == ["queue", "queue", "nothing"]
+    assert "proactl group retry web" in status(fleet)
+    fleet.put("passed/1", {})
+    assert group.next_action(fleet.state, "web-2") == "queue"
+
+
+def test_the_status_names_a_split_and_does_not_count_lost_machines() -> None:
+    fleet = Fleet(3)
+    for name, number in zip(fleet.names, (1, 2, 1), strict=True):
+        fleet.push(number)
+        fleet.put(f"machines/{name}", {"version": number})
+    assert "split" not in status(fleet)
+    fleet.put("failed/2", {"machine": "web-0", "reason": "unhealthy"})
+    for text in (
+        "applied on 1 of 2 machines",
+        "split: version 2 on web-1; version 1 on web-0\n",
+        "proactl cluster remove web-2",
+        "proactl group rollback web 1",
+    ):
+        assert text in status(fleet, "web-2")
 
 
 def test_what_other_users_write_is_ignored() -> None:

@@ -1,0 +1,217 @@
+"""Try a version of the group's configuration on this machine, and judge it by what it changed.
+
+The record of the applied version is one of the files on trial, so confirming the trial is the only
+step that keeps anything. The trial is never marked as complete, so the next boot undoes it.
+
+``cluster.worker`` runs this program. The last line of its output is the outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import re
+import socket
+import sys
+from collections.abc import Mapping, Sequence
+
+from proa.machine import containers
+from proa.machine.cloudconfig import boot, manual, trial
+from proa.machine.cloudconfig.changes import Change
+from proa.machine.cloudconfig.machine import Machine, run_program
+from proa.machine.cluster import group, joining, members, worker
+from proa.machine.cluster.etcd import Etcd, EtcdError
+from proa.machine.cluster.group import Outcome, Version
+from proa.machine.containers import deploy
+from proa.machine.health import observe
+from proa.machine.system.errors import CommandFailed, MachineError
+from proa.machine.system.files import FileProblem
+from proa.machine.system.machine import System, system_from_environment
+from proa.machine.update import settings
+from proa.wire.health import Condition, State, Verdict, judge
+
+_GOOD = Outcome(Verdict.GOOD)
+_CUT_OFF = Outcome(Verdict.BAD, "the cluster did not answer any more")
+_START_SECONDS = 5.0
+"""Services may fail some seconds after they have started."""
+_TRIAL_MINUTES = 30  # longer than any wait for the images of containers
+_HEALTH_SECONDS = 60.0
+_CLUSTER_SECONDS = 12.0
+_OUTAGE = re.compile(
+    r"connection re|timed? ?out|deadline|unreachable|no route|temporary|no such host|misbehaving"
+    r"|could not (resolve|connect)|too ?many ?requests|\b50[0234]\b",
+    re.IGNORECASE,
+)
+"""How Docker, curl and Python describe a download that may work later."""
+
+
+def main() -> int:
+    """Do the job that the argument names."""
+    system = system_from_environment()
+    machine = Machine(system.root, run_program, socket.sethostname)
+    try:
+        if sys.argv[1] == "restore":
+            outcome = restore(system, machine)
+        else:
+            outcome = attempt(system, machine, Version(**json.load(sys.stdin)))
+    except (MachineError, FileProblem, CommandFailed, OSError) as error:
+        outcome = Outcome(Verdict.INCONCLUSIVE, str(error))
+    print(json.dumps([outcome.verdict.name, outcome.reason]))
+    return 0
+
+
+def restore(system: System, machine: Machine) -> Outcome:
+    """Undo an unfinished attempt, and apply the last good configuration."""
+    _undo(system, machine)
+    plan = manual.plan(machine, group.DOCUMENT, system.path(group.DOCUMENT).read_bytes())
+    with trial.exclusive(machine):
+        return _GOOD if plan.refused else _apply(machine, manual.changes(plan))
+
+
+def attempt(system: System, machine: Machine, version: Version) -> Outcome:
+    """Apply a version, and undo it unless it is good."""
+    plan = manual.plan(machine, group.DOCUMENT, version.document.encode())
+    if plan.refused:
+        errors = "; ".join(str(one) for one in plan.problems if one.level == "error")
+        return _failure(errors, downloads=True)
+    outcome = _try(system, machine, version, manual.changes(plan))
+    if outcome == _CUT_OFF:  # a short outage looks the same, but does not repeat itself
+        outcome = _try(system, machine, version, manual.changes(plan))
+    return outcome
+
+
+def _try(system: System, machine: Machine, version: Version, changes: Sequence[Change]) -> Outcome:
+    if not (urls := _working_members(system)):
+        return Outcome(Verdict.INCONCLUSIVE, "the cluster does not answer")
+    begun = system.monotonic()
+    before, failed = observe.condition(system), _failed_containers(system)
+    with trial.exclusive(machine):
+        records = (boot.STATE, group.DOCUMENT, group.APPLIED)
+        minutes = _TRIAL_MINUTES + int(settings.read(system).health_timeout / 60)
+        trial.begin(machine, changes, minutes, records)
+    try:
+        with trial.exclusive(machine):
+            outcome = _apply(machine, changes)
+        outcome, after = (
+            _check(system, urls, before, failed, begun) if outcome == _GOOD else (outcome, None)
+        )
+        if outcome == _GOOD:
+            return _keep(system, machine, version)
+        was_full = worker.is_disk_full(system)
+    finally:
+        _undo(system, machine)
+    if was_full and worker.is_disk_full(system):
+        return Outcome(Verdict.INCONCLUSIVE, worker.DISK_FULL)
+    if outcome == _CUT_OFF and not _answers(system, urls):
+        return Outcome(Verdict.INCONCLUSIVE, outcome.reason)
+    if after is None:
+        return outcome
+    system.sleep(_START_SECONDS)
+    judgement = judge(before, after, _settle(system, before, begun, returned=True), removing=True)
+    return Outcome(judgement.verdict, judgement.sentence)
+
+
+def _apply(machine: Machine, changes: Sequence[Change]) -> Outcome:
+    results = boot.apply_and_remember(machine, changes, boot.remembered(machine, "")).results
+    failed = [one for one in results if one.status == "failed"]
+    if not failed:
+        return _GOOD
+    downloads = {change.describe() for change in changes if change.stage == "network"}
+    reason = "; ".join(f"{one.what}: {one.note}" for one in failed)
+    return _failure(reason, downloads=failed[0].what in downloads)
+
+
+def _failure(reason: str, *, downloads: bool) -> Outcome:
+    """Return the outcome of a change that failed. An outage or a full disk is not its fault."""
+    outside = "no space left" in reason.lower() or (downloads and _OUTAGE.search(reason))
+    return Outcome(Verdict.INCONCLUSIVE if outside else Verdict.BAD, reason)
+
+
+def _check(
+    system: System,
+    urls: Sequence[str],
+    before: Condition,
+    failed: Mapping[str, deploy.Failure],
+    begun: float,
+) -> tuple[Outcome, Condition | None]:
+    """Return the outcome so far, and the condition if it is worse than ``before``."""
+    system.sleep(_START_SECONDS)
+    if not _answers(system, urls):  # first, or the others would give up on this machine
+        return _CUT_OFF, None
+    _wait_for_containers(system)
+    # The previous version of such a container runs again, so the condition does not show it.
+    for name, one in _failed_containers(system).items():
+        old = failed.get(name)
+        if old is None or (old.image, old.version) != (one.image, one.version):
+            return _failure(f"container {name}: {one.reason}", downloads=not one.version), None
+    after = _settle(system, before, begun)
+    judgement = judge(before, after, removing=True)
+    if judgement.verdict is not Verdict.GOOD:
+        return Outcome(judgement.verdict, judgement.sentence), after
+    return _GOOD if _answers(system, urls) else _CUT_OFF, None
+
+
+def _settle(
+    system: System, before: Condition, begun: float, *, returned: bool = False
+) -> Condition:
+    """Wait a minute for problems to end, and longer only for a workload that is still starting."""
+
+    def wait(seconds: float) -> Condition:
+        return observe.settle(
+            system, before, seconds, lambda _: None, removing=True, returned=returned
+        )
+
+    now = wait(_HEALTH_SECONDS)
+    worse = judge(before, now, removing=True).worse
+    elapsed = system.monotonic() - begun
+    starting = any(one.age is not None and one.age < elapsed for one in now.values())
+    starting |= any(now[part].state is State.STARTING for part in worse if part in now)
+    return wait(settings.read(system).health_timeout) if worse and starting else now
+
+
+def _wait_for_containers(system: System) -> None:
+    system.run(["systemctl", "start", containers.SERVICE], 900)
+
+
+def _failed_containers(system: System) -> dict[str, deploy.Failure]:
+    states = {name: deploy.state(system, name) for name in sorted(deploy.known(system))}
+    return {name: state.failure for name, state in states.items() if state.failure}
+
+
+def _working_members(system: System) -> list[str]:
+    """Return URLs at which the cluster answers now: if possible, only that of this member."""
+    answer = joining.joined(system)
+    if answer is None:
+        return []
+    own, others = [members.client_url(answer.address)], members.client_urls(answer)
+    choices = (own, others) if answer.name in answer.members else (others,)
+    return next((urls for urls in choices if _answers(system, urls)), [])
+
+
+def _answers(system: System, urls: Sequence[str]) -> bool:
+    with contextlib.suppress(EtcdError):
+        asyncio.run(Etcd(urls, joining.tls(system)).choose(_CLUSTER_SECONDS))
+        return True
+    return False
+
+
+def _keep(system: System, machine: Machine, version: Version) -> Outcome:
+    with trial.exclusive(machine):
+        if not worker.is_on_trial(system):  # the owner or the timer has ended it
+            return Outcome(Verdict.INCONCLUSIVE, group.INTERRUPTED)
+        group.remember(system, version)
+        trial.confirm(machine)
+    return _GOOD
+
+
+def _undo(system: System, machine: Machine) -> None:
+    with trial.exclusive(machine):
+        if not worker.is_on_trial(system):
+            return
+        trial.revert(machine)
+    _wait_for_containers(system)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,46 @@
+"""Print what keeps this member from running etcd 3.6, as a JSON list. The updater runs this."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Collection
+from pathlib import Path
+
+from proa.machine.cluster import access, members, upgrade
+from proa.machine.cluster.etcd import Etcd, EtcdError
+from proa.machine.system.assignments import assignments
+from proa.machine.system.errors import MachineError
+from proa.machine.system.machine import system_from_environment
+
+
+def main() -> None:
+    """Check the data of this machine."""
+    system = system_from_environment()
+    directory = assignments(system.text(members.ENVIRONMENT))["ETCD_DATA_DIR"]
+    database, voters = system.path(directory) / upgrade.DATABASE, system.text(upgrade.VOTERS)
+    try:
+        found = access.find(system)
+        with_etcd = obstacles(Etcd(found.urls, found.context), database, voters.split())
+        print(json.dumps(asyncio.run(with_etcd)))
+    except (EtcdError, MachineError, OSError, ValueError) as error:
+        print(json.dumps([f"the data cannot be checked: {error}"]))
+
+
+async def obstacles(etcd: Etcd, database: Path, voters: Collection[str]) -> list[str]:
+    """Return what etcd 3.6 would reject, even after the promotion of ``voters`` is stored."""
+    with contextlib.closing(etcd):
+        actual = {one.id: one.learner for one in await members.listed(etcd)}
+        keys = await etcd.v2_keys()
+    stored = upgrade.stored_members(database)
+    found = []
+    if {one: learner and one not in voters for one, learner in stored.items()} != actual:
+        found.append("this member has an outdated list of members")
+    if keys:
+        found.append(f"the v2 API ends, but still has keys: {', '.join(keys[:5])}")
+    return found
+
+
+if __name__ == "__main__":
+    main()

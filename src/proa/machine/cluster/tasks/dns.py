@@ -1,0 +1,18 @@
+"""Keep the DNS zone of this machine up to date. Without a quorum, the last one stays."""
+
+from __future__ import annotations
+
+import asyncio
+
+from proa.machine.cluster import joining, names, services
+from proa.machine.cluster.node import Node
+
+
+async def run(node: Node) -> None:
+    """Write the zone after each change of the services."""
+    path = node.system.path(names.ZONE)
+    path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
+    async for entries in node.etcd.follow(services.SERVICES):
+        joining.write(path, names.zone(entries))
+        command = ["systemctl", "reload-or-restart", "--no-block", "proa-names.service"]
+        await asyncio.to_thread(node.system.run, command, 60)

@@ -1,0 +1,30 @@
+"""Register this machine's healthy services, and remove those that have stopped."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+
+from proa.machine.cluster import services
+from proa.machine.cluster.etcd import EtcdError, Lease
+from proa.machine.cluster.node import Node
+
+_LEASE_SECONDS = 10
+_CHECK_SECONDS = 2.0
+
+
+async def run(node: Node) -> None:
+    """Check the services every few seconds."""
+    lease = Lease(node.etcd, _LEASE_SECONDS)
+    while True:
+        current = {
+            f"{services.SERVICES}{service.name}/{node.name}:{service.port}": json.dumps(
+                {"address": node.joined.address, "port": service.port}
+                | ({"keep": service.keep} if service.keep else {})
+            )
+            for service in await services.find(node.system)
+        }
+        with contextlib.suppress(EtcdError):  # the cluster's own status shows this
+            await lease.hold(current)
+        await asyncio.sleep(_CHECK_SECONDS)

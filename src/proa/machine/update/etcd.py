@@ -1,0 +1,42 @@
+"""Reject a release whose etcd could not start with the data of this member."""
+
+from __future__ import annotations
+
+import json
+import re
+import sys
+
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import UNCONFINED, System
+from proa.wire.manifest import Manifest
+
+WITHOUT_V2 = (3, 6)
+_MEMBER = "/var/lib/proa/cluster/etcd.env"
+
+
+def check(system: System, manifest: Manifest) -> None:
+    """Raise :class:`MachineError` if this machine has to prepare etcd's data for a release."""
+    new = _minor(next((one.version for one in manifest.packages if one.name == "etcd-server"), ""))
+    if new < WITHOUT_V2 or not system.path(_MEMBER).exists():
+        return
+    old, obstacles = installed(system), []
+    if new > (old[0], old[1] + 1):
+        obstacles = [f"etcd cannot skip version {old[0]}.{old[1] + 1}"]
+    elif old < WITHOUT_V2:
+        # The updater's unit may not read the data.
+        program = (sys.executable, "-I", "-m", "proa.machine.cluster.readiness")
+        obstacles = json.loads(system.output(*UNCONFINED, "--", *program).splitlines()[-1])
+    if obstacles:
+        message = f"{manifest.version} has etcd {new[0]}.{new[1]}: {'; '.join(obstacles)}"
+        hint = 'see "Prepare for etcd 3.6" in Proa\'s docs/clusters.md'
+        raise MachineError(Code.UNEXPECTED, message, hint)
+
+
+def installed(system: System) -> tuple[int, int]:
+    """Return the major and minor version of this release's etcd."""
+    return _minor(system.run(["etcd", "--version"], 60).output)
+
+
+def _minor(text: str) -> tuple[int, int]:
+    found = re.search(r"(\d+)\.(\d+)\.\d", text)
+    return (int(found[1]), int(found[2])) if found else (0, 0)
