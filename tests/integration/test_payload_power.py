@@ -125,8 +125,9 @@ def test_the_machine_boots_after_a_power_cut_at_any_step(
             stage_release(machine, release)
         cut(machine, unflushed, rng)
         machine.boot_until_stable()
+        assert machine.running.version == pair.old.version, (number, unflushed)
+        machine.boot_until_stable()  # a reboot starts it, if it is staged
         version = machine.running.version
-        assert version in (pair.old.version, pair.new.version), (number, unflushed)
         outcomes[version] += 1
         assert not Store(machine.system()).load().failed
         if version == pair.old.version:

@@ -120,6 +120,13 @@ def test_an_inconclusive_version_gets_three_attempts_and_its_damage_keeps_counti
     assert world.machine.running.version == "1.1.0"
 
 
+def test_a_damaged_boot_image_does_not_start_and_is_replaced(world):
+    (world.system.esp / "proa/staged-b.efi").write_bytes(b"")
+    assert world.machine.boot().version == "1.0.0"
+    assert world.proactl("update") == 0
+    assert world.machine.boot().version == "1.1.0"
+
+
 def fail_elsewhere(world):
     other = replace(world.system, root=world.path / "other")
     other.path("/etc").mkdir(parents=True)

@@ -54,8 +54,7 @@ def serve(tour: Tour) -> list[str]:
     def run(name: str) -> None:
         command = f"sudo docker import --change 'CMD {_HTTPD}' - hello"
         machines.shells[name].run(command, stdin=image, timeout=300)
-        # Otherwise, Docker starts at its first use, and the container not after a reboot.
-        machines.run(name, f"sudo systemctl enable docker && sudo {_RUN}", timeout=300)
+        machines.run(name, f"sudo {_RUN}", timeout=300)
 
     with ThreadPoolExecutor() as pool:
         list(pool.map(run, NAMES))

@@ -251,8 +251,6 @@ def container(tour: Tour) -> list[str]:
         stdin=container_image(tour),
         timeout=600,
     )
-    # Without this, Docker starts at its first use, so the container would not start after a reboot.
-    tour.run("sudo systemctl enable docker.service", timeout=300)
     # As the first process of a container, busybox ignores SIGTERM, which delays a reboot.
     options = "--restart=always --stop-signal=KILL -p 8080:80"
     run = f"sudo docker run -d --name hello {options} hello"

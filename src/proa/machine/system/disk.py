@@ -70,8 +70,7 @@ class Files:
                 os.fchmod(target.fd, mode)
                 yield target
                 target.sync()
-            self.rename(temporary, path)
-            self.fsync_dir(path.parent)
+            self.move(temporary, path)
         except OSError:
             # The usual reason is a full disk: free the space again.
             with contextlib.suppress(OSError):
@@ -81,6 +80,10 @@ class Files:
     def move(self, source: Path, target: Path) -> None:
         """Rename a file durably within a file system."""
         self.rename(source, target)
+        # On FAT, the new name is that of an empty file until the file itself is flushed.
+        if target.is_file():
+            with target.open("rb") as file:
+                self.fsync(file.fileno())
         self.fsync_dir(target.parent)
         if source.parent != target.parent:
             self.fsync_dir(source.parent)

@@ -421,6 +421,7 @@ class Staging:
             time=self._system.now(),
             size=self._release.size,
             forced=self._release.forced,
+            image_sha256=release.files[manifest.UKI].sha256,
         )
         self._store.update(candidate=candidate, download=None, before="", after="")
         self._system.files.move(self._places[manifest.UKI], self._loaders.staged(candidate.slot))

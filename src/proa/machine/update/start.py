@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 from collections.abc import Callable, Sequence
 
+from proa.machine.boot import Loaders
 from proa.machine.health import observe
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, Completed, System, running
 from proa.machine.update import plan, probe, progress, settings
 from proa.machine.update.server import Offer, Server
-from proa.machine.update.state import Blocked, Event, Store
+from proa.machine.update.state import Blocked, Candidate, Event, Store
 from proa.machine.update.trial import Phase, Report, Trial, Trigger
 from proa.wire import health
 from proa.wire.health import Condition, Finding, Role, State
@@ -37,6 +39,11 @@ def arm(system: System, condition: Condition, *, reachable: bool) -> None:
         for part in health.problems(before).keys() & set(doubt.parts):
             before[part] = Finding(State.HEALTHY, role=before[part].role)
         before |= dict.fromkeys(doubt.missing, Finding(State.HEALTHY, role=Role.PERMANENT))
+    if state.candidate and _is_damaged(system, state.candidate):
+        Trial(system).advance(Trigger.CANCEL)
+        raise MachineError(
+            Code.SLOT_FAILED, "the staged boot image is damaged; the next check replaces it"
+        )
     store.reserve()
     store.update(before=health.dump(before), after="")
     if not Trial(system).advance(Trigger.ARM):
@@ -60,6 +67,8 @@ def review(system: System, offered: str, block: str, report: Report) -> bool:
     store, trial = Store(system), Trial(system, report)
     staged = store.load().candidate if trial.phase is Phase.STAGED else None
     reason = plan.why_unstage(staged, offered, block) if staged else ""
+    if staged and not reason and _is_damaged(system, staged):
+        reason = "its boot image is damaged"
     if staged and reason:
         trial.advance(Trigger.CANCEL)
         report(f"{staged.version} is no longer staged: {reason}")
@@ -67,6 +76,15 @@ def review(system: System, offered: str, block: str, report: Report) -> bool:
         store.change(lambda state: state.with_events(event))
     store.update(blocked=Blocked(offered, block) if block and (reason or not staged) else None)
     return bool(reason)
+
+
+def _is_damaged(system: System, staged: Candidate) -> bool:
+    """Return whether a power cut has damaged the boot image: the ESP has no journal."""
+    path = Loaders(system).staged(staged.slot)
+    if not (staged.image_sha256 and path.exists()):
+        return False
+    with path.open("rb") as image:
+        return hashlib.file_digest(image, "sha256").hexdigest() != staged.image_sha256
 
 
 def at_reboot(system: System, ask_cluster: AskCluster, report: Report) -> None:

@@ -160,6 +160,7 @@ class Candidate:
     left_in: str = ""
     passed_in: str = ""
     forced: bool = False
+    image_sha256: str = ""
 
 
 @dataclass(frozen=True)
