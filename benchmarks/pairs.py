@@ -9,7 +9,7 @@ its main suite, its updates and its security updates), the lowest represents las
     S  A with today's openssh, libssh2 and nghttp2: another small update
     C  today: the highest versions, and the newer kernel
     D  C with etcd and runc from the next Debian: Go programs from another compiler
-    Q  C with systemd, glibc and Docker from the next Debian, for quiet updates
+    Q  C with systemd, glibc and runc from the next Debian, for quiet updates
     F  the next Debian
 
 The suffix "u" means uncompressed kernel modules (.ko instead of .ko.xz), which makes a release
@@ -56,7 +56,7 @@ SMALL: Mapping[str, tuple[str, ...]] = {
 # Packages that D takes from the next Debian.
 GO = ("etcd-client", "etcd-server", "runc")
 # Source packages that Q takes from the next Debian.
-RUNTIME = ("src:systemd", "src:glibc", "src:docker.io", "src:containerd", "src:runc")
+RUNTIME = ("src:systemd", "src:glibc", "src:runc")
 # Stable has two versions of these, which differ only in the Go compiler. D measures its effect.
 SAME = ("docker.io", "docker-cli")
 

@@ -1,4 +1,4 @@
-"""A quiet update replaces systemd, glibc and Docker while a container writes to its database."""
+"""A quiet update replaces systemd, glibc and runc while a container writes to its database."""
 
 from __future__ import annotations
 
@@ -115,7 +115,7 @@ def stage(published: Tour, request: pytest.FixtureRequest) -> Iterator[Tour]:
 
 def test_a_busy_database_loses_nothing(stage: Tour) -> None:
     guest, remote = stage.current()
-    versions = "systemctl --version | head -1; docker --version; ldd --version | head -1"
+    versions = "systemctl --version | head -1; runc --version | head -1; ldd --version | head -1"
     started = "sudo docker inspect -f '{{.State.StartedAt}}' database"
     old_versions = stage.run(versions).splitlines()
     writer = Writer(guest.record.application_port)

@@ -7,7 +7,6 @@ but an owner can turn it off.
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import itertools
 import json
 import os
@@ -18,12 +17,13 @@ from typing import Any
 
 from proa.machine.boot import slot
 from proa.machine.containers import docker
+from proa.machine.reboot import logs, volumes
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
-SETTINGS = Path("/run/proa-docker.json")
+SETTINGS = "/run/proa-docker.json"
 """What Docker reads. /usr/lib/proa/docker-settings writes it when Docker starts."""
-LIVE_RESTORE = Path("/run/proa-quiet/live-restore")
+LIVE_RESTORE = "/run/proa-quiet/live-restore"
 """Exists during the update, so that Docker also starts with ``live-restore``."""
 
 _RULES = "/run/proa-quiet/rules"
@@ -47,8 +47,12 @@ ExecStart=/usr/bin/docker attach --no-stdin {name}
 """
 _RUN_DECLARED = "/usr/lib/proa/run-container"
 
-_CONTROL_GROUPS = Path("/sys/fs/cgroup")
-_RUNTIMES = "system.slice/containerd.service"
+_ENGINE = ("dockerd", "containerd")
+# Early releases do not have this file, and a rollback may return to one.
+_RENEWS_VOLUMES = "/usr/lib/systemd/system/proa-quiet-volumes.service"
+
+_CONTROL_GROUPS = "/sys/fs/cgroup"
+_RUNTIMES = f"{_CONTROL_GROUPS}/system.slice/containerd.service"
 _SURVIVES = "user.survive_final_kill_signal"
 
 # What Docker looks for when it starts. It would mount these again over the same files.
@@ -60,17 +64,53 @@ _MOUNTS = re.compile(
 # --- Before the update --------------------------------------------------------------------------
 
 
-def units(system: System) -> Iterator[tuple[str, str]]:
-    """Yield the units that wait for a container, each with a drop-in for the update."""
+def check(system: System, root: str) -> None:
+    """Raise :class:`MachineError` if containers cannot continue with the system at ``root``."""
+    if not any(_groups(system)):
+        return
+    for program in _ENGINE:
+        new = system.run(["chroot", root, program, "--version"], 120)
+        old_series, new_series = series(system.output(program, "--version")), series(new.output)
+        if old_series != new_series:
+            raise _unsupported(f"{program} changes from {old_series} to {new_series}")
+    # These keep their content in containers, but not on the host.
+    lost = [path for path in ("/tmp",) if system.path(path).is_mount()]  # noqa: S108
+    if not system.path(root + _RENEWS_VOLUMES).exists():
+        lost.append("/etc")
+    for found in docker.inspected(system) if docker.is_active(system) else ():
+        for volume in volumes.of(found):
+            if any(map(volume.source.is_relative_to, lost)):
+                raise _unsupported(f"{found['Name'].removeprefix('/')} uses {volume.source}")
+    # Docker would give such a mount to restarted containers, too.
+    for mount in mounts(system):
+        if mount.endswith("/_data") and _device(system, mount) == _device(system, "/etc"):
+            raise _unsupported(f"the volume {Path(mount).parent.name} is a directory of /etc")
+
+
+def series(version: str) -> str:
+    """Return the major and minor version in the output of ``--version``.
+
+    Docker supports ``live-restore`` only between patch releases.
+    """
+    found = re.search(r"\s+v?(\d+\.\d+)", version)
+    return found[1] if found else "none"
+
+
+def _device(system: System, path: str) -> int:
+    return system.path(path).stat().st_dev
+
+
+def units(system: System) -> Iterator[tuple[str, str, str]]:
+    """Yield the units that wait for a container, with its name and a drop-in for the update."""
     names = system.run(["docker", "ps", "--format", "{{.Names}}"], 60).output.split()
     show = ("systemctl", "show", "--type=service", "--state=running", "--property=Id,MainPID", "*")
     for block in system.output(*show).split("\n\n"):
         unit = dict(line.split("=", 1) for line in block.splitlines())
         words = system.text(f"/proc/{unit.get('MainPID')}/cmdline").rstrip("\0").split("\0")
         if _RUN_DECLARED in words[:2]:
-            yield unit["Id"], _KEEP
+            yield unit["Id"], words[words.index(_RUN_DECLARED) + 1], _KEEP
         elif name := name_in(words, names):
-            yield unit["Id"], _KEEP + _ATTACH.format(name=name)
+            yield unit["Id"], name, _KEEP + _ATTACH.format(name=name)
 
 
 def name_in(command: Sequence[str], names: Collection[str]) -> str:
@@ -89,20 +129,21 @@ def name_in(command: Sequence[str], names: Collection[str]) -> str:
 def prepare(system: System) -> bool:
     """Let Docker leave its containers alone; return whether the new version has to start it."""
     active = docker.is_active(system)
-    if not active and not any(_groups()):
+    if not active and not any(_groups(system)):
         return False
     if active:
         info = _info(system)
         found = (info["Driver"], info["CgroupDriver"], info["DockerRootDir"])
         if found != ("overlay2", "systemd", "/var/lib/docker"):
             raise _unsupported(f"Docker uses {', '.join(found)}")
-        if Path("/var/lib/docker").stat().st_dev != Path("/").stat().st_dev:
+        if _device(system, "/var/lib/docker") != _device(system, "/"):
             raise _unsupported("/var/lib/docker is on another file system")
         if info["Swarm"]["LocalNodeState"] != "inactive":
             raise _unsupported("this machine belongs to a Docker swarm")
         if not info["LiveRestoreEnabled"]:
             _set_live_restore(system, on=True)
-    LIVE_RESTORE.touch()
+    system.path(LIVE_RESTORE).touch()
+    logs.enlarge(system)
     return True
 
 
@@ -112,8 +153,8 @@ def _unsupported(what: str) -> MachineError:
 
 def _set_live_restore(system: System, *, on: bool) -> None:
     """Let Docker read its settings with another value."""
-    settings = {**json.loads(SETTINGS.read_text()), "live-restore": on}
-    SETTINGS.write_text(json.dumps(settings))
+    settings = {**json.loads(system.path(SETTINGS).read_text()), "live-restore": on}
+    system.path(SETTINGS).write_text(json.dumps(settings))
     # `systemctl reload` would wait for this program.
     system.output("systemctl", "kill", "--kill-whom=main", "--signal=HUP", "docker.service")
     for _ in range(60):
@@ -133,18 +174,18 @@ def _info(system: System) -> Mapping[str, Any]:
 
 def keep(system: System) -> None:
     """Let containers and their published ports survive a soft reboot."""
-    _mark(survives=True)
+    _mark(system, survives=True)
     # Docker removes its rules when it starts, and adds them again later.
     rules = system.output("iptables-save", "-t", "nat").splitlines()
     ports = [rule.replace("-A DOCKER", f"-A {_CHAIN}") for rule in rules if "-j DNAT" in rule]
     nat = ("*nat", f":{_CHAIN} - [0:0]", *ports, f"-A {_TO_CHAIN}", "COMMIT")
     text = "\n".join((*nat, "*filter", f"-A {_FORWARDED}", "COMMIT", ""))
-    Path(_RULES).write_text(text)
+    system.path(_RULES).write_text(text)
     system.output("iptables-restore", "--noflush", _RULES)
 
 
-def _mark(*, survives: bool) -> None:
-    for top in (*_groups(), _CONTROL_GROUPS / _RUNTIMES):
+def _mark(system: System, *, survives: bool) -> None:
+    for top in (*_groups(system), system.path(_RUNTIMES)):
         for path, _, _ in os.walk(top):
             with contextlib.suppress(FileNotFoundError):  # the container has ended
                 if survives:
@@ -153,9 +194,9 @@ def _mark(*, survives: bool) -> None:
                     os.removexattr(path, _SURVIVES)
 
 
-def _groups() -> Iterator[Path]:
+def _groups(system: System) -> Iterator[Path]:
     """Return the control groups of containers."""
-    return _CONTROL_GROUPS.rglob("docker-*.scope")
+    return system.path(_CONTROL_GROUPS).rglob("docker-*.scope")
 
 
 def mounts(system: System) -> list[str]:
@@ -169,7 +210,7 @@ def mounts(system: System) -> list[str]:
 
 def end_keeping(system: System) -> None:
     """Undo :func:`keep`."""
-    _mark(survives=False)
+    _mark(system, survives=False)
     for change in (f"-t nat -D {_TO_CHAIN}", f"-t nat -F {_CHAIN}", f"-t nat -X {_CHAIN}"):
         system.run(["iptables", *change.split()], 60)
     system.run(["iptables", "-D", *_FORWARDED.split()], 60)
@@ -177,46 +218,34 @@ def end_keeping(system: System) -> None:
 
 def end_live_restore(system: System) -> None:
     """Undo :func:`prepare`."""
-    if LIVE_RESTORE.exists():
-        LIVE_RESTORE.unlink()
+    if system.path(LIVE_RESTORE).exists():
+        system.path(LIVE_RESTORE).unlink()
         if docker.is_active(system):
             system.output("systemctl", "reload", "docker.service")
 
 
-def renew_sockets(system: System) -> None:
-    """Give containers that have Docker's socket the one that Docker listens on now."""
+def renew_volumes(system: System) -> None:
+    """Give containers the current files of the host, and restart those that need it for that."""
     if not docker.is_active(system):
         return
-    for found in docker.inspected(system):
-        for mount in found["Mounts"] if found["State"]["Running"] else ():
-            if mount["Type"] == "bind" and os.path.realpath(mount["Source"]) == "/run/docker.sock":
-                child = os.fork()
-                if child == 0:
-                    _replace_socket(found["State"]["Pid"], mount["Destination"])
-                os.waitpid(child, 0)
-
-
-_OPEN_TREE, _MOVE_MOUNT = 428, 429  # Linux's system calls, which Python does not have
-_AT_FDCWD, _CLONE, _EMPTY_PATH, _DETACH, _NEW_MOUNTS = -100, 1, 4, 2, 0x20000
-
-
-def _replace_socket(pid: int, target: str) -> None:
-    """Mount Docker's socket in the container of a process, in place of the old one, and exit."""
-    try:
-        libc = ctypes.CDLL(None, use_errno=True)
-        tree = libc.syscall(_OPEN_TREE, _AT_FDCWD, b"/run/docker.sock", _CLONE | os.O_CLOEXEC)
-        namespace = os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY)
-        if tree >= 0 and libc.setns(namespace, _NEW_MOUNTS) == 0:
-            libc.umount2(target.encode(), _DETACH)
-            libc.syscall(_MOVE_MOUNT, tree, b"", _AT_FDCWD, target.encode(), _EMPTY_PATH)
-    finally:
-        os._exit(0)
+    names = [
+        found["Name"].removeprefix("/")
+        for found in docker.inspected(system)
+        if not volumes.renew(system, found["State"]["Pid"], list(volumes.of(found)))
+    ]
+    owners = {name: unit for unit, name, _ in units(system)} if names else {}
+    for name in names:
+        print(f"restarting {name}: it uses files of the host that the update has replaced")
+        unit = owners.get(name)
+        command = ["systemctl", "restart", unit] if unit else ["docker", "restart", name]
+        if (done := system.run(command, 120)).code != 0:
+            print(f"cannot restart {name}: {done.output.strip()}")
 
 
 def outdated(system: System) -> tuple[str, ...]:
     """Return the containers that still use the container runtime of an earlier version."""
     usr, names = slot.usr_device(system), []
-    for pid in system.text(str(_CONTROL_GROUPS / _RUNTIMES / "cgroup.procs")).split():
+    for pid in system.text(f"{_RUNTIMES}/cgroup.procs").split():
         arguments = system.text(f"/proc/{pid}/cmdline").split("\0")
         with contextlib.suppress(OSError, ValueError, KeyError):  # it has ended
             if "-id" not in arguments:

@@ -6,6 +6,7 @@ program of the units around it:
 * ``prepare`` makes everything ready while all services are running.
 * ``switch`` runs when they have stopped. It mounts the next root file system.
 * ``end`` runs with the new version, and undoes what was only for the update.
+* ``volumes`` runs when all services have started, and gives containers their new sockets.
 """
 
 from __future__ import annotations
@@ -19,27 +20,27 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from proa.machine.boot import Loaders, pe, slot, verity
-from proa.machine.reboot import containers
+from proa.machine.reboot import containers, logs
 from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import CHUNK
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import STARTED, System, running, system_from_environment
 
-_STATE = Path("/run/proa-quiet")
-_DEVICE = _STATE / "device"
-_FAILED = _STATE / "failed"
-_NEXT = Path("/run/nextroot")
+_STATE = "/run/proa-quiet"
+_DEVICE = f"{_STATE}/device"
+_FAILED = f"{_STATE}/failed"
+_NEXT = "/run/nextroot"
 
-_UNITS = Path("/run/systemd/system")
-_WANTED = _UNITS / "multi-user.target.wants"
+_UNITS = "/run/systemd/system"
+_WANTED = f"{_UNITS}/multi-user.target.wants"
 _CONF = "zz-proa-quiet.conf"  # after the owner's own
-_NETWORKS = Path("/run/systemd/network")
+_NETWORKS = "/run/systemd/network"
 _START_SECONDS = 120
 
 
 def obstacle(system: System) -> str:
     """Return why the version in the other slot cannot start without a new kernel, or ""."""
-    if problem := system.text(str(_FAILED)):
+    if problem := system.text(_FAILED):
         return problem
     loaders = Loaders(system)
     images = [loaders.image(name) for name in slot.SLOTS]
@@ -67,8 +68,9 @@ def _kernel(image: Path) -> str:
 def main() -> int:
     """Run the step that the first argument names."""
     system = system_from_environment()
+    steps = {"prepare": prepare, "switch": switch, "end": end, "free": free}
     try:
-        {"prepare": prepare, "switch": switch, "end": end, "free": free}[sys.argv[1]](system)
+        {**steps, "volumes": containers.renew_volumes}[sys.argv[1]](system)
     except MachineError as error:
         print(error.message, *filter(None, [error.hint]), sep="; ", file=sys.stderr)
         return int(error.code)
@@ -88,20 +90,21 @@ def free(system: System) -> None:
 
 def prepare(system: System) -> None:
     """Open the other slot, try its root file system, and let Docker leave its containers alone."""
-    shutil.rmtree(_STATE, ignore_errors=True)
-    _STATE.mkdir(mode=0o700)
+    shutil.rmtree(system.path(_STATE), ignore_errors=True)
+    system.path(_STATE).mkdir(mode=0o700)
     device = verity.open_slot(system, slot.find(system).passive)
-    _DEVICE.write_text(device)
+    system.path(_DEVICE).write_text(device)
     with _next_root(system, device):
-        if not (_NEXT / "usr/lib/proa/quiet").exists():
+        if not (system.path(_NEXT) / "usr/lib/proa/quiet").exists():
             raise MachineError(Code.UNEXPECTED, "the other version does not support quiet updates")
+        containers.check(system, _NEXT)
     try:
         _keep_addresses(system)
-        _want("proa-quiet-end.service")
+        _want(system, "proa-quiet-end.service")
         if containers.prepare(system):
-            _want("docker.service")  # now, and not when something needs it
-            for unit, drop_in in containers.units(system):
-                _write(_UNITS / f"{unit}.d" / _CONF, drop_in)
+            _want(system, "docker.service")  # now, and not when something needs it
+            for unit, _, drop_in in containers.units(system):
+                _write(system.path(_UNITS) / f"{unit}.d" / _CONF, drop_in)
         system.output("systemctl", "daemon-reload")
     except BaseException:
         end(system)
@@ -111,11 +114,13 @@ def prepare(system: System) -> None:
 def _keep_addresses(system: System) -> None:
     """Let networkd neither return its addresses when it stops nor remove them when it starts."""
     kill = "[Service]\nKillSignal=SIGKILL\nSuccessExitStatus=SIGKILL\n"
-    _write(_UNITS / "systemd-networkd.service.d" / _CONF, kill)
+    _write(system.path(_UNITS) / "systemd-networkd.service.d" / _CONF, kill)
     for link in system.path("/run/systemd/netif/links").glob("*"):
         if file := assignments(link.read_text()).get("NETWORK_FILE"):
             name = Path(file).name
-            _write(_NETWORKS / f"{name}.d" / _CONF, "[Network]\nKeepConfiguration=yes\n")
+            _write(
+                system.path(_NETWORKS) / f"{name}.d" / _CONF, "[Network]\nKeepConfiguration=yes\n"
+            )
 
 
 def _write(path: Path, text: str) -> None:
@@ -123,11 +128,11 @@ def _write(path: Path, text: str) -> None:
     path.write_text(text)
 
 
-def _want(unit: str) -> None:
+def _want(system: System, unit: str) -> None:
     """Start a unit with the next version."""
-    _WANTED.mkdir(parents=True, exist_ok=True)
-    (_WANTED / unit).unlink(missing_ok=True)
-    (_WANTED / unit).symlink_to(f"/usr/lib/systemd/system/{unit}")
+    system.path(_WANTED).mkdir(parents=True, exist_ok=True)
+    (system.path(_WANTED) / unit).unlink(missing_ok=True)
+    (system.path(_WANTED) / unit).symlink_to(f"/usr/lib/systemd/system/{unit}")
 
 
 # --- When all services have stopped -------------------------------------------------------------
@@ -141,15 +146,16 @@ def switch(system: System) -> None:
         return
     try:
         containers.keep(system)
-        with _next_root(system, _DEVICE.read_text(), keep=True):
+        with _next_root(system, system.path(_DEVICE).read_text(), keep=True):
             pass
     except (MachineError, OSError) as error:
         # The same version starts again, and its containers, too. The next attempt is a reboot.
-        _FAILED.write_text(f"a quiet update has failed: {error}")
+        system.path(_FAILED).write_text(f"a quiet update has failed: {error}")
         print(error, file=sys.stderr)
         containers.end_keeping(system)
-        containers.LIVE_RESTORE.unlink(missing_ok=True)
-        _remove_drop_ins()
+        system.path(containers.LIVE_RESTORE).unlink(missing_ok=True)
+        _remove_drop_ins(system, _UNITS)
+        _remove_drop_ins(system, _NETWORKS)
     version = system.kernel_from or running(system).version
     shutil.rmtree(system.run_dir, ignore_errors=True)  # nothing there belongs to the next boot
     system.run_dir.mkdir(exist_ok=True)
@@ -161,14 +167,14 @@ def switch(system: System) -> None:
 @contextlib.contextmanager
 def _next_root(system: System, device: str, *, keep: bool = False) -> Iterator[None]:
     """Mount the next root file system. Without ``keep``, it is unmounted at the end."""
-    root, work = str(_NEXT), f"/.etc/work-{system.monotonic():.0f}"
-    _NEXT.mkdir(exist_ok=True)
+    root, work = _NEXT, f"/.etc/work-{system.monotonic():.0f}"
+    system.path(_NEXT).mkdir(exist_ok=True)
     try:
         system.output("mount", "--bind", "/", root)
         # Otherwise, the new /usr would appear on the running system, too.
         system.output("mount", "--make-private", root)
         system.output("mount", "-t", "erofs", "-o", "ro", f"/dev/mapper/{device}", f"{root}/usr")
-        Path(work).mkdir(exist_ok=True)
+        system.path(work).mkdir(exist_ok=True)
         options = (  # as in os/init.c
             f"lowerdir={root}/usr/share/proa/etc,upperdir={root}/.etc/upper,workdir={root}{work},"
             "index=off,metacopy=off,redirect_dir=off,xino=off"
@@ -187,8 +193,8 @@ def _next_root(system: System, device: str, *, keep: bool = False) -> Iterator[N
     finally:
         if not keep:
             system.run(["umount", "--recursive", root], 60)
-            _NEXT.rmdir()
-            shutil.rmtree(work, ignore_errors=True)
+            system.path(_NEXT).rmdir()
+            shutil.rmtree(system.path(work), ignore_errors=True)
 
 
 # --- With the new version -----------------------------------------------------------------------
@@ -203,7 +209,9 @@ def end(system: System) -> None:
         _end_units,
         containers.end_live_restore,
         containers.end_keeping,
-        containers.renew_sockets,
+        logs.shrink,
+        _renew_volumes,
+        _end_addresses,
         _remove_work_directories,
     ):
         try:
@@ -214,26 +222,48 @@ def end(system: System) -> None:
 
 def _end_units(system: System) -> None:
     for unit in ("proa-quiet-end.service", "docker.service"):
-        (_WANTED / unit).unlink(missing_ok=True)
+        (system.path(_WANTED) / unit).unlink(missing_ok=True)
     # Units attach to their containers before they get their own commands back.
-    waiting = [path.parent.name.removesuffix(".d") for path in _UNITS.glob(f"*/{_CONF}")]
+    waiting = [
+        path.parent.name.removesuffix(".d") for path in system.path(_UNITS).glob(f"*/{_CONF}")
+    ]
     system.run(["systemctl", "start", *waiting], _START_SECONDS)
-    _remove_drop_ins()
+    _remove_drop_ins(system, _UNITS)
     system.output("systemctl", "daemon-reload")
     # Containers that have ended meanwhile start again.
     system.run(["systemctl", "reset-failed", *waiting], 60)
     system.run(["systemctl", "start", "--no-block", *waiting], 60)
 
 
-def _remove_drop_ins() -> None:
-    """Give units their own commands back. networkd reads its settings when it restarts."""
-    for path in (*_UNITS.glob(f"*/{_CONF}"), *_NETWORKS.glob(f"*/{_CONF}")):
+def _renew_volumes(system: System) -> None:
+    containers.renew_volumes(system)
+    system.run(["systemctl", "start", "--no-block", "proa-quiet-volumes.service"], 60)
+
+
+def _end_addresses(system: System) -> None:
+    """Let addresses from DHCP expire again."""
+    drop_ins = list(system.path(_NETWORKS).glob(f"*/{_CONF}"))
+    try:
+        for path in drop_ins:
+            path.unlink()
+            own = system.run(["networkctl", "cat", path.parent.name.removesuffix(".d")], 60).output
+            if "KeepConfiguration" not in assignments(own):
+                # The reload would remove addresses and routes that containers have added.
+                path.write_text("[Network]\nKeepConfiguration=static\n")
+        if drop_ins:
+            system.output("networkctl", "reload")
+    finally:
+        _remove_drop_ins(system, _NETWORKS)
+
+
+def _remove_drop_ins(system: System, directory: str) -> None:
+    for path in system.path(directory).glob(f"*/{_CONF}"):
         path.unlink()
 
 
 def _remove_work_directories(system: System) -> None:
     """Remove the work directories of earlier overlays of ``/etc``."""
     used = system.text("/proc/self/mountinfo").replace(",", " ").split()
-    for work in Path("/.etc").glob("work-*"):
-        if not any(word.startswith("workdir=") and word.endswith(str(work)) for word in used):
+    for work in system.path("/.etc").glob("work-*"):
+        if not any(word.startswith("workdir=") and word.endswith(f"/{work.name}") for word in used):
             shutil.rmtree(work, ignore_errors=True)

@@ -1,0 +1,163 @@
+"""Give containers the current files of the host after a quiet update.
+
+The update mounts /etc and /usr again, and services create their files in /run again. A running
+container still has the old ones, so its mounts are replaced. Where that is not enough, the
+container has to restart.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import os
+import stat
+import struct
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from proa.machine.system.machine import System
+
+_REPLACED = ("/etc", "/usr")
+
+# Linux's system calls that Python does not have, and their flags.
+_OPEN_TREE, _MOVE_MOUNT, _OPENAT2, _MOUNT_SETATTR = 428, 429, 437, 442
+_AT_FDCWD, _AT_EMPTY_PATH, _RESOLVE_IN_ROOT = -100, 0x1000, 0x10
+_CLONE, _FROM_DESCRIPTOR, _FOLLOW_TARGET, _BENEATH = 1, 0x4, 0x10, 0x200
+_DETACH, _PRIVATE, _MOUNT_NAMESPACE = 2, 1 << 18, 0x20000
+
+
+@dataclass(frozen=True)
+class Volume:
+    """A path of the host, without links, and where a container has it."""
+
+    source: Path
+    target: str
+    writable: bool
+
+
+@dataclass(frozen=True)
+class Mount:
+    """A line of /proc/PID/mountinfo. ``kind`` is the type of the file system."""
+
+    id: str
+    parent: str
+    device: int
+    kind: str
+
+
+def of(container: Mapping[str, Any]) -> Iterator[Volume]:
+    """Yield what a container has from the host, given the output of `docker inspect`."""
+    for mount in container["Mounts"] if container["State"]["Running"] else ():
+        if mount["Type"] == "bind":
+            source = os.path.realpath(mount["Source"])
+            for below in _REPLACED if source == "/" else ("",):
+                yield Volume(Path(below or source), mount["Destination"] + below, mount["RW"])
+
+
+def renew(system: System, pid: int, volumes: Sequence[Volume]) -> bool:
+    """Replace the outdated mounts of a container; return False if it has to restart."""
+    try:
+        return all(_renew(system, pid, volume) for volume in volumes)
+    except OSError:
+        return not Path(f"/proc/{pid}/root").exists()  # it has ended
+
+
+def _renew(system: System, pid: int, volume: Volume) -> bool:
+    source = volume.source
+    if not any(map(source.is_relative_to, (*_REPLACED, "/run"))) or not source.exists():
+        return True
+    with _closing(_open_inside(pid, volume.target)) as target:
+        status, mount_id = os.fstat(target), _mount_id(target)
+    if os.path.samestat(status, source.stat()):
+        return True
+    mounts = _mounts(system.text(f"/proc/{pid}/mountinfo"))
+    old = mounts[mount_id]
+    # Never hide a disk with data that the host has not mounted again.
+    if old.kind not in ("overlay", "erofs") and old.device != Path("/run").stat().st_dev:
+        return True
+    if any(mount.parent == old.id for mount in mounts.values()):
+        return False
+    system.apart(lambda: _replace(pid, volume))
+    # Files in /usr do not change, and the connections of an old socket have ended.
+    harmless = source.is_relative_to("/usr") or stat.S_ISSOCK(status.st_mode)
+    return harmless or not any(_uses(system, process, old) for process in _processes(pid))
+
+
+def _mounts(mountinfo: str) -> dict[str, Mount]:
+    found = {}
+    for words in map(str.split, mountinfo.splitlines()):
+        major, minor = map(int, words[2].split(":"))
+        kind = words[words.index("-") + 1]
+        found[words[0]] = Mount(words[0], words[1], os.makedev(major, minor), kind)
+    return found
+
+
+def _processes(pid: int) -> Iterator[Path]:
+    """Yield the directories in /proc of the processes that share their mounts with this one."""
+    namespace = Path(f"/proc/{pid}/ns/mnt").readlink()
+    for process in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError):
+            if (process / "ns/mnt").readlink() == namespace:
+                yield process
+
+
+def _uses(system: System, process: Path, mount: Mount) -> bool:
+    """Return whether a process works in a mount, has a file of it open, or watches one."""
+    # inotify shows the kernel's own form of device numbers.
+    watch = f" sdev:{os.major(mount.device) << 20 | os.minor(mount.device):x} "
+    try:
+        with _closing(os.open(process / "cwd", os.O_PATH)) as directory:
+            if _mount_id(directory) == mount.id:
+                return True
+        opened = "\n".join(system.text(str(file)) for file in (process / "fdinfo").iterdir())
+    except (FileNotFoundError, ProcessLookupError):
+        return False
+    return f"\nmnt_id:\t{mount.id}\n" in opened or watch in opened
+
+
+def _mount_id(descriptor: int) -> str:
+    words = Path(f"/proc/self/fdinfo/{descriptor}").read_text().split()
+    return words[words.index("mnt_id:") + 1]
+
+
+def _open_inside(pid: int, path: str) -> int:
+    """Open a path as a container sees it: its links must not lead to the host's files."""
+    how = struct.pack("3Q", os.O_PATH | os.O_CLOEXEC, 0, _RESOLVE_IN_ROOT)
+    with _closing(os.open(f"/proc/{pid}/root", os.O_PATH)) as root:
+        return _call("syscall", _OPENAT2, root, os.fsencode(path), how, len(how))
+
+
+def _replace(pid: int, volume: Volume) -> None:
+    """Replace a mount of a container. The calling process stays in its mount namespace."""
+    tree = _call("syscall", _OPEN_TREE, _AT_FDCWD, bytes(volume.source), _CLONE | os.O_CLOEXEC)
+    attributes = struct.pack("4Q", not volume.writable, 0, _PRIVATE, 0)
+    _call("syscall", _MOUNT_SETATTR, tree, b"", _AT_EMPTY_PATH, attributes, len(attributes))
+    _call("setns", os.open(f"/proc/{pid}/ns/mnt", os.O_RDONLY), _MOUNT_NAMESPACE)
+    target, flags = os.fsencode(volume.target), _FROM_DESCRIPTOR | _FOLLOW_TARGET
+    try:
+        # Beneath the old mount, so that the files are never missing.
+        _call("syscall", _MOVE_MOUNT, tree, b"", _AT_FDCWD, target, flags | _BENEATH)
+    except OSError:  # the old file was deleted
+        _call("umount2", target, _DETACH)
+        _call("syscall", _MOVE_MOUNT, tree, b"", _AT_FDCWD, target, flags)
+    else:
+        _call("umount2", target, _DETACH)
+
+
+def _call(function: str, *arguments: int | bytes) -> int:
+    """Call a function of the C library, or raise OSError."""
+    values = (ctypes.c_long(one) if isinstance(one, int) else one for one in arguments)
+    result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*values)
+    if result < 0:
+        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
+    return result
+
+
+@contextlib.contextmanager
+def _closing(descriptor: int) -> Iterator[int]:
+    try:
+        yield descriptor
+    finally:
+        os.close(descriptor)

@@ -1,0 +1,161 @@
+"""The steps of a quiet update, with files in a directory and imitated programs."""
+
+import json
+import os
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from proa.machine.reboot import containers, logs, quiet
+from proa.machine.system.errors import MachineError
+from proa.machine.system.machine import Completed
+from support.machine import Machine, make_release, make_uki
+
+NETWORK = "/run/systemd/network/80-dhcp.network.d/zz-proa-quiet.conf"
+INFO = {
+    "Driver": "overlay2",
+    "CgroupDriver": "systemd",
+    "DockerRootDir": "/var/lib/docker",
+    "Swarm": {"LocalNodeState": "inactive"},
+    "LiveRestoreEnabled": True,
+}
+
+
+class Host:
+    """A machine with one container. ``answers`` and ``failing`` match the start of a command."""
+
+    def __init__(self, root):
+        machine = Machine(root, "uefi", make_release("1.0.0", kernel="same"))
+        self.system = replace(machine.system(), run=self.run)
+        self.commands, self.failing, self.reloaded_with = [], (), None
+        self.other_version = ["lib/proa/quiet", "lib/systemd/system/proa-quiet-volumes.service"]
+        self.answers = {
+            "docker info": json.dumps(INFO),
+            "docker ps": "web",
+            "dockerd": "Docker version 26.1.5+dfsg1, build 411e817",
+            "chroot /run/nextroot dockerd": "Docker version 26.1.6, build 1",
+            "systemctl list-jobs": "7 soft-reboot.target start waiting",
+            "systemctl show": "Id=web.service\nMainPID=7",
+        }
+        self.write("/proc/7/cmdline", "docker\0run\0--name\0web\0nginx\0")
+        self.write("/run/systemd/netif/links/2", "NETWORK_FILE=/etc/80-dhcp.network")
+        for path in (".etc", "var/lib/docker", "sys/fs/cgroup/system.slice/docker-1.scope"):
+            (root / path).mkdir(parents=True)
+
+    def write(self, path, text=""):
+        self.system.path(path).parent.mkdir(parents=True, exist_ok=True)
+        self.system.path(path).write_text(text)
+
+    def run(self, command, _seconds):
+        line = " ".join(command)
+        self.commands.append(line)
+        if line.startswith(self.failing):
+            return Completed(1, "broken")
+        if line.startswith("mount -t erofs"):
+            for path in self.other_version:
+                self.write(f"/run/nextroot/usr/{path}")
+        elif line.startswith("umount"):
+            shutil.rmtree(self.system.path("/run/nextroot/usr"), ignore_errors=True)
+        elif line == "networkctl reload":
+            self.reloaded_with = self.system.text(NETWORK)
+        return Completed(0, next((v for k, v in self.answers.items() if line.startswith(k)), ""))
+
+    def leftovers(self):
+        patterns = ("zz-proa-quiet.conf", "*.wants/*", "live-restore", "nextroot", "work-*")
+        return [path.name for pattern in patterns for path in self.system.root.rglob(pattern)]
+
+
+@pytest.fixture
+def host(tmp_path, monkeypatch):
+    monkeypatch.setattr(quiet.verity, "open_slot", lambda *_: "usr-b")
+    monkeypatch.setattr(os, "setxattr", lambda *_: None)
+    return Host(tmp_path)
+
+
+@pytest.mark.parametrize(("kernel", "possible"), [("same", True), ("new", False)])
+def test_both_versions_need_the_same_kernel(host, kernel, possible):
+    image = make_uki("1.1.0", "1" * 64, kernel=kernel)
+    host.system.path("/boot/EFI/Linux/proa-b+3.efi").write_bytes(image)
+    assert (quiet.obstacle(host.system) == "") == possible
+
+
+def test_an_update_begins_a_new_boot_and_cleans_up(host):
+    system, boot = host.system, host.system.boot_id
+    quiet.prepare(system)
+    assert "docker attach" in system.text("/run/systemd/system/web.service.d/zz-proa-quiet.conf")
+    assert "KeepConfiguration=yes" in system.text(NETWORK)
+    quiet.switch(system)
+    assert (system.boot_id != boot, system.kernel_from) == (True, "1.0.0")
+    quiet.end(system)
+    assert "KeepConfiguration=static" in host.reloaded_with
+    assert host.leftovers() == ["nextroot"]  # systemd has switched to it
+
+
+def test_the_owner_decides_which_addresses_are_kept(host):
+    host.answers["networkctl cat"] = "[Network]\nKeepConfiguration=dynamic\n"
+    quiet.prepare(host.system)
+    quiet.end(host.system)
+    assert host.reloaded_with == ""
+
+
+@pytest.mark.parametrize(
+    ("command", "answer", "reason"),
+    [
+        ("chroot /run/nextroot dockerd", "Docker version 27.5.1, build 1", "from 26.1 to 27.5"),
+        ("chroot /run/nextroot dockerd", "chroot: failed to run command", "from 26.1 to none"),
+        ("containerd", "containerd github.com/containerd/containerd/v2 v2.1.4", "from 2.1"),
+        ("docker info", json.dumps(INFO | {"Driver": "btrfs"}), "btrfs"),
+        ("docker info", json.dumps(INFO | {"Swarm": {"LocalNodeState": "active"}}), "swarm"),
+    ],
+)
+def test_nothing_changes_if_containers_cannot_keep_running(host, command, answer, reason):
+    host.answers[command] = answer
+    with pytest.raises(MachineError, match=reason):
+        quiet.prepare(host.system)
+    assert host.leftovers() == []
+
+
+def test_a_version_that_would_leave_containers_an_old_etc_needs_a_reboot(host):
+    mount = {"Type": "bind", "Source": "/etc/app", "Destination": "/app", "RW": True}
+    found = {"Name": "/web", "State": {"Running": True}, "Mounts": [mount]}
+    host.answers["docker inspect"] = json.dumps(found)
+    quiet.prepare(host.system)
+    host.other_version.pop()
+    with pytest.raises(MachineError, match="web uses /etc/app"):
+        quiet.prepare(host.system)
+
+
+def test_a_cancelled_update_is_undone(host):
+    quiet.prepare(host.system)
+    host.answers["systemctl list-jobs"] = ""
+    quiet.switch(host.system)
+    assert (host.leftovers(), host.system.updated_quietly) == ([], False)
+
+
+def test_after_a_failed_switch_the_next_attempt_is_a_reboot(host):
+    quiet.prepare(host.system)
+    host.failing = ("mount -t overlay",)
+    quiet.switch(host.system)
+    assert "has failed" in quiet.obstacle(host.system)
+    assert sorted(host.leftovers()) == ["docker.service", "proa-quiet-end.service"]
+
+
+def test_the_end_never_fails(host):
+    quiet.prepare(host.system)
+    host.failing = ("",)
+    quiet.end(host.system)
+    assert host.leftovers() == []
+
+
+def test_a_container_of_a_unit_is_restarted_by_its_unit(host, monkeypatch):
+    monkeypatch.setattr(containers.volumes, "renew", lambda *_: False)
+    found = {"State": {"Running": True, "Pid": 8}, "Mounts": []}
+    lines = (json.dumps(found | {"Name": name}) for name in ("/web", "/db"))
+    host.answers["docker inspect"] = "\n".join(lines)
+    containers.renew_volumes(host.system)
+    assert host.commands[-2:] == ["systemctl restart web.service", "docker restart db"]
+
+
+def test_many_containers_share_the_memory_for_their_output():
+    assert [logs.size_for(pipes) >> 10 for pipes in (2, 20, 2000)] == [8192, 1024, 64]
