@@ -17,6 +17,7 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 SETTINGS = r"""
 put() { file=/etc/$1; shift; mkdir -p "${file%/*}"; printf '%s\n' "$@" >>"$file"; }
 put ssh/sshd_config.d/zz-owner.conf 'PermitRootLogin no' 'SetEnv OWNER=yes' 'X11Forwarding yes'
+put ssh/sshd_config.d/zz-owner.conf 'Match User nobody' 'AllowTcpForwarding no'
 put ssh/sshd_config 'PasswordAuthentication yes'
 put ssh/sshd_config 'Match User nobody' 'KbdInteractiveAuthentication yes'
 put environment 'PATH="/opt/bin:/usr/sbin:/usr/bin"'
@@ -88,6 +89,7 @@ def test_the_setting_of_the_owner_wins(stage, command, expected):
 
 
 def test_the_other_defaults_still_apply(stage):
+    assert "ssh_host_rsa_key" not in stage.run("sudo sshd -T")  # after the owner's Match
     assert "KbdInteractiveAuthentication yes" not in stage.run("cat /run/proa-sshd.conf")
     assert stage.run("systemctl show -P DefaultDeviceTimeoutUSec") == "3min"
     assert "Live Restore Enabled: true" in stage.run("docker info")

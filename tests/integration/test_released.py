@@ -211,7 +211,12 @@ def test_the_new_version_can_install_another_one(web):
 
 
 def test_json_fields_are_still_there(web):
-    promised = released.recorded(web.old.commit, "json", lambda: web.printed[OLD])
+    def old_fields():
+        web.reboot_into(OLD)  # the old version has not rolled back yet
+        web.ask("proactl rollback", "--force")
+        return web.printed[OLD]
+
+    promised = released.recorded(web.old.commit, "json", old_fields)
     assert sorted(promised - web.printed[NEW]) == []
 
 

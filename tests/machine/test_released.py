@@ -1,0 +1,74 @@
+"""Updates from released commits on emulated hardware: what needs a kernel of its own."""
+
+from __future__ import annotations
+
+import pytest
+
+from proa import paths
+from proa.lab import accelerator, machine, releases, shell, tour, up
+from proa.lab.configdrive import cloud_config
+from proa.lab.emulator import Emulator
+from proa.lab.qemu import Firmware
+from support import released
+
+pytestmark = pytest.mark.machine
+
+KERNEL = (
+    "findmnt -rno TARGET -t debugfs,configfs,mqueue,hugetlbfs | sort; "
+    "sudo sysctl fs.protected_regular kernel.kptr_restrict; ip -br -4 address"
+)
+
+
+@pytest.fixture
+def stage(commit, release):
+    """Return a machine of the commit. Its server offers the release of this checkout."""
+    released.sources(commit)
+    with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
+        site, port = stage.site, machine.free_port()
+        releases.make_keys(site)
+        old = released.release(released.OldSite(site.home, site.cache, commit))
+        site.proa("publish", release, "--no-payloads")
+        site.proa("channel", "set", "alpha", "1.0.0")
+        stage.server = site.serve(port=port, log=site.home / "server.log", die_with_parent=True)
+        emulator, keys = Emulator.from_cache(site.cache, print), [shell.make_key(site.ssh_key)]
+        record = machine.Record(
+            name="web",
+            version=released.VERSION,
+            firmware=Firmware.UEFI,
+            accelerator=accelerator.choose(emulator, old / "vmlinuz", site.cache),
+            memory_mib=tour.MEMORY_MIB,
+            ssh_port=machine.free_port(),
+            application_port=machine.free_port(),
+            server_port=port,
+        )
+        settings = up.update_conf(port, REBOOT_STRATEGY="off")
+        user_data = cloud_config(hostname="web", ssh_keys=keys, update_conf=settings)
+        directory, disk = site.machines / "web", old / "disk.raw"
+        stage.machine = machine.create(
+            directory, record, emulator, disk=disk, ssh_keys=keys, user_data=user_data
+        )
+        stage.shell = stage.machine.shell(site.ssh_key)
+        stage.machine.start(emulator, die_with_parent=True)
+        tour.wait_for_commit(stage, released.VERSION, "")
+        yield stage
+
+
+@pytest.mark.parametrize("commit", released.COMMITS)
+def test_the_kernel_keeps_its_defaults_and_gets_the_settings_of_the_owner(stage, commit):
+    """A release that has quiet updates uses one, if this checkout has the same kernel."""
+    before = stage.run(KERNEL)
+    stage.run(r"printf 'loop\nip_tables\n' | sudo tee --append /etc/modules")
+    settings = "vm.max_map_count = 2000000\nkernel.dmesg_restrict = 0\nkernel.pid_max = 99999"
+    stage.run(f"echo '{settings}' | sudo tee /etc/sysctl.d/10-owner.conf")
+    tour.run_update(stage)
+    if commit == released.COMMITS[0]:
+        tour.reboot(stage)
+    else:
+        tour.allow_quiet_updates(stage.shell)
+        stage.run("sudo systemctl start --no-block proa-reboot")
+    tour.wait_for_commit(stage, "1.0.0", "")
+    print(stage.run("sudo proactl status; journalctl -u proa-defaults -u systemd-networkd"))
+    assert stage.run(KERNEL) == before
+    assert stage.run("sysctl vm.max_map_count kernel.dmesg_restrict kernel.pid_max") == settings
+    stage.run("ls -d /sys/module/loop /sys/module/ip_tables")
+    assert stage.run("systemctl --failed --no-legend") == ""
