@@ -18,20 +18,31 @@ if TYPE_CHECKING:
 settings.register_profile("proa", deadline=None)
 settings.load_profile("proa")
 
-# These start first, so that all processes end at about the same time.
-LONGEST = ("machine/test_tour.py", "machine/test_power_cuts.py", "machine/test_update.py")
+# Long files start early, so that all processes end at about the same time. Unit tests run while the
+# first release is built.
+ORDER = (
+    *(f"machine/test_{name}.py" for name in ("random_faults", "tour", "power_cuts", "update")),
+    "unit/",
+    *(f"integration/test_{n}.py" for n in ("tour", "cluster", "released", "reboots", "containers")),
+    "",
+)
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Run each file's tests in one process, and start with the longest tests."""
+    """Run each file's tests in one process, start with the longest, and mark those in slow.txt."""
+    tests = Path(__file__).parent
+    lines = (tests / "slow.txt").read_text().splitlines()
+    slow = tuple(line for line in lines if line and not line.startswith("#"))
 
     def file(item: pytest.Item) -> str:
-        return item.path.relative_to(Path(__file__).parent).as_posix()
+        return item.path.relative_to(tests).as_posix()
 
     for item in items:
         item.add_marker(pytest.mark.xdist_group(file(item)))
-    items.sort(key=lambda item: LONGEST.index(file(item)) if file(item) in LONGEST else 99)
+        if f"{file(item)}::{item.name}".startswith(slow):
+            item.add_marker(pytest.mark.slow)
+    items.sort(key=lambda item: [*map(file(item).startswith, ORDER)].index(True))
 
 
 # Fixtures import their modules only when they are used, because most tests do not need them.
