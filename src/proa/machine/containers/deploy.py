@@ -125,16 +125,6 @@ def image_names(system: System) -> set[str]:
     return {container.image_name for container in containers if not container.has_init}
 
 
-def failures(system: System, since: float) -> tuple[str, ...]:
-    """Return why declared containers have failed since a time."""
-    found = ((name, state(system, name).failure) for name in sorted(known(system)))
-    return tuple(
-        f"container {name}: {failure.reason}"
-        for name, failure in found
-        if failure and failure.time >= since
-    )
-
-
 # --- State --------------------------------------------------------------------------------------
 
 
