@@ -93,8 +93,34 @@ sed -i s/DHCPServer=yes/DHCPServer=no/ 10-server.network
 """
 
 
-def test_an_address_is_removed_when_its_lease_ends(site, release):
-    with nspawn.started(site, release, site.machines / "lease") as (_, remote):
-        remote.run("sudo sh -e", stdin=SHORT_LEASE.encode(), timeout=120)
-        assert "inet" in remote.run("ip -4 address show client")
-        assert "inet" not in remote.run("sleep 35; ip -4 address show client")
+@pytest.fixture(scope="module")
+def remote(site, release):
+    """Return a machine in systemd-nspawn, for single steps of a quiet update."""
+    with nspawn.started(site, release, site.machines / "steps") as (_, shell):
+        yield shell
+
+
+def test_an_address_is_removed_when_its_lease_ends(remote):
+    remote.run("sudo sh -e", stdin=SHORT_LEASE.encode(), timeout=120)
+    assert "inet" in remote.run("ip -4 address show client")
+    assert "inet" not in remote.run("sleep 35; ip -4 address show client")
+
+
+# Two containers work in the directory of a service, which then creates it again.
+LATE_SERVICE = """
+tar -C / -ch usr/bin/sleep $(ldd /usr/bin/sleep | grep -o '/[^ ]*') | docker import - sleep
+mkdir /run/app
+options='--rm --stop-signal=KILL -v /run/app:/app --workdir=/app sleep sleep 999'
+systemd-run --unit=owned -p ExecStop='docker rm -f owned' docker run --name owned $options
+docker run --detach --name plain $options
+until docker top owned; do sleep 1; done
+mv /run/app /run/app.old; mkdir /run/app; echo new > /run/app/key
+systemctl start proa-quiet-volumes
+until docker top owned; do sleep 1; done
+"""
+
+
+def test_containers_get_the_directory_of_a_late_service(remote):
+    remote.run("sudo sh -e", stdin=LATE_SERVICE.encode(), timeout=120)
+    for pid in remote.run("sudo docker inspect -f {{.State.Pid}} owned plain").split():
+        assert remote.run(f"sudo cat /proc/{pid}/cwd/key") == "new"

@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import json
 import shutil
 import sys
 import uuid
@@ -246,14 +247,36 @@ def _end_addresses(system: System) -> None:
     try:
         for path in drop_ins:
             path.unlink()
-            own = system.run(["networkctl", "cat", path.parent.name.removesuffix(".d")], 60).output
+            network = path.parent.name.removesuffix(".d")
+            own = system.run(["networkctl", "cat", network], 60).output
             if "KeepConfiguration" not in assignments(own):
                 # The reload would remove addresses and routes that containers have added.
                 path.write_text("[Network]\nKeepConfiguration=static\n")
+                _limit_leases(system, network)
         if drop_ins:
             system.output("networkctl", "reload")
     finally:
         _remove_drop_ins(system, _NETWORKS)
+
+
+def _limit_leases(system: System, network: str) -> None:
+    """Give leased addresses their lifetime. networkd does so only if the server answers again."""
+    for file in system.path("/run/systemd/netif/leases").glob("[0-9]*"):
+        lease = assignments(file.read_text())
+        state = assignments(system.text(f"/run/systemd/netif/links/{file.name}"))
+        lifetime = lease.get("LIFETIME", "infinity")  # such as "1h 30min"
+        if Path(state.get("NETWORK_FILE", "")).name != network or lifetime == "infinity":
+            continue
+        microseconds = system.output("systemd-analyze", "timespan", lifetime).splitlines()[1]
+        seconds = int(microseconds.rpartition(" ")[2]) // 1_000_000
+        for link in json.loads(system.output("ip", "-json", "-4", "address")):
+            for one in link["addr_info"]:
+                if (str(link["ifindex"]), one["local"]) == (file.name, lease["ADDRESS"]):
+                    change = (
+                        f"{one['local']}/{one['prefixlen']} dev {link['ifname']} "
+                        f"metric {one.get('metric', 0)} valid_lft {seconds} preferred_lft {seconds}"
+                    )
+                    system.run(["ip", "address", "change", *change.split()], 60)
 
 
 def _remove_drop_ins(system: System, directory: str) -> None:
