@@ -55,6 +55,16 @@ async def find(system: System) -> frozenset[Service]:
     return frozenset(found.union(containers(await _running_containers(system))))
 
 
+async def keys(system: System, machine: str, address: str) -> dict[str, str]:
+    """Return the keys and values that announce the healthy services of this machine."""
+    return {
+        f"{SERVICES}{one.name}/{machine}:{one.port}": json.dumps(
+            {"address": address, "port": one.port} | ({"keep": one.keep} if one.keep else {})
+        )
+        for one in await find(system)
+    }
+
+
 async def _is_healthy(system: System, values: Mapping[str, str]) -> bool:
     if unit := values.get("UNIT"):
         done = await asyncio.to_thread(system.run, ["systemctl", "is-active", "--", unit], 10)

@@ -12,12 +12,13 @@ import json
 import random
 import re
 import time
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
 
 from proa.machine.cluster import members, services
 from proa.machine.cluster.access import Access
-from proa.machine.cluster.etcd import Etcd, EtcdError, Range
+from proa.machine.cluster.etcd import Entry, Etcd, EtcdError, Range
 from proa.machine.reboot import turns
 from proa.machine.reboot.gates import Reboot, Wait
 from proa.machine.reboot.turns import BLOCKED, QUEUE, REBOOTS, STARTED, Obstacle, Place, Situation
@@ -73,6 +74,11 @@ class EtcdLock:
         self._now, self._revision = Situation({}), 0
         # How many machines may reboot at a time, as far as this one knows.
         self._most = 1
+        self._services: dict[str, Entry] = {}
+
+    def protect(self, keys: Mapping[str, str]) -> None:
+        """Consider these services of this machine, which etcd may lack after an outage."""
+        self._services = {key: Entry(value, 0, 0) for key, value in keys.items()}
 
     def update(self, access: Access, group: str) -> None:
         """Use the present members and certificate."""
@@ -178,7 +184,7 @@ class EtcdLock:
             settings=settings | stopped,
             started=turns.places(started, STARTED),
             first=[place.name for place in turns.places(first, QUEUE)],
-            services=instances,
+            services=instances | self._services,
             machines=(await self._etcd.entries(members.MACHINES))[0] if counted else {},
         )
         self._most = max(1, turns.limit(self._now.settings, group, self._now.machines))

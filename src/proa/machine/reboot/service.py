@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, replace
 from functools import partial
 
 from proa.machine.cloudconfig.trial import MANIFEST
-from proa.machine.cluster import access, joining
+from proa.machine.cluster import access, joining, services
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.health import checks, observe
 from proa.machine.reboot import blocks, gates, manager
@@ -296,6 +296,8 @@ class Service:
             permission = replace(permission, before=health.dump(before))
         if permission != saved:
             self._save(permission)
+        if isinstance(self._lock, EtcdLock) and (joined := joining.joined(system)):
+            self._lock.protect(await services.keys(system, joined.name, joined.address))
         # After a reboot, an unhealthy machine keeps its permission.
         earlier = permission.boot != system.boot_id
         return await self._lock.take(pending, permission.ticket, keep=earlier)

@@ -259,3 +259,13 @@ def test_all_machines_reboot_in_turn(limit: int) -> None:
     counts = [machine.reboots for machine in machines]
     assert min(counts) >= 5
     assert max(counts) - min(counts) <= 1
+
+
+def test_a_service_counts_before_it_is_announced_again_after_an_outage() -> None:
+    lock = EtcdLock(cast(Etcd, Model()), Access("web-1", []), "web")
+    lock.protect({f"{services.SERVICES}shop/web-1:80": '{"keep": 2}'})
+    work = lock.take(UPDATE, "ticket")
+    with pytest.raises(StopIteration) as ended:
+        while True:
+            work.send(None)
+    assert "shop needs 2 machines" in ended.value.value.reason

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 
 from proa.machine.cluster import services
 from proa.machine.cluster.etcd import EtcdError, Lease
@@ -18,13 +17,7 @@ async def run(node: Node) -> None:
     """Check the services every few seconds."""
     lease = Lease(node.etcd, _LEASE_SECONDS)
     while True:
-        current = {
-            f"{services.SERVICES}{service.name}/{node.name}:{service.port}": json.dumps(
-                {"address": node.joined.address, "port": service.port}
-                | ({"keep": service.keep} if service.keep else {})
-            )
-            for service in await services.find(node.system)
-        }
+        current = await services.keys(node.system, node.name, node.joined.address)
         with contextlib.suppress(EtcdError):  # the cluster's own status shows this
             await lease.hold(current)
         await asyncio.sleep(_CHECK_SECONDS)
