@@ -10,7 +10,7 @@ from proa.lab.qemu import Firmware
 pytestmark = pytest.mark.machine
 
 
-@pytest.mark.parametrize("firmware", list(Firmware))
+@pytest.mark.parametrize("firmware", [Firmware.UEFI, Firmware.BIOS])
 def test_only_a_reboot_starts_a_staged_version(firmware):
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         tour.build_first(stage)
