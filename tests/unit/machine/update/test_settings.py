@@ -123,3 +123,16 @@ def test_temporary_errors_do_not_fail_the_unit() -> None:
     accepted = {Code(int(code)) for code in line.split() if code != "130"}
     assert {Code.SERVER_UNREACHABLE, Code.NO_ROOM, Code.DOWNLOAD_FAILED} < accepted
     assert not accepted & {Code.OK, Code.UNEXPECTED, Code.SLOT_FAILED, Code.METADATA_UNTRUSTED}
+
+
+@pytest.mark.parametrize("strategy", ["best-effort", "etcd-lock"])
+def test_a_machine_from_the_first_release_keeps_waiting_for_its_owner(tmp_path, strategy):
+    kept = tmp_path / "etc/proa/kept-defaults/reboots"
+    kept.parent.mkdir(parents=True)
+    kept.touch()
+    (tmp_path / "etc/proa/update.conf").write_text(f"REBOOT_STRATEGY={strategy}\n")
+    config = settings.read(System(tmp_path))
+    assert not config.reboots
+    assert "delete /etc/proa/kept-defaults/reboots" in config.warnings[0]
+    kept.unlink()
+    assert settings.read(System(tmp_path)).reboots
