@@ -131,8 +131,8 @@ def test_a_machine_from_the_first_release_keeps_waiting_for_its_owner(tmp_path, 
     kept.parent.mkdir(parents=True)
     kept.touch()
     (tmp_path / "etc/proa/update.conf").write_text(f"REBOOT_STRATEGY={strategy}\n")
-    config = settings.read(System(tmp_path))
+    config = read(System(tmp_path))
     assert not config.reboots
     assert "delete /etc/proa/kept-defaults/reboots" in config.warnings[0]
     kept.unlink()
-    assert settings.read(System(tmp_path)).reboots
+    assert read(System(tmp_path)).reboots
