@@ -131,8 +131,8 @@ def test_a_machine_from_the_first_release_keeps_waiting_for_its_owner(tmp_path, 
     kept.parent.mkdir(parents=True)
     kept.touch()
     (tmp_path / "etc/proa/update.conf").write_text(f"REBOOT_STRATEGY={strategy}\n")
-    config = read(System(tmp_path))
-    assert not config.reboots
-    assert "delete /etc/proa/kept-defaults/reboots" in config.warnings[0]
+    found = settings(tmp_path)
+    assert not found.reboots
+    assert "delete /etc/proa/kept-defaults/reboots" in found.warnings[0]
     kept.unlink()
-    assert read(System(tmp_path)).reboots
+    assert settings(tmp_path).reboots
