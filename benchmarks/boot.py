@@ -29,12 +29,12 @@ import yaml
 
 from proa import paths
 from proa.factory import build, cache
-from proa.lab import accelerator, debian, machine, shell
-from proa.lab.configdrive import cloud_config
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import Accelerator, Firmware, Hardware
-from proa.lab.shell import ShellError
+from proa.lab.machines import accelerator, debian, machine, shell
+from proa.lab.machines.configdrive import cloud_config
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Accelerator, Firmware, Hardware
+from proa.lab.machines.shell import ShellError
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 

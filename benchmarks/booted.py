@@ -29,12 +29,13 @@ from pathlib import Path
 from benchmarks import pairs
 
 from proa import paths
-from proa.lab import accelerator, machine, shell, up
-from proa.lab.configdrive import cloud_config
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import Firmware
-from proa.lab.shell import Shell
+from proa.lab import up
+from proa.lab.machines import accelerator, machine, shell
+from proa.lab.machines.configdrive import cloud_config
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Firmware
+from proa.lab.machines.shell import Shell
 from proa.lab.site import Site, server_port
 from proa.wire.errors import UserError
 

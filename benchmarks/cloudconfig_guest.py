@@ -23,9 +23,10 @@ from proa.factory import build
 from proa.factory.debian import sdk
 from proa.factory.image import rootfs
 from proa.factory.progress import Report
-from proa.lab import metadata, qemu
-from proa.lab.emulator import Emulator
-from proa.lab.qemu import Accelerator
+from proa.lab.machines import qemu
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Accelerator
+from proa.lab.services import metadata
 from proa.wire.errors import UserError
 
 # The packages that all of them need, or that Debian's cloud images have for the same purpose.

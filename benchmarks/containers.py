@@ -18,9 +18,10 @@ import time
 from pathlib import Path
 
 from proa import paths
-from proa.lab import lxc, tour
-from proa.lab.shell import ShellError
-from proa.lab.tour import PAGE, Tour
+from proa.lab.machines.shell import ShellError
+from proa.lab.services import lxc
+from proa.lab.tours import tour
+from proa.lab.tours.tour import PAGE, Tour
 from proa.wire.errors import UserError
 
 RUNS, CONTAINERS = 15, 100

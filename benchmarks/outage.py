@@ -18,12 +18,15 @@ import yaml
 from benchmarks.boot import Server
 
 from proa import paths
-from proa.lab import accelerator, debian, machine, poller, shell, tour, up
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import Firmware
-from proa.lab.shell import Shell, ShellError
-from proa.lab.tour import Tour
+from proa.lab import up
+from proa.lab.machines import accelerator, debian, machine, shell
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Firmware
+from proa.lab.machines.shell import Shell, ShellError
+from proa.lab.services import poller
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Tour
 from proa.wire.errors import UserError
 
 SERVICE = f"""\

@@ -82,7 +82,8 @@ def namespace() -> Iterator[str]:
 def site() -> Iterator[Site]:
     """Return a site with signing keys, for building and publishing releases."""
     from proa import paths
-    from proa.lab import releases, tour
+    from proa.lab import releases
+    from proa.lab.tours import tour
 
     with tour.stage(paths.cache_dir(), keep=False) as new_tour:
         releases.make_keys(new_tour.site)
@@ -92,7 +93,8 @@ def site() -> Iterator[Site]:
 @pytest.fixture(scope="session")
 def release(site: Site) -> Path:
     """Return a release of this code, or the one in PROA_GUEST_RELEASE."""
-    from proa.lab import releases, tour
+    from proa.lab import releases
+    from proa.lab.tours import tour
 
     if existing := os.environ.get("PROA_GUEST_RELEASE"):
         return Path(existing)

@@ -10,10 +10,12 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from proa import paths
-from proa.lab import cluster_tour, process, tour
-from proa.lab.cluster import Cluster
-from proa.lab.cluster_tour import wait_for
-from proa.lab.tour import Step, Tour
+from proa.lab import process
+from proa.lab.machines.cluster import Cluster
+from proa.lab.tours import cluster as cluster_tour
+from proa.lab.tours import tour
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.tour import Step, Tour
 from proa.machine.cluster import joining
 from proa.server.cluster import authority, registry
 from proa.server.store import Store

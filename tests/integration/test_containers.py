@@ -9,9 +9,10 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import container_tour, tour
-from proa.lab.container_tour import DECLARED, PORTS
-from proa.lab.tour import Step, Tour
+from proa.lab.tours import containers as container_tour
+from proa.lab.tours import tour
+from proa.lab.tours.containers import DECLARED, PORTS
+from proa.lab.tours.tour import Step, Tour
 from support import steps
 from support.containers import WEB, containers, declare, pid
 

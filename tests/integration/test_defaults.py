@@ -7,8 +7,8 @@ import shlex
 
 import pytest
 
-from proa.lab import tour
-from proa.lab.tour import Tour
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Tour
 from support.nspawn import started
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -12,11 +12,12 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import machine, process, qemu, qmp
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import Accelerator, Firmware
-from proa.lab.shell import ShellError
+from proa.lab import process
+from proa.lab.machines import machine, qemu, qmp
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Accelerator, Firmware
+from proa.lab.machines.shell import ShellError
 from proa.wire.errors import UserError
 
 

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from proa.lab.metadata import EXAMPLE_KEY, PAGE, Faults, Instance, serve
+from proa.lab.services.metadata import EXAMPLE_KEY, PAGE, Faults, Instance, serve
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cloudconfig.sources import (

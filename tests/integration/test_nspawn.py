@@ -11,10 +11,11 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab import machine, up
-from proa.lab.emulator import Emulator
-from proa.lab.nspawn import Machine
-from proa.lab.shell import Shell, ShellError
+from proa.lab import up
+from proa.lab.machines import machine
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.nspawn import Machine
+from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.site import Site
 from support.nspawn import started
 

@@ -8,10 +8,11 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import reboot_tour, tour
-from proa.lab.cluster import Cluster
-from proa.lab.cluster_tour import wait_for
-from proa.lab.tour import Step, Tour
+from proa.lab.machines.cluster import Cluster
+from proa.lab.tours import reboots as reboot_tour
+from proa.lab.tours import tour
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.tour import Step, Tour
 from support import nspawn, steps
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

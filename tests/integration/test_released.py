@@ -17,10 +17,12 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import cluster, machine, process, releases, tour, up
-from proa.lab.cluster_tour import wait_for
+from proa.lab import process, releases, up
+from proa.lab.machines import cluster, machine
 from proa.lab.site import Site
-from proa.lab.tour import Tour
+from proa.lab.tours import tour
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.tour import Tour
 from support import owner, released
 from support.released import OldSite
 

@@ -8,8 +8,8 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import tour
-from proa.lab.tour import Step, Tour
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Step, Tour
 from support import steps
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

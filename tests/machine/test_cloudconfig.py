@@ -16,12 +16,14 @@ from typing import Any
 
 import pytest
 
-from proa.lab import accelerator, machine, shell, tour, up
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import Firmware
-from proa.lab.shell import Shell, ShellError
+from proa.lab import up
+from proa.lab.machines import accelerator, machine, shell
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Firmware
+from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.site import Site
+from proa.lab.tours import tour
 
 pytestmark = pytest.mark.machine
 

@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab import accelerator, machine, process, shell, up
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Record
-from proa.lab.qemu import Firmware
+from proa.lab import process, up
+from proa.lab.machines import accelerator, machine, shell
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Record
+from proa.lab.machines.qemu import Firmware
 from proa.lab.site import Site, server_port
 
 pytestmark = pytest.mark.machine

@@ -10,9 +10,12 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import container_tour, lxc, tour, up
-from proa.lab.emulator import Emulator
-from proa.lab.tour import Tour
+from proa.lab import up
+from proa.lab.machines.emulator import Emulator
+from proa.lab.services import lxc
+from proa.lab.tours import containers as container_tour
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Tour
 from support import registry
 from support.containers import WEB, containers, declare
 

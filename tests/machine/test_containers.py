@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import tour
-from proa.lab.qemu import Firmware
-from proa.lab.tour import Tour
+from proa.lab.machines.qemu import Firmware
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Tour
 
 pytestmark = pytest.mark.machine
 

@@ -6,8 +6,11 @@ import os
 import pytest
 
 from proa import paths
-from proa.lab import cluster_tour, node, nspawn, releases, tour
-from proa.lab.cluster_tour import NAMES
+from proa.lab import releases
+from proa.lab.machines import node, nspawn
+from proa.lab.tours import cluster as cluster_tour
+from proa.lab.tours import tour
+from proa.lab.tours.cluster import NAMES
 
 pytestmark = [pytest.mark.machine, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

@@ -7,9 +7,11 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import machine, releases, site, tour, up
-from proa.lab.qemu import Firmware
-from proa.lab.tour import Tour
+from proa.lab import releases, site, up
+from proa.lab.machines import machine
+from proa.lab.machines.qemu import Firmware
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Tour
 
 pytestmark = pytest.mark.machine
 

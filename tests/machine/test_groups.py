@@ -9,8 +9,10 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import cluster, releases, site, tour
-from proa.lab.cluster_tour import wait_for
+from proa.lab import releases, site
+from proa.lab.machines import cluster
+from proa.lab.tours import tour
+from proa.lab.tours.cluster import wait_for
 from proa.machine.cluster import upgrade
 
 pytestmark = pytest.mark.machine

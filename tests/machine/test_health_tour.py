@@ -3,7 +3,8 @@
 import pytest
 
 from proa import paths
-from proa.lab import health_tour, tour
+from proa.lab.tours import health as health_tour
+from proa.lab.tours import tour
 from support import steps
 
 pytestmark = pytest.mark.machine

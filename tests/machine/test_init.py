@@ -15,9 +15,9 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import qemu
-from proa.lab.emulator import Emulator
-from proa.lab.qemu import Accelerator
+from proa.lab.machines import qemu
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Accelerator
 from proa.machine.boot import gpt
 from proa.wire import manifest
 

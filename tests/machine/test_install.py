@@ -8,8 +8,10 @@ from collections.abc import Sequence
 import pytest
 
 from proa import paths
-from proa.lab import install_tour, takeover_tour, tour
-from proa.lab.tour import Step
+from proa.lab.tours import install as install_tour
+from proa.lab.tours import takeover as takeover_tour
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Step
 from support import steps
 
 pytestmark = [

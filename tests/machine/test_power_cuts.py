@@ -25,13 +25,15 @@ from typing import Any
 import pytest
 
 from proa import paths
-from proa.lab import accelerator, machine, process, qemu, shell, site, tour, up
-from proa.lab.configdrive import cloud_config
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import Firmware
-from proa.lab.shell import Shell, ShellError
-from proa.lab.tour import Tour
+from proa.lab import process, site, up
+from proa.lab.machines import accelerator, machine, qemu, shell
+from proa.lab.machines.configdrive import cloud_config
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Firmware
+from proa.lab.machines.shell import Shell, ShellError
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Tour
 
 pytestmark = pytest.mark.machine
 

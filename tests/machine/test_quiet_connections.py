@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from proa import paths
-from proa.lab import tour
+from proa.lab.tours import tour
 from support import nspawn, steps
 
 pytestmark = pytest.mark.machine

@@ -15,9 +15,11 @@ from typing import NamedTuple
 import pytest
 
 from proa import paths
-from proa.lab import cluster, releases, site, tour, up
-from proa.lab.cluster_tour import wait_for
-from proa.lab.shell import ShellError
+from proa.lab import releases, site, up
+from proa.lab.machines import cluster
+from proa.lab.machines.shell import ShellError
+from proa.lab.tours import tour
+from proa.lab.tours.cluster import wait_for
 from support import faults
 from support.faults import GROUP, KEEP
 

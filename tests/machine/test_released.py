@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from proa import paths
-from proa.lab import accelerator, machine, releases, shell, tour, up
-from proa.lab.configdrive import cloud_config
-from proa.lab.emulator import Emulator
-from proa.lab.qemu import Firmware
+from proa.lab import releases, up
+from proa.lab.machines import accelerator, machine, shell
+from proa.lab.machines.configdrive import cloud_config
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Firmware
+from proa.lab.tours import tour
 from support import released
 
 pytestmark = pytest.mark.machine

@@ -3,9 +3,11 @@
 import pytest
 
 from proa import paths
-from proa.lab import machine, tour, up
-from proa.lab.emulator import Emulator
-from proa.lab.qemu import Firmware
+from proa.lab import up
+from proa.lab.machines import machine
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Firmware
+from proa.lab.tours import tour
 
 pytestmark = pytest.mark.machine
 

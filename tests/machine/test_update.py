@@ -7,8 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import machine, tour, up
-from proa.lab.tour import Step, Tour
+from proa.lab import up
+from proa.lab.machines import machine
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Step, Tour
 from support import steps
 
 pytestmark = pytest.mark.machine

@@ -8,9 +8,11 @@ import json
 import pytest
 
 from proa import paths
-from proa.lab import machine, releases, site, tour, up
-from proa.lab.emulator import Emulator
-from proa.lab.qemu import Firmware
+from proa.lab import releases, site, up
+from proa.lab.machines import machine
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Firmware
+from proa.lab.tours import tour
 from proa.wire import health
 
 pytestmark = pytest.mark.machine

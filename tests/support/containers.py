@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 from typing import Any
 
-from proa.lab.container_tour import DECLARED, PORTS
-from proa.lab.tour import Tour
+from proa.lab.tours.containers import DECLARED, PORTS
+from proa.lab.tours.tour import Tour
 
 WEB = (
     "{name: web, image: hello, command: busybox httpd -f -h /www, options: [--stop-signal=KILL],"

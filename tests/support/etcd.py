@@ -8,7 +8,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.lab.machine import free_port
+from proa.lab.machines.machine import free_port
 
 # Runs a program of the release with the release's own libraries. The mount ends with the process.
 _RUN = r"""

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa import paths
-from proa.lab import accelerator, qemu
-from proa.lab.emulator import Emulator
+from proa.lab.machines import accelerator, qemu
+from proa.lab.machines.emulator import Emulator
 from support.cpio import newc
 
 # These lines separate the output of a command from kernel messages.

@@ -6,14 +6,15 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from proa.lab import machine, nspawn, shell, up
-from proa.lab.cluster import Cluster
-from proa.lab.configdrive import cloud_config
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Record
-from proa.lab.nspawn import Machine
-from proa.lab.qemu import Accelerator, Firmware
-from proa.lab.shell import Shell
+from proa.lab import up
+from proa.lab.machines import machine, nspawn, shell
+from proa.lab.machines.cluster import Cluster
+from proa.lab.machines.configdrive import cloud_config
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Record
+from proa.lab.machines.nspawn import Machine
+from proa.lab.machines.qemu import Accelerator, Firmware
+from proa.lab.machines.shell import Shell
 from proa.lab.site import Site
 
 

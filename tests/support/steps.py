@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proa.lab import tour
-from proa.lab.tour import Step, Tour
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Step, Tour
 
 
 def check(shared: Tour, step: Step) -> None:

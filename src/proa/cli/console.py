@@ -7,7 +7,8 @@ import sys
 
 from proa import paths
 from proa.cli import options
-from proa.lab import console, qemu, up
+from proa.lab import up
+from proa.lab.machines import console, qemu
 from proa.lab.site import Site
 
 EPILOG = """\

@@ -7,7 +7,8 @@ import os
 
 from proa import paths
 from proa.cli import options
-from proa.lab import shell, up
+from proa.lab import up
+from proa.lab.machines import shell
 from proa.lab.site import Site
 
 EPILOG = """\

@@ -8,7 +8,7 @@ import json
 from proa import paths
 from proa.cli import options, progress
 from proa.lab import process, up
-from proa.lab.shell import ShellError
+from proa.lab.machines.shell import ShellError
 from proa.lab.site import Site
 
 EPILOG = """\

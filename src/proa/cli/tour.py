@@ -10,15 +10,13 @@ from collections.abc import Mapping, Sequence
 
 from proa import paths
 from proa.cli import progress
-from proa.lab import (
-    cluster_tour,
-    container_tour,
-    health_tour,
-    install_tour,
-    reboot_tour,
-    takeover_tour,
-    tour,
-)
+from proa.lab.tours import cluster as cluster_tour
+from proa.lab.tours import containers as container_tour
+from proa.lab.tours import health as health_tour
+from proa.lab.tours import install as install_tour
+from proa.lab.tours import reboots as reboot_tour
+from proa.lab.tours import takeover as takeover_tour
+from proa.lab.tours import tour
 from proa.wire.errors import UserError
 
 EPILOG = """\

@@ -10,7 +10,7 @@ import time
 from proa import paths
 from proa.cli import options, progress
 from proa.lab import up
-from proa.lab.qemu import Firmware
+from proa.lab.machines.qemu import Firmware
 from proa.lab.site import Site
 
 EPILOG = """\

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.lab import process
-from proa.lab.machine import free_port
+from proa.lab.machines.machine import free_port
 from proa.lab.process import Process
 from proa.wire.errors import UserError
 

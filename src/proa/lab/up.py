@@ -15,12 +15,13 @@ from pathlib import Path
 from typing import Protocol
 
 import proa
-from proa.lab import accelerator, machine, process, qemu, shell, site
-from proa.lab.configdrive import cloud_config
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import Accelerator, Firmware
-from proa.lab.shell import Shell
+from proa.lab import process, site
+from proa.lab.machines import accelerator, machine, qemu, shell
+from proa.lab.machines.configdrive import cloud_config
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Accelerator, Firmware
+from proa.lab.machines.shell import Shell
 from proa.lab.site import Site
 from proa.wire.errors import UserError
 from proa.wire.version import parse

@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 import proa
-from proa.lab import machine, site, up
+from proa.lab import site, up
+from proa.lab.machines import machine
 from proa.lab.site import Site
 from proa.wire.errors import UserError
 

@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from proa.lab import metadata as lab
+from proa.lab.services import metadata as lab
 from proa.machine.cloudconfig.document.parse import Problem, Refused
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cloudconfig.sources import azure, nocloud, openstack, ovf, vmware, xen

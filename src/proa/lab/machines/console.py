@@ -10,7 +10,7 @@ import tty
 from collections.abc import Iterator
 from pathlib import Path
 
-from proa.lab.qmp import unix_socket
+from proa.lab.machines.qmp import unix_socket
 
 # Ctrl-], as in telnet and machinectl.
 _EXIT = b"\x1d"

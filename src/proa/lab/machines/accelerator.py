@@ -15,9 +15,9 @@ import tempfile
 import time
 from pathlib import Path
 
-from proa.lab import qemu
-from proa.lab.emulator import Emulator
-from proa.lab.qemu import Accelerator
+from proa.lab.machines import qemu
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Accelerator
 
 _EXPECTED = b"Kernel panic"
 _TIMEOUT = 15.0  # seconds; with KVM the panic comes within two

@@ -9,7 +9,7 @@ from pathlib import Path
 import pycdlib
 import yaml
 
-from proa.lab import configdrive
+from proa.lab.machines import configdrive
 
 
 def _read(iso: pycdlib.PyCdlib, path: str, names: str) -> bytes:

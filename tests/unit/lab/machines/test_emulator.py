@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from proa.factory.debian import sdk
-from proa.lab.emulator import Emulator
+from proa.lab.machines.emulator import Emulator
 
 
 def _tree(

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from proa.lab import metadata
-from proa.lab.metadata import Ec2, Faults, Instance, Request, parse_faults
+from proa.lab.services import metadata
+from proa.lab.services.metadata import Ec2, Faults, Instance, Request, parse_faults
 
 TTL = "x-aws-ec2-metadata-token-ttl-seconds"
 

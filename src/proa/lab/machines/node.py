@@ -1,6 +1,6 @@
 """Run a release in systemd-nspawn, and do the work of the firmware, boot loader and initrd.
 
-Usage: python -m proa.lab.node DIRECTORY NAME SDK [HOST_PORT:PORT...]
+Usage: python -m proa.lab.machines.node DIRECTORY NAME SDK [HOST_PORT:PORT...]
 
 Runs until the machine powers off. This must be the first process in new PID and mount namespaces:
 when it ends, the kernel kills the machine and releases all mounts and loop devices.
@@ -20,8 +20,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from proa.lab import machine, network
-from proa.lab.emulator import Emulator
+from proa.lab.machines import machine, network
+from proa.lab.machines.emulator import Emulator
 from proa.machine.boot import gpt, grub
 
 DISK, BOOT, ROOT = "disk.raw", "root/boot", "root"

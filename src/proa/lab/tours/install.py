@@ -9,12 +9,21 @@ import dataclasses
 import sys
 from collections.abc import Sequence
 
-from proa.lab import machine, process, releases, shell, site, up
-from proa.lab.configdrive import cloud_config
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import HOST_SEEN_FROM_GUEST, Accelerator, Firmware, Hardware
-from proa.lab.tour import Step, StepFailed, Tour, build, reboot_into, run_update, wait_for_commit
+from proa.lab import process, releases, site, up
+from proa.lab.machines import machine, shell
+from proa.lab.machines.configdrive import cloud_config
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST, Accelerator, Firmware, Hardware
+from proa.lab.tours.tour import (
+    Step,
+    StepFailed,
+    Tour,
+    build,
+    reboot_into,
+    run_update,
+    wait_for_commit,
+)
 
 NAME = "metal-1"
 MEMORY_MIB = 1024

@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 
-from proa.lab.emulator import Emulator
+from proa.lab.machines.emulator import Emulator
 
 DISK = "disk.qcow2"
 VARS = "vars.qcow2"

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from proa.lab import process
-from proa.lab.emulator import Emulator
+from proa.lab.machines.emulator import Emulator
 from proa.wire.errors import UserError
 
 _NAMESPACE, _CONTROL, _READY = "net", "slirp.sock", "ready"

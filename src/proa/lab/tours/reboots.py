@@ -8,11 +8,13 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from proa.lab import cluster_tour, poller, releases, up
-from proa.lab.cluster import Cluster
-from proa.lab.cluster_tour import wait_for
-from proa.lab.qemu import Firmware
-from proa.lab.tour import (
+from proa.lab import releases, up
+from proa.lab.machines.cluster import Cluster
+from proa.lab.machines.qemu import Firmware
+from proa.lab.services import poller
+from proa.lab.tours import cluster as cluster_tour
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.tour import (
     HEALTH_TIMEOUT,
     PAGE,
     Step,

@@ -20,14 +20,16 @@ from pathlib import Path
 from typing import Any
 
 from proa.factory.debian import sdk
-from proa.lab import accelerator, machine, nspawn, poller, process, releases, shell, site, up
-from proa.lab.cluster import Cluster
-from proa.lab.configdrive import cloud_config
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
+from proa.lab import process, releases, site, up
+from proa.lab.machines import accelerator, machine, nspawn, shell
+from proa.lab.machines.cluster import Cluster
+from proa.lab.machines.configdrive import cloud_config
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Accelerator, Firmware
+from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.process import Process
-from proa.lab.qemu import Accelerator, Firmware
-from proa.lab.shell import Shell, ShellError
+from proa.lab.services import poller
 from proa.lab.site import Site
 from proa.wire.errors import UserError
 

@@ -5,10 +5,12 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from proa.lab import cluster_tour, reboot_tour, releases, up
-from proa.lab.cluster import Cluster
-from proa.lab.cluster_tour import NAMES, wait_for
-from proa.lab.tour import PAGE, Step, StepFailed, Tour, build, container_image
+from proa.lab import releases, up
+from proa.lab.machines.cluster import Cluster
+from proa.lab.tours import cluster as cluster_tour
+from proa.lab.tours import reboots as reboot_tour
+from proa.lab.tours.cluster import NAMES, wait_for
+from proa.lab.tours.tour import PAGE, Step, StepFailed, Tour, build, container_image
 
 _SHOP = """\
 #cloud-config

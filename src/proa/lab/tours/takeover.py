@@ -7,11 +7,12 @@ import json
 import time
 from collections.abc import Sequence
 
-from proa.lab import accelerator, configdrive, debian, machine, qemu, releases, shell, up
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Machine, Record
-from proa.lab.qemu import Firmware, Hardware
-from proa.lab.tour import Step, StepFailed, Tour, build
+from proa.lab import releases, up
+from proa.lab.machines import accelerator, configdrive, debian, machine, qemu, shell
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.qemu import Firmware, Hardware
+from proa.lab.tours.tour import Step, StepFailed, Tour, build
 
 NAME = "web-1"
 MEMORY_MIB = 1024

@@ -16,10 +16,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from proa.lab import machine, node, process, qemu
-from proa.lab.emulator import Emulator
-from proa.lab.machine import APPLICATION, SSH, Record
-from proa.lab.network import Network
+from proa.lab import process
+from proa.lab.machines import machine, node, qemu
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import APPLICATION, SSH, Record
+from proa.lab.machines.network import Network
 from proa.lab.process import Process
 from proa.wire.errors import UserError
 
@@ -51,7 +52,14 @@ class Machine(machine.Machine):
             ports = {}  # the network forwards them
         command = [
             *(self.network.enter() if self.network is not None else ()),
-            *("unshare", *namespaces, "--kill-child", sys.executable, "-m", "proa.lab.node"),
+            *(
+                "unshare",
+                *namespaces,
+                "--kill-child",
+                sys.executable,
+                "-m",
+                "proa.lab.machines.node",
+            ),
             *(str(self.directory), self.record.name, str(emulator.sdk)),
             *(f"{host}:{guest}" for host, guest in ports.items()),
         ]

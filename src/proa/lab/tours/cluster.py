@@ -5,10 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from proa.lab import cluster, releases, site
-from proa.lab.cluster import Cluster
-from proa.lab.shell import ShellError
-from proa.lab.tour import PAGE, Step, StepFailed, Tour, build, container_image
+from proa.lab import releases, site
+from proa.lab.machines import cluster
+from proa.lab.machines.cluster import Cluster
+from proa.lab.machines.shell import ShellError
+from proa.lab.tours.tour import PAGE, Step, StepFailed, Tour, build, container_image
 
 _HTTPD = '["/bin/busybox", "httpd", "-f", "-h", "/www"]'
 NAMES = ("web-1", "web-2", "web-3")

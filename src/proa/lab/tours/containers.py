@@ -6,8 +6,10 @@ import json
 import time
 from collections.abc import Mapping, Sequence
 
-from proa.lab import lxc, tour, up
-from proa.lab.tour import PAGE, Step, StepFailed, Tour, container_image
+from proa.lab import up
+from proa.lab.services import lxc
+from proa.lab.tours import tour
+from proa.lab.tours.tour import PAGE, Step, StepFailed, Tour, container_image
 
 # The four ways, and the ports of their web servers.
 UNIT, DECLARED, MACHINE, IMPORTED = "unit", "declared", "machine", "imported"

@@ -5,9 +5,9 @@ from __future__ import annotations
 import itertools
 from pathlib import Path
 
-from proa.lab import qemu
-from proa.lab.emulator import Emulator
-from proa.lab.qemu import Accelerator, Firmware, Hardware
+from proa.lab.machines import qemu
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Accelerator, Firmware, Hardware
 
 EMULATOR = Emulator(Path("/sdk"))
 UEFI = Hardware(Firmware.UEFI, Accelerator.TCG, {2201: 22, 2202: 8080}, memory_mib=512)

@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from proa.lab import qmp
+from proa.lab.machines import qmp
 
 Answer = Callable[[dict[str, Any]], list[dict[str, Any]]]
 

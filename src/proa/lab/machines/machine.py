@@ -29,11 +29,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
-from proa.lab import configdrive, process, qemu, qmp
-from proa.lab.emulator import Emulator
+from proa.lab import process
+from proa.lab.machines import configdrive, qemu, qmp
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Accelerator, Firmware, Hardware
+from proa.lab.machines.shell import USER, Shell, ShellError
 from proa.lab.process import Process
-from proa.lab.qemu import Accelerator, Firmware, Hardware
-from proa.lab.shell import USER, Shell, ShellError
 from proa.wire.errors import UserError
 
 DISK_SIZE = "8G"

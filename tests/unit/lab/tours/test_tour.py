@@ -7,10 +7,11 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab import poller, tour
-from proa.lab.poller import Answer
+from proa.lab.services import poller
+from proa.lab.services.poller import Answer
 from proa.lab.site import Site
-from proa.lab.tour import Step, StepFailed, Tour
+from proa.lab.tours import tour
+from proa.lab.tours.tour import Step, StepFailed, Tour
 from proa.wire.errors import UserError
 
 

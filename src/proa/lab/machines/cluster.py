@@ -7,13 +7,13 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from proa.factory.debian import sdk
-from proa.lab import machine, nspawn, shell
-from proa.lab.emulator import Emulator
-from proa.lab.machine import Record
-from proa.lab.network import Network
-from proa.lab.nspawn import Machine
-from proa.lab.qemu import Accelerator, Firmware
-from proa.lab.shell import Shell
+from proa.lab.machines import machine, nspawn, shell
+from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.machine import Record
+from proa.lab.machines.network import Network
+from proa.lab.machines.nspawn import Machine
+from proa.lab.machines.qemu import Accelerator, Firmware
+from proa.lab.machines.shell import Shell
 from proa.lab.site import Site
 
 

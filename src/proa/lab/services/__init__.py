@@ -1,0 +1,1 @@
+"""Simulate what surrounds a machine: clouds, image servers and clients."""

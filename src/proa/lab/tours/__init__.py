@@ -1,0 +1,1 @@
+"""The tours of ``proa tour``. Tests run their steps too."""
