@@ -5,7 +5,7 @@
 The updater runs as on any machine: in its own unit, which may use 64 MiB of memory. Both releases
 are built for this benchmark, with the versions 1.0.0 and 1.1.0, because they must trust the keys of
 its repository. They are kept in ``--site``. The test of power cuts can use them too (see
-docs/testing-updates.md):
+docs/contributing/testing-updates.md):
 
     PROA_KILLS=30 PROA_KILLS_SITE=SITE ./proa test --all -- -k power_cuts -s
 

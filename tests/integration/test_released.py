@@ -185,7 +185,7 @@ def test_everything_runs_after_a_rollback(web):
 
 
 def test_the_old_server_opens_what_the_new_one_has_written(web):
-    """A release with another schema gets the copy of its database, as docs/server.md describes."""
+    """A release with another schema gets the copy of its database (docs/guides/server.md)."""
     process.stop(web.stage.server)
     for copy in web.old.home.glob("server.db.schema-?"):
         copy.replace(web.old.home / "server.db")

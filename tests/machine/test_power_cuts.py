@@ -2,7 +2,7 @@
 
 To cut the power, the test kills QEMU while a booted machine updates from 1.0.0 to 1.1.0, reboots
 into 1.1.0, or starts it without a reboot. Before each cut, the machine is restored from a snapshot.
-docs/testing-updates.md explains what this test cannot find.
+docs/contributing/testing-updates.md explains what this test cannot find.
 
 ``PROA_KILLS`` is the number of cuts. ``PROA_KILLS_SITE`` is a directory in which the repository and
 the machine are kept for the next run.

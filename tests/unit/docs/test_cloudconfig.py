@@ -14,7 +14,7 @@ from proa.machine.cloudconfig.document.reader import Entries, Reader
 from proa.machine.cloudconfig.examine import as_text, examine
 
 DOCS = Path(__file__).parents[3] / "docs"
-PAGE = DOCS / "cloud-config-keys.md"
+PAGE = DOCS / "reference/cloud-config-keys.md"
 UNITS = DOCS.parent / "os/rootfs/usr/lib/systemd/system"
 MISSPELT = b"#cloud-config\nhostnam: web-1\n"
 
@@ -133,13 +133,15 @@ def test_every_row_is_for_a_known_key() -> None:
 
 
 def test_the_page_shows_the_output_of_validate() -> None:
-    page = (DOCS / "cloud-config.md").read_text()
+    page = (DOCS / "guides/cloud-config.md").read_text()
     assert f"{as_text(examine('web.yaml', MISSPELT))}\n" in page
 
 
 def test_every_unit_on_the_page_is_in_the_image() -> None:
     units = set(
-        re.findall(r"`(proa-cloudinit[a-z-]*\.service)`", (DOCS / "cloud-config.md").read_text())
+        re.findall(
+            r"`(proa-cloudinit[a-z-]*\.service)`", (DOCS / "guides/cloud-config.md").read_text()
+        )
     )
     assert len(units) == 3
     assert {name for name in units if not (UNITS / name).exists()} == set()

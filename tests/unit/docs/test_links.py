@@ -1,4 +1,4 @@
-"""Links between the documentation's pages lead to files and headings that exist."""
+"""Links in the documentation, and paths to it in the code, lead to files and headings that exist."""
 
 from __future__ import annotations
 
@@ -14,6 +14,9 @@ PAGES = sorted((*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")))
 
 _CODE = re.compile(r"^ *```.*?^ *```$|`[^`\n]*`", re.MULTILINE | re.DOTALL)
 _LINK = re.compile(r"\]\(([^)\s]+)\)")
+_PATH = re.compile(r"(?<![\w/-])(docs/[\w./-]+\.(?:md|json|svg))(?:#([\w-]+))?")
+# Machines store this header in their network files, so it keeps an old path.
+NETWORK_HEADER = {"render.py", "test_forms.py"}
 
 
 def anchors(page: Path) -> Iterator[str]:
@@ -42,5 +45,24 @@ def test_links_lead_to_existing_files_and_headings(page: Path) -> None:
 
 def test_the_index_lists_every_page() -> None:
     index = (ROOT / "docs/README.md").read_text()
-    pages = {path.name for path in (ROOT / "docs").glob("*.md")} - {"README.md"}
-    assert {name for name in pages if f"({name})" not in index} == set()
+    docs = ROOT / "docs"
+    pages = [page for page in docs.glob("*/*.md") if page.parent.name != "decisions"]
+    assert [page.name for page in pages if f"({page.relative_to(docs)})" not in index] == []
+
+
+def test_paths_in_the_code_lead_to_existing_files_and_headings() -> None:
+    patterns = ("proa", "*.toml", "os/**/*", "src/**/*", "benchmarks/*", "tests/**/*.py")
+    files = [*PAGES, *(path for pattern in patterns for path in ROOT.glob(pattern))]
+    mentions = {
+        (str(path.relative_to(ROOT)), name, anchor)
+        for path in files
+        if path.is_file() and not path.is_symlink() and path.suffix != ".pyc"
+        for name, anchor in _PATH.findall(path.read_text(errors="replace"))
+        if path.name not in NETWORK_HEADER or Path(name).parts != ("docs", "network.md")
+    }
+    assert len(mentions) > 30
+    assert [
+        (path, name, anchor)
+        for path, name, anchor in sorted(mentions)
+        if not (ROOT / name).exists() or (anchor and anchor not in anchors(ROOT / name))
+    ] == []

@@ -51,7 +51,7 @@ from proa.wire.manifest import BOOT, EXTENSIONS, MANIFEST, PAYLOAD_FILES, Manife
 
 WITHDRAWN = "x-proa-withdrawn"
 
-# Exit status of commands that publish; documented in docs/signing.md. 3 is KEYS_EXIT.
+# Exit status of commands that publish; documented in docs/guides/signing.md. 3 is KEYS_EXIT.
 RELEASE_EXIT = payload_file.RELEASE_EXIT
 TAKEN_EXIT = 5
 LOCKED_EXIT = 6

@@ -57,7 +57,7 @@ _MINIMUM_MEMORY, _ENOUGH_MEMORY = 440 * _MIB, 900 * _MIB
 
 _MINIMUM_DISK = 6_500_000_000
 _USR = 256 * _MIB  # more than the size of /usr
-# kexec is reported to fail or to hang on these platforms (docs/platforms.md has a better way).
+# kexec is reported to fail or to hang on these platforms (use docs/guides/platforms.md).
 _NO_KEXEC = {"xen": "Xen", "microsoft": "Hyper-V or Azure", "google": "Google Cloud"}
 _PARTITIONS = {"ESP", "ROOT", "usr-a", "usr-b"}
 _BOOT = {"/boot", "/boot/efi", "/efi"}

@@ -219,7 +219,7 @@ class Rebooting:
         if self._rejects_key():
             if self._has_returned():
                 message = f"Proa did not start, and {self._server.system} runs again"
-                hint = "kexec does not work on this server; use an image (docs/platforms.md)"
+                hint = "kexec does not work on this server; use an image (docs/guides/platforms.md)"
                 raise UserError(message, hint=hint)
             return False
         self.new.become_root()

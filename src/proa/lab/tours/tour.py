@@ -37,7 +37,7 @@ MEMORY_MIB = 512
 IDLE_MEMORY_MIB = 160
 HEALTH_TIMEOUT = 100  # seconds, for machines in systemd-nspawn
 
-# Exit codes of `proactl update` (docs/updating.md).
+# Exit codes of `proactl update` (docs/guides/updating.md).
 NOT_OURS, PAYLOAD_DIFFERS, ON_HOLD = 13, 14, 20
 
 PAGE = "This page is served by a container on Proa."

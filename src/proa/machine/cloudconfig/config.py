@@ -1,7 +1,7 @@
 """Read a cloud-config: a typed and checked :class:`Config`, and each problem with its line.
 
-The keys are those of coreos-cloudinit and cloud-init (docs/cloud-config-keys.md). The modules in
-``keys/`` read them.
+The keys are those of coreos-cloudinit and cloud-init (docs/reference/cloud-config-keys.md). The
+modules in ``keys/`` read them.
 """
 
 from __future__ import annotations

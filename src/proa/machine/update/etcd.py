@@ -28,7 +28,7 @@ def check(system: System, manifest: Manifest) -> None:
         obstacles = json.loads(system.output(*UNCONFINED, "--", *program).splitlines()[-1])
     if obstacles:
         message = f"{manifest.version} has etcd {new[0]}.{new[1]}: {'; '.join(obstacles)}"
-        hint = 'see "Prepare for etcd 3.6" in Proa\'s docs/clusters.md'
+        hint = 'see "Prepare for etcd 3.6" in Proa\'s docs/guides/clusters.md'
         raise MachineError(Code.UNEXPECTED, message, hint)
 
 

@@ -1,8 +1,8 @@
 """Read and write the structures of update payloads.
 
-``docs/payload-format.md`` is the specification. A payload consists of a **head**, followed by a
-**blob** for each group. The signed metadata has the size and the hash of the head, and the head has
-those of the blobs, so nothing is parsed before it has been checked.
+``docs/reference/payload-format.md`` is the specification. A payload consists of a **head**,
+followed by a **blob** for each group. The signed metadata has the size and the hash of the head,
+and the head has those of the blobs, so nothing is parsed before it has been checked.
 
 :mod:`proa.wire.payload.unpack` builds the files of a release from the groups.
 """

@@ -11,9 +11,9 @@ corrects only the remaining differences. It never reads from the new file.
 A damaged patch leads to a :class:`PatchError` or to wrong bytes, which the caller detects by their
 hash, but never to another exception, an endless loop or unlimited memory.
 
-``docs/payload-format.md`` specifies the control stream. The difference stream has the bytes of all
-runs, which are added modulo 256. The extra stream has the new bytes. Both continue from one file to
-the next.
+``docs/reference/payload-format.md`` specifies the control stream. The difference stream has the
+bytes of all runs, which are added modulo 256. The extra stream has the new bytes. Both continue
+from one file to the next.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ import pytest
 
 from proa.factory.platforms.table import PLATFORMS
 
-GUIDE = (Path(__file__).parents[4] / "docs/platforms.md").read_text()
+GUIDE = (Path(__file__).parents[4] / "docs/guides/platforms.md").read_text()
 
 
 @pytest.mark.parametrize("name", PLATFORMS)

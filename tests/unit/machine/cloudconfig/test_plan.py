@@ -293,7 +293,7 @@ def test_secrets_do_not_show_in_a_repr_either() -> None:
 
 
 def test_the_examples_of_the_guide_have_no_problems() -> None:
-    guide = Path(__file__).parents[4] / "docs/cloud-config.md"
+    guide = Path(__file__).parents[4] / "docs/guides/cloud-config.md"
     examples = re.findall(r"```yaml\n(#cloud-config\n.*?)```", guide.read_text(), re.DOTALL)
     assert examples
     for example in examples:

@@ -119,7 +119,10 @@ def test_only_known_keys_have_a_description() -> None:
         assert path in parents, path
 
 
-@pytest.mark.parametrize("guide", ["cloud-config.md", "cloud-config-keys.md", "proa-section.md"])
+@pytest.mark.parametrize(
+    "guide",
+    ["guides/cloud-config.md", "reference/cloud-config-keys.md", "reference/proa-section.md"],
+)
 def test_the_examples_of_the_guides_match_the_schema(guide: str) -> None:
     examples = re.findall(
         r"```yaml\n(#cloud-config\n.*?)```", (DOCS / guide).read_text(), re.DOTALL

@@ -1,4 +1,4 @@
-"""The example in docs/payload-format.md is a valid payload with the documented result."""
+"""The example in docs/reference/payload-format.md is a valid payload with the documented result."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from proa.wire.payload.format import (
 )
 from proa.wire.payload.unpack import Workshop, held, unpack
 
-DOCUMENT = Path(__file__).parents[4] / "docs/payload-format.md"
+DOCUMENT = Path(__file__).parents[4] / "docs/reference/payload-format.md"
 
 OLD = bytes(4096) + b"A" * 4096 + b"the old words\n".ljust(4096, b"\0")
 NEW = b"the new words!\n".ljust(4096, b"\0") + b"A" * 4096

@@ -1,4 +1,4 @@
-"""``proa``: keys that neither CoreOS nor cloud-init has (docs/proa-section.md)."""
+"""``proa``: keys that neither CoreOS nor cloud-init has (docs/reference/proa-section.md)."""
 
 from __future__ import annotations
 

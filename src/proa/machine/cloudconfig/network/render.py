@@ -27,6 +27,7 @@ Setting = tuple[str, object]
 """A key and its value. Settings with the value ``None`` or "" are left out."""
 Section = tuple[str, list[Setting]]
 
+# The page is docs/guides/network.md. Another text here would change every machine's network files.
 _HEAD = (
     "# From this machine's network description (docs/network.md), written anew when it changes.\n"
 )

@@ -11,7 +11,7 @@ There are two stages. :func:`find` reads what is attached to the machine, before
     client    HTTP requests to services that may be slow, broken or hostile
     race      which of several sources to use
 
-docs/datasources.md describes them for users.
+docs/reference/datasources.md describes them for users.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Decide from the facts about a machine which sources to try, in order.
 
 Most machines have one source. Many have none, and then no boot waits for the network. The order is
-documented in docs/datasources.md.
+documented in docs/reference/datasources.md.
 """
 
 from __future__ import annotations

@@ -201,7 +201,7 @@ def test_empty_sections_change_nothing() -> None:
 
 
 def test_the_guides_example_causes_no_warning() -> None:
-    guide = (Path(__file__).parents[5] / "docs/proa-section.md").read_text()
+    guide = (Path(__file__).parents[5] / "docs/reference/proa-section.md").read_text()
     example = guide.partition("```yaml\n")[2].partition("```")[0]
     found = plan(example.encode())
     assert not found.refused

@@ -478,7 +478,7 @@ def test_tries_are_bounded() -> None:
 
 
 def test_the_example_in_the_docs_has_no_problems() -> None:
-    page = (Path(__file__).parents[5] / "docs/cloud-config-keys.md").read_text()
+    page = (Path(__file__).parents[5] / "docs/reference/cloud-config-keys.md").read_text()
     document = page.split("```yaml\n")[1].split("```")[0]
     planned = plan(document.encode())
     assert planned.problems == ()

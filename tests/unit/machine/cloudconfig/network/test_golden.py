@@ -23,7 +23,7 @@ def test_examples_become_the_recorded_files(example: Path) -> None:
     assert files_of(example) == example.with_suffix(".files").read_text()
 
 
-PAGE = Path(__file__).parents[5] / "docs/network.md"
+PAGE = Path(__file__).parents[5] / "docs/guides/network.md"
 # Each example in the docs is a code block with the name of its format, followed by a code block
 # with the file name for each resulting file.
 BLOCK = re.compile(r"^```[a-z]+ (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
