@@ -1,4 +1,4 @@
-"""Links in the documentation, and paths to it in the code, lead to files and headings that exist."""
+"""Links in the documentation, and paths to it in the code, lead to existing files and headings."""
 
 from __future__ import annotations
 
