@@ -1,9 +1,21 @@
-"""The directories in which the `proa` command keeps its files: never in the checkout."""
+"""Where the `proa` command is, and where it keeps its files: never in the checkout."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
+
+PACKAGE = Path(__file__).resolve().parent
+
+
+def checkout() -> Path | None:
+    """Return the checkout that this code runs from, or None for an installed package."""
+    return None if (PACKAGE / "os").is_dir() else PACKAGE.parents[1]
+
+
+def command() -> str:
+    """Return what the user types to run this program: ``proa``, or the path of the launcher."""
+    return os.environ.get("PROA_COMMAND", "proa")
 
 
 def cache_dir() -> Path:

@@ -56,14 +56,15 @@ def run(args: argparse.Namespace) -> int:
     else:
         took = progress.duration(time.monotonic() - started)
         print(f"Machine {args.name!r} is running ({took}).")
+    proa = paths.command()
     name = "" if args.name == "proa" else f" --name {args.name}"
     print(
         f"""
-  ./proa ssh{name}                    open a shell on the machine
-  ./proa ssh{name} proactl status     show its version and updates
-  ./proa console{name}                open its serial console
-  ./proa status{name}                 show the machine and its update server
-  ./proa down{name}                   remove the machine
+  {proa} ssh{name}                    open a shell on the machine
+  {proa} ssh{name} proactl status     show its version and updates
+  {proa} console{name}                open its serial console
+  {proa} status{name}                 show the machine and its update server
+  {proa} down{name}                   remove the machine
 
   Port 8080 of the machine is http://127.0.0.1:{record.application_port}/ on this host."""
     )

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.factory import atomic, cache, digest, privileges, recipe
+from proa.factory import atomic, cache, digest, privileges, recipe, system
 from proa.factory.debian import archive, dpkg, sdk, snapshot, tree
 from proa.factory.debian.snapshot import Snapshot
 from proa.factory.image import extensions, images, initrd, inventory, kernel, rootfs
@@ -24,9 +24,6 @@ from proa.factory.signing import secureboot
 from proa.wire import manifest
 from proa.wire.errors import UserError
 from proa.wire.version import Version
-
-# Proa's own files: rootfs/, boot/, init.c and attach.c.
-SYSTEM = recipe.DEFAULT.parent
 
 # The stages of a build, and how many seconds each takes on two cores.
 STAGES = {
@@ -122,6 +119,7 @@ def build_from(
     plan = recipe.load(options.recipe)
     epoch = state.date if options.epoch is None else options.epoch
     compression = options.compression or plan.compression
+    own = system.directory()
     with cache.scratch(options.cache) as work:
         root, out = work / "tree", work / "release"
         root.mkdir()
@@ -134,10 +132,10 @@ def build_from(
         modules = root / "usr/lib/modules" / kernel_release
 
         report("making /usr")
-        rootfs.make(root, plan, options.version, epoch, tools, SYSTEM / "rootfs", options.root_json)
+        rootfs.make(root, plan, options.version, epoch, tools, own / "rootfs", options.root_json)
 
         attach = root / "usr/lib/proa/attach"
-        initrd.compile_program(SYSTEM / "attach.c", attach, work, tools)
+        initrd.compile_program(own / "attach.c", attach, work, tools)
 
         report("compressing the kernel")
         kernel.recompress(modules / "vmlinuz", work, tools, options.cache, report)
@@ -150,7 +148,7 @@ def build_from(
             work,
             out / "initrd",
             tools,
-            SYSTEM / "init.c",
+            own / "init.c",
             modules,
             plan.initrd_required,
             plan.initrd_drivers,
@@ -164,7 +162,7 @@ def build_from(
             secure_boot.sign(uki, tools, epoch)
 
         report("making the disk image")
-        images.make_disk(work, out, tools, usr, command_line, SYSTEM / "boot", epoch, secure_boot)
+        images.make_disk(work, out, tools, usr, command_line, own / "boot", epoch, secure_boot)
         images.write_boot(out / "disk.raw", out / manifest.BOOT, tools)
 
         report("writing the manifest")
@@ -189,7 +187,7 @@ def build_from(
                 "compression": compression,
                 "update server": _without_secrets(plan.server),
                 "recipe": hashlib.sha256(repr(plan).encode()).hexdigest(),
-                "system files": digest.of_tree(SYSTEM),
+                "system files": digest.of_tree(own),
                 "trusted root": digest.of_file(options.root_json),
                 **({"Secure Boot": digest.of_file(secure_boot.certificate)} if secure_boot else {}),
             },

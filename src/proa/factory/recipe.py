@@ -15,13 +15,13 @@ from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from proa.factory import needs
+from proa.factory import needs, system
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME, SHORT_NAME
 from proa.wire.version import VersionError, parse
 
 # Proa's own recipe, which others extend with `extends = "proa"`.
-DEFAULT = Path(__file__).parents[3] / "os" / "recipe.toml"
+DEFAULT = system.RECIPE
 
 FLAVOURS = ("cloud", "generic")
 COMPRESSIONS = ("zstd", "lz4")

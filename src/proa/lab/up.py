@@ -14,7 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-import proa
+from proa import paths
+from proa.factory import digest, system
 from proa.lab import process, site
 from proa.lab.machines import accelerator, machine, qemu, shell
 from proa.lab.machines.configdrive import cloud_config
@@ -147,15 +148,10 @@ def built_from(home: Site) -> dict[str, str]:
 
 
 def digest_of_sources(trusted: str) -> str:
-    """Return a sha256 of what images depend on: files of the checkout and the trusted root."""
-    checkout = Path(proa.__file__).parents[2]
-    directories = (checkout / "os", *(checkout / "src/proa" / name for name in IMAGE_PACKAGES))
-    total = hashlib.sha256(trusted.encode())
-    for path in sorted(path for top in directories for path in top.rglob("*") if path.is_file()):
-        if "__pycache__" not in path.parts:
-            name = path.relative_to(checkout)
-            total.update(f"{name}\0{path.stat().st_mode:o}\0".encode())
-            total.update(hashlib.sha256(path.read_bytes()).digest())
+    """Return a sha256 of what images depend on: Proa's own files and the trusted root."""
+    total = hashlib.sha256(f"{trusted}{digest.of_tree(system.directory())}".encode())
+    for path in sorted(p for name in IMAGE_PACKAGES for p in (paths.PACKAGE / name).rglob("*.py")):
+        total.update(f"{path.relative_to(paths.PACKAGE)} {digest.of_file(path)}\n".encode())
     return total.hexdigest()
 
 
@@ -278,9 +274,9 @@ def existing(home: Site, name: str, *, running: bool) -> Machine:
     """Return the machine ``name``, or raise :class:`UserError` with what to do."""
     guest = machine.load(home.machines / name)
     if guest is None:
-        raise UserError(f"there is no machine {name!r}", hint="create it: ./proa up")
+        raise UserError(f"there is no machine {name!r}", hint=f"create it: {paths.command()} up")
     if running and not guest.is_running:
-        raise UserError(f"machine {name!r} is not running", hint="start it: ./proa up")
+        raise UserError(f"machine {name!r} is not running", hint=f"start it: {paths.command()} up")
     return guest
 
 

@@ -44,7 +44,7 @@ def test_a_user_error_is_shown_with_its_hint_and_no_traceback(
     assert cli.main(["status"]) == 1
     output = capsys.readouterr().err
     assert "there is no machine 'proa'" in output
-    assert "./proa up" in output
+    assert "proa up" in output
     assert "Traceback" not in output
 
 

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-import proa
+from proa import paths
 from proa.lab import site, up
 from proa.lab.machines import machine
 from proa.lab.site import Site
@@ -40,10 +40,8 @@ def test_the_digest_is_the_same_in_another_checkout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     expected = up.digest_of_sources("root")
-    checkout = Path(proa.__file__).parents[2]
-    for name in ("os", *(f"src/proa/{name}" for name in up.IMAGE_PACKAGES)):
-        shutil.copytree(checkout / name, tmp_path / name, symlinks=True)
-    monkeypatch.setattr(proa, "__file__", str(tmp_path / "src/proa/__init__.py"))
+    shutil.copytree(paths.PACKAGE, tmp_path / "src/proa")
+    monkeypatch.setattr(paths, "PACKAGE", tmp_path / "src/proa")
     assert up.digest_of_sources("root") == expected
 
 
@@ -64,7 +62,7 @@ def test_machines_use_the_update_server_on_the_host() -> None:
 def test_a_missing_machine_is_an_error_with_a_hint(tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no machine 'web'") as raised:
         up.existing(Site(tmp_path, tmp_path), "web", running=True)
-    assert raised.value.hint == "create it: ./proa up"
+    assert raised.value.hint == f"create it: {paths.command()} up"
 
 
 def test_removing_a_missing_machine_returns_false(tmp_path: Path) -> None:

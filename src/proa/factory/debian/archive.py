@@ -73,7 +73,7 @@ def choose_mirrors(sources: Iterable[tuple[str, str]]) -> Mirrors:
     if not archive:
         raise UserError(
             "apt on this machine has no Debian mirror",
-            hint="choose one: PROA_MIRROR=http://deb.debian.org/debian ./proa …"
+            hint="choose one: export PROA_MIRROR=http://deb.debian.org/debian"
             " (and PROA_SECURITY_MIRROR, unless it has the same URL with '-security' added)",
         )
     return Mirrors(archive, security or f"{archive}-security")
