@@ -20,8 +20,9 @@ from pathlib import Path
 from proa import paths
 from proa.lab.machines.shell import ShellError
 from proa.lab.services import lxc
-from proa.lab.tours import tour
-from proa.lab.tours.tour import PAGE, Tour
+from proa.lab.tours import actions, tour
+from proa.lab.tours.actions import PAGE
+from proa.lab.tours.tour import Tour
 from proa.wire.errors import UserError
 
 RUNS, CONTAINERS = 15, 100
@@ -32,7 +33,7 @@ CHECK = "/bin/busybox true"
 def main() -> int:
     try:
         with tour.stage(paths.cache_dir(), keep=False) as stage:
-            say("\n".join((*tour.build_first(stage), *tour.boot_first(stage))))
+            say("\n".join((*actions.build_first(stage), *actions.boot_first(stage))))
             starts, many = cold_starts(stage), hundred(stage)
     except (UserError, ShellError) as error:
         say(f"containers: {error}")
@@ -67,7 +68,7 @@ def declare(stage: Tour, containers: list[dict[str, object]]) -> None:
 def cold_starts(stage: Tour) -> dict[str, float]:
     """Return the median time to start each kind of container."""
     _, remote = stage.current()
-    remote.run("sudo docker import - hello", stdin=tour.container_image(stage))
+    remote.run("sudo docker import - hello", stdin=actions.container_image(stage))
     image = lxc.ensure(stage.site.cache, PAGE, say)
     remote.run("cat > rootfs.tar.xz", stdin=(image / lxc.ROOTFS).read_bytes())
     stage.run("sudo proactl container import plain rootfs.tar.xz")
@@ -110,7 +111,7 @@ def hundred(stage: Tour) -> dict[str, tuple[float, float]]:
 
 
 def measured(stage: Tour) -> tuple[float, float]:
-    tour.reboot_into(stage, "1.0.0")
+    actions.reboot_into(stage, "1.0.0")
     guest = Path(__file__).with_name("containers_guest.py").read_bytes()
     command = f"sudo python3 - running {CONTAINERS}"
     output = stage.current()[1].run(command, stdin=guest, timeout=900)

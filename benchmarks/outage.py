@@ -25,7 +25,7 @@ from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Firmware
 from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.services import poller
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
 from proa.wire.errors import UserError
 
@@ -36,7 +36,7 @@ ExecStart=/usr/bin/python3 -m http.server --directory /srv {machine.APPLICATION}
 WantedBy=multi-user.target
 """
 FILES = {
-    "/srv/index.html": f"{tour.PAGE}\n",
+    "/srv/index.html": f"{actions.PAGE}\n",
     "/etc/systemd/system/web.service": SERVICE,
     "/etc/apt/apt.conf.d/99-reboot": 'Unattended-Upgrade::Automatic-Reboot "true";\n',
 }
@@ -61,11 +61,11 @@ def main() -> int:
 
 def proa(stage: Tour) -> tuple[float, float]:
     """Return the outage of a quiet update, and that of a reboot."""
-    for step in (tour.build_first, tour.boot_first, tour.container, tour.build_second):
+    for step in (actions.build_first, actions.boot_first, actions.container, actions.build_second):
         say("\n".join(step(stage)))
     guest, _ = stage.current()
-    quiet = outage(guest, lambda: tour.update_quietly(stage))
-    return quiet, outage(guest, lambda: tour.reboot_into(stage, "1.1.0"))
+    quiet = outage(guest, lambda: actions.update_quietly(stage))
+    return quiet, outage(guest, lambda: actions.reboot_into(stage, "1.1.0"))
 
 
 def unattended_upgrades(stage: Tour) -> float:
@@ -100,7 +100,7 @@ def booted_debian(stage: Tour) -> Iterator[tuple[Machine, Shell]]:
         version="13",
         firmware=Firmware.UEFI,
         accelerator=accelerator.choose(emulator, disk / "vmlinuz", stage.site.cache),
-        memory_mib=tour.MEMORY_MIB,
+        memory_mib=actions.MEMORY_MIB,
         ssh_port=machine.free_port(),
         application_port=machine.free_port(),
         server_port=1,
@@ -132,7 +132,7 @@ def booted_debian(stage: Tour) -> Iterator[tuple[Machine, Shell]]:
 
 def outage(guest: Machine, act: Callable[[], object]) -> float:
     """Return the longest time without an answer while ``act`` runs, in seconds."""
-    with poller.Poller(page_url(guest), tour.PAGE, interval=0.2, timeout=2) as page:
+    with poller.Poller(page_url(guest), actions.PAGE, interval=0.2, timeout=2) as page:
         act()
         wait_for_page(guest)
         time.sleep(3)  # the poller has to notice, too
@@ -141,7 +141,7 @@ def outage(guest: Machine, act: Callable[[], object]) -> float:
 
 def wait_for_page(guest: Machine) -> None:
     end = time.monotonic() + up.BOOT_TIMEOUT
-    while tour.PAGE not in poller.fetch(page_url(guest), 2):
+    while actions.PAGE not in poller.fetch(page_url(guest), 2):
         if time.monotonic() > end:
             raise UserError(f"the web server of {guest.record.name} does not answer")
         time.sleep(0.2)

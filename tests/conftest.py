@@ -94,8 +94,26 @@ def site() -> Iterator[Site]:
 def release(site: Site) -> Path:
     """Return a release of this code, or the one in PROA_GUEST_RELEASE."""
     from proa.lab import releases
-    from proa.lab.tours import tour
+    from proa.lab.tours import actions
 
     if existing := os.environ.get("PROA_GUEST_RELEASE"):
         return Path(existing)
-    return releases.provide(site, "1.0.0", print, tour.recipe("1.0.0"))
+    return releases.provide(site, "1.0.0", print, actions.recipe("1.0.0"))
+
+
+@pytest.fixture(scope="module")
+def stage():
+    """Return a tour that has not begun. Its machines run in systemd-nspawn."""
+    from proa import paths
+    from proa.lab.tours import tour
+
+    with tour.stage(paths.cache_dir(), keep=False) as new_tour:
+        yield new_tour
+
+
+@pytest.fixture
+def machines(stage):
+    """Return the cluster that the tour has started."""
+    if stage.cluster is None or stage.failed:
+        pytest.skip("needs the cluster of the tour")
+    return stage.cluster

@@ -3,17 +3,14 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from proa import paths
 from proa.lab import process
 from proa.lab.machines.cluster import Cluster
-from proa.lab.tours import cluster as cluster_tour
-from proa.lab.tours import tour
+from proa.lab.tours import cluster
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour
 from proa.machine.cluster import joining
@@ -24,20 +21,7 @@ from support import nspawn, steps
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
-@pytest.fixture(scope="module")
-def stage() -> Iterator[Tour]:
-    with tour.stage(paths.cache_dir(), keep=False) as new_tour:
-        yield new_tour
-
-
-@pytest.fixture
-def machines(stage: Tour) -> Cluster:
-    if stage.cluster is None or stage.failed:
-        pytest.skip("needs the cluster of the tour")
-    return stage.cluster
-
-
-@pytest.mark.parametrize("step", cluster_tour.STEPS, ids=lambda step: str(step.name))
+@pytest.mark.parametrize("step", cluster.STEPS, ids=lambda step: str(step.name))
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 
@@ -69,8 +53,8 @@ def test_an_expired_certificate_is_renewed(stage: Tour, machines: Cluster) -> No
     address = machines.run("web-3", "hostname -I").split()[0]
     month_ago = datetime.now(UTC) - timedelta(days=30)
     with closing(Store(stage.site.home / "server.db")) as store:
-        (cluster,) = registry.clusters(store)
-        expired = authority.issue(cluster.authority, key, "web-3", address, month_ago)
+        (registered,) = registry.clusters(store)
+        expired = authority.issue(registered.authority, key, "web-3", address, month_ago)
     machines.run("web-3", "sudo systemctl stop proa-cluster etcd")
     machines.shells["web-3"].run(f"sudo tee {path}", stdin=expired.encode())
     machines.run("web-3", f"sudo touch -d '30 days ago' {path}")

@@ -4,14 +4,10 @@ from __future__ import annotations
 
 import os
 import shlex
-from collections.abc import Iterator
 
 import pytest
 
-from proa import paths
-from proa.lab.tours import containers as container_tour
-from proa.lab.tours import tour
-from proa.lab.tours.containers import DECLARED, PORTS
+from proa.lab.tours.containers import DECLARED, IMPORTED, PORTS, STEPS
 from proa.lab.tours.tour import Step, Tour
 from support import steps
 from support.containers import WEB, containers, declare, pid
@@ -19,13 +15,7 @@ from support.containers import WEB, containers, declare, pid
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 
-@pytest.fixture(scope="module")
-def stage() -> Iterator[Tour]:
-    with tour.stage(paths.cache_dir(), keep=False) as new_tour:
-        yield new_tour
-
-
-@pytest.mark.parametrize("step", container_tour.STEPS, ids=lambda step: str(step.name))
+@pytest.mark.parametrize("step", STEPS, ids=lambda step: str(step.name))
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 
@@ -63,7 +53,7 @@ def test_a_container_without_its_image_keeps_the_previous_one(ready: Tour) -> No
 
 def test_a_port_that_is_in_use_is_reported(ready: Tour) -> None:
     declare(ready, WEB)
-    taken = WEB.replace(str(PORTS[DECLARED]), str(PORTS[container_tour.IMPORTED]))
+    taken = WEB.replace(str(PORTS[DECLARED]), str(PORTS[IMPORTED]))
     declare(ready, taken)
     web = containers(ready)["web"]
     assert (web["state"], web["ports"]) == ("running", [f"{PORTS[DECLARED]}:80"])

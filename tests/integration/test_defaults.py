@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from proa.lab.tours import tour
+from proa.lab.tours import actions
 from proa.lab.tours.tour import Tour
 from support.nspawn import started
 
@@ -48,16 +48,16 @@ def stage(site, release, tmp_path_factory):
     with started(site, release, tmp_path_factory.mktemp("defaults") / "web") as (guest, remote):
         stage = Tour(site, site, machine=guest, shell=remote)
         stage.run(f"sudo sh -ec {shlex.quote(SETTINGS)}")
-        remote.run("docker import - hello", stdin=tour.container_image(stage))
+        remote.run("docker import - hello", stdin=actions.container_image(stage))
         options = "--restart=unless-stopped --stop-signal=KILL --publish=8080:80"
         stage.run(f"docker run --detach {options} hello busybox httpd -f -h /www")
-        tour.reboot_into(stage, "1.0.0")
+        actions.reboot_into(stage, "1.0.0")
         yield stage
 
 
 def test_a_container_with_a_restart_policy_starts_at_boot(stage):
     page = "curl --silent --retry 60 --retry-delay 1 --retry-all-errors 127.0.0.1:8080"
-    assert stage.run(page) == tour.PAGE
+    assert stage.run(page) == actions.PAGE
 
 
 @pytest.mark.parametrize(

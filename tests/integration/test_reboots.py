@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
 
 import pytest
 
-from proa import paths
 from proa.lab.machines.cluster import Cluster
-from proa.lab.tours import reboots as reboot_tour
-from proa.lab.tours import tour
+from proa.lab.tours import reboots
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour
 from support import nspawn, steps
@@ -19,19 +16,6 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 STATUS = "proactl reboot status"
 NOBODY = "no machine is rebooting"
-
-
-@pytest.fixture(scope="module")
-def stage() -> Iterator[Tour]:
-    with tour.stage(paths.cache_dir(), keep=False) as new_tour:
-        yield new_tour
-
-
-@pytest.fixture
-def machines(stage: Tour) -> Cluster:
-    if stage.cluster is None or stage.failed:
-        pytest.skip("needs the cluster of the tour")
-    return stage.cluster
 
 
 def boot_id(machines: Cluster, name: str) -> str:
@@ -43,14 +27,14 @@ def wait_for_reboot(machines: Cluster, name: str, before: str) -> None:
     wait_for(machines, name, "rebooted", command)
 
 
-@pytest.mark.parametrize("step", reboot_tour.CLUSTER_STEPS, ids=lambda step: str(step.name))
+@pytest.mark.parametrize("step", reboots.CLUSTER_STEPS, ids=lambda step: str(step.name))
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 
 
 def test_a_failed_version_is_unstaged_until_the_operator_resumes(machines: Cluster) -> None:
     failed = machines.run("web-1", STATUS).partition("has failed on ")[2].partition(":")[0]
-    name = next(name for name in reboot_tour.NAMES if name != failed)
+    name = next(name for name in reboots.NAMES if name != failed)
     status = wait_for(machines, name, "Blocked   1.2.0 has failed", "sudo proactl status")
     assert "Staged" not in status
     assert "`proactl reboot resume --group alpha`" in status
@@ -64,13 +48,13 @@ def test_a_failed_version_is_unstaged_until_the_operator_resumes(machines: Clust
 
 
 def test_a_version_that_is_no_longer_offered_does_not_start(machines: Cluster) -> None:
-    before = {name: boot_id(machines, name) for name in reboot_tour.NAMES}
+    before = {name: boot_id(machines, name) for name in reboots.NAMES}
     machines.site.proa("channel", "set", "alpha", "1.1.0")
     machines.run("web-1", "sudo proactl reboot resume")
-    for name in reboot_tour.NAMES:
+    for name in reboots.NAMES:
         wait_for(machines, name, '"staged": null', "sudo proactl status --json", 120)
     wait_for(machines, "web-1", NOBODY, STATUS)
-    assert {name: boot_id(machines, name) for name in reboot_tour.NAMES} == before
+    assert {name: boot_id(machines, name) for name in reboots.NAMES} == before
 
 
 def test_a_machine_waits_for_one_that_does_not_return(machines: Cluster) -> None:
@@ -127,7 +111,7 @@ def test_a_member_of_etcd_stays_while_another_one_is_down(machines: Cluster) -> 
 
 
 def test_the_operator_reboots_a_group(machines: Cluster) -> None:
-    before = {name: boot_id(machines, name) for name in reboot_tour.NAMES}
+    before = {name: boot_id(machines, name) for name in reboots.NAMES}
     limited = machines.run("web-1", "sudo proactl reboot limit 40% --group alpha")
     assert limited == "40% of the machines of alpha may reboot at a time"
     machines.run("web-1", "sudo proactl reboot --group alpha")

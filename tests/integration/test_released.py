@@ -20,7 +20,7 @@ from proa import paths
 from proa.lab import process, releases, up
 from proa.lab.machines import cluster, machine
 from proa.lab.site import Site
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Tour
 from support import owner, released
@@ -106,9 +106,9 @@ class Installation:
 
     def reboot_into(self, version):
         """Reboot, and return what the owner sees."""
-        tour.reboot_into(self.stage, version)
+        actions.reboot_into(self.stage, version)
         self.version = version
-        self.stage.run(tour.STOP_TIMER)
+        self.stage.run(actions.STOP_TIMER)
         return {command: self.stage.run(command) for command in owner.PROBES}
 
 
@@ -154,7 +154,7 @@ def install(web: Installation, image: Path):
     stage.run(f"echo {link} | sudo tee /etc/tmpfiles.d/lab.conf")
     script = owner.EARLY_SETUP.get(web.old.commit, "") + owner.SETUP
     stage.shell.run(
-        f"sudo sh -ec {shlex.quote(script)}", stdin=tour.container_image(stage), timeout=300
+        f"sudo sh -ec {shlex.quote(script)}", stdin=actions.container_image(stage), timeout=300
     )
 
 

@@ -23,7 +23,7 @@ from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Firmware
 from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.site import Site
-from proa.lab.tours import tour
+from proa.lab.tours import actions
 
 pytestmark = pytest.mark.machine
 
@@ -127,7 +127,7 @@ def booted(site: Site, release: Path, tmp_path_factory: pytest.TempPathFactory) 
         version=json.loads((release / "manifest.json").read_text())["version"],
         firmware=Firmware.UEFI,
         accelerator=accelerator.choose(emulator, release / "vmlinuz", site.cache),
-        memory_mib=tour.MEMORY_MIB,
+        memory_mib=actions.MEMORY_MIB,
         ssh_port=machine.free_port(),
         application_port=machine.free_port(),
         server_port=1,

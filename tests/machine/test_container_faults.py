@@ -13,8 +13,8 @@ from proa import paths
 from proa.lab import up
 from proa.lab.machines.emulator import Emulator
 from proa.lab.services import lxc
-from proa.lab.tours import containers as container_tour
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
+from proa.lab.tours.containers import start, with_docker
 from proa.lab.tours.tour import Tour
 from support import registry
 from support.containers import WEB, containers, declare
@@ -29,15 +29,15 @@ pytestmark = [
 def ready() -> Iterator[Tour]:
     """Start a machine that has the images of the tour."""
     with tour.stage(paths.cache_dir(), keep=False) as stage:
-        container_tour.start(stage)
-        container_tour.with_docker(stage)
+        start(stage)
+        with_docker(stage)
         yield stage
 
 
 def serve_images(stage: Tour) -> None:
     """Start a registry on the machine."""
     _, remote = stage.current()
-    remote.run("cat > layer.tar", stdin=tour.container_image(stage))
+    remote.run("cat > layer.tar", stdin=actions.container_image(stage))
     remote.run("cat > registry.py", stdin=Path(registry.__file__).read_bytes())
     run = "systemd-run --quiet --unit=registry --working-directory=/home/core"
     stage.run(f"sudo {run} python3 registry.py layer.tar")
@@ -86,7 +86,7 @@ def test_a_reboot_lets_containers_finish(ready: Tour) -> None:
     wait = "trap 'echo finished > /data/end; exit' TERM; while :; do busybox sleep 0.1; done"
     run = "sudo docker run --detach --name db --volume /srv:/data hello /bin/busybox sh -c"
     ready.run(f"{run} {json.dumps(wait)}")
-    tour.reboot_into(ready, "1.0.0")
+    actions.reboot_into(ready, "1.0.0")
     assert ready.run("cat /srv/end") == "finished"
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from proa import paths
 from proa.lab.machines.qemu import Firmware
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
 
 pytestmark = pytest.mark.machine
@@ -31,10 +31,10 @@ proa:
 @pytest.fixture(scope="module")
 def stage() -> Iterator[Tour]:
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
-        tour.build_first(stage)
-        tour.boot_new(stage, "web-1", Firmware.UEFI)
+        actions.build_first(stage)
+        actions.boot_new(stage, "web-1", Firmware.UEFI)
         _, remote = stage.current()
-        remote.run("sudo docker import - hello", stdin=tour.container_image(stage), timeout=600)
+        remote.run("sudo docker import - hello", stdin=actions.container_image(stage), timeout=600)
         remote.run("cat > web.yaml", stdin=CONFIG.encode())
         stage.run("sudo proactl config apply web.yaml")
         stage.run("sudo systemctl start proa-containers", timeout=600)

@@ -8,8 +8,7 @@ import pytest
 from proa import paths
 from proa.lab import releases
 from proa.lab.machines import node, nspawn
-from proa.lab.tours import cluster as cluster_tour
-from proa.lab.tours import tour
+from proa.lab.tours import cluster, tour
 from proa.lab.tours.cluster import NAMES
 
 pytestmark = [pytest.mark.machine, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
@@ -37,12 +36,12 @@ def machines(release):
         releases.make_keys(stage.site)
         stage.site.release("1.0.0").parent.mkdir(parents=True, exist_ok=True)
         stage.site.release("1.0.0").symlink_to(release)
-        cluster_tour.start(stage, NAMES, GREET_ROUTER)
+        cluster.start(stage, NAMES, GREET_ROUTER)
         yield stage.cluster
 
 
 def wait_for(machines, name, text, command="proactl cluster status"):
-    return cluster_tour.wait_for(machines, name, text, command, seconds=120)
+    return cluster.wait_for(machines, name, text, command, seconds=120)
 
 
 def stop(machines, name):

@@ -10,7 +10,7 @@ from proa import paths
 from proa.lab import releases, site, up
 from proa.lab.machines import machine
 from proa.lab.machines.qemu import Firmware
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
 
 pytestmark = pytest.mark.machine
@@ -32,20 +32,20 @@ def stage() -> Iterator[Tour]:
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         releases.make_keys(stage.site)
         for version, extensions in (("1.0.0", [EXTENSION]), ("1.1.0", [EXTENSION]), ("1.2.0", [])):
-            releases.provide(stage.site, version, print, tour.recipe(version), extensions)
+            releases.provide(stage.site, version, print, actions.recipe(version), extensions)
             deltas = 1 if version == "1.1.0" else 0
             up.publish(stage.site, version, channel=None, deltas=deltas)
         stage.site.proa("channel", "set", up.CHANNEL, "1.0.0")
         stage.server_port = site.server_port()
         log = stage.site.home / "server.log"
         stage.server = stage.site.serve(port=stage.server_port, log=log, die_with_parent=True)
-        tour.boot_new(stage, "web-1", Firmware.UEFI)
+        actions.boot_new(stage, "web-1", Firmware.UEFI)
         yield stage
 
 
 def test_a_package_of_a_cloud_config_enables_its_extension(stage: Tour) -> None:
     _, remote = stage.current()
-    remote.run("sudo docker import - hello", stdin=tour.container_image(stage), timeout=300)
+    remote.run("sudo docker import - hello", stdin=actions.container_image(stage), timeout=300)
     remote.run("cat > web.yaml", stdin=CONFIG.encode())
     assert "cannot be installed" not in stage.run("sudo proactl config apply web.yaml")
     stage.run("sudo systemctl start proa-extension-download proa-containers", timeout=600)
@@ -58,7 +58,7 @@ def test_it_changes_together_with_the_system(stage: Tour) -> None:
     guest, remote = stage.current()
     before, started = machine.boot_id(remote), stage.run(STARTED)
     stage.site.proa("channel", "set", up.CHANNEL, "1.1.0")
-    tour.allow_quiet_updates(remote)
+    actions.allow_quiet_updates(remote)
     stage.run("sudo systemctl start proa-update", timeout=1800)
     up.wait_for_health_check(guest, remote, version="1.1.0")
     assert (machine.boot_id(remote), stage.run(STARTED)) == (before, started)
@@ -67,7 +67,7 @@ def test_it_changes_together_with_the_system(stage: Tour) -> None:
     assert "Docker Compose version" in stage.run("docker compose version")
 
     stage.run("sudo proactl rollback")
-    tour.reboot_into(stage, "1.0.0")
+    actions.reboot_into(stage, "1.0.0")
     assert stage.run(VERSION) == "VERSION_ID=1.0.0"
 
 

@@ -11,7 +11,7 @@ import pytest
 from proa import paths
 from proa.lab import releases, site
 from proa.lab.machines import cluster
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
 from proa.machine.cluster import upgrade
 
@@ -26,7 +26,7 @@ READINESS = "sudo python3 -I -m proa.machine.cluster.readiness"
 def machines():
     with tour.stage(paths.cache_dir(), keep=False) as stage:
         releases.make_keys(stage.site)
-        tour.build(stage, "1.0.0")
+        actions.build(stage, "1.0.0")
         port, log = site.server_port(), stage.site.home / "server.log"
         stage.server = stage.site.serve(port=port, log=log, die_with_parent=True)
         config = stage.site.proa("cluster", "new", "--size=1", f"--url=http://10.0.2.2:{port}")

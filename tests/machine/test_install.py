@@ -8,9 +8,7 @@ from collections.abc import Sequence
 import pytest
 
 from proa import paths
-from proa.lab.tours import install as install_tour
-from proa.lab.tours import takeover as takeover_tour
-from proa.lab.tours import tour
+from proa.lab.tours import install, takeover, tour
 from proa.lab.tours.tour import Step
 from support import steps
 
@@ -21,7 +19,7 @@ pytestmark = [
 
 
 @pytest.mark.parametrize(
-    "chosen", [install_tour.STEPS, takeover_tour.STEPS], ids=["empty machine", "Debian server"]
+    "chosen", [install.STEPS, takeover.STEPS], ids=["empty machine", "Debian server"]
 )
 def test_tour(chosen: Sequence[Step]) -> None:
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:

@@ -32,7 +32,7 @@ from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Firmware
 from proa.lab.machines.shell import Shell, ShellError
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
 
 pytestmark = pytest.mark.machine
@@ -197,7 +197,7 @@ class Bench:
 
     def start_quietly(self) -> None:
         """Begin to start 1.1.0, which is staged, without a reboot."""
-        tour.allow_quiet_updates(self.shell)
+        actions.allow_quiet_updates(self.shell)
         self.shell.run("sudo systemctl start --no-block proa-reboot.service")
 
     def restore_staged(self) -> None:
@@ -232,8 +232,8 @@ def published() -> Iterator[Tour]:
                 port=served.server_port, log=log, die_with_parent=True
             )
         else:
-            tour.build_first(served)
-            tour.build_second(served)
+            actions.build_first(served)
+            actions.build_second(served)
         assert served.server is not None
         stack.callback(process.stop, served.server)
         yield served
@@ -253,7 +253,7 @@ def bench(published: Tour) -> Iterator[Bench]:
         version=OLD,
         firmware=Firmware.UEFI,
         accelerator=accelerator.choose(emulator, release / "vmlinuz", test_site.cache),
-        memory_mib=tour.MEMORY_MIB,
+        memory_mib=actions.MEMORY_MIB,
         ssh_port=machine.free_port(),
         application_port=machine.free_port(),
         server_port=published.server_port,

@@ -16,7 +16,7 @@ from proa import paths
 from proa.lab import releases, site, up
 from proa.lab.machines import machine
 from proa.lab.machines.qemu import Firmware
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
 
 pytestmark = pytest.mark.machine
@@ -106,7 +106,7 @@ def published() -> Iterator[Tour]:
 def stage(published: Tour, request: pytest.FixtureRequest) -> Iterator[Tour]:
     """Start a machine with a database in a container, which a systemd unit runs."""
     published.site.proa("channel", "set", up.CHANNEL, OLD)
-    tour.boot_new(published, request.param.value, request.param)
+    actions.boot_new(published, request.param.value, request.param)
     guest, remote = published.current()
     remote.run(IMAGE, timeout=600)
     remote.run("sudo tee /etc/systemd/system/database.service", stdin=UNIT.encode())
@@ -126,8 +126,8 @@ def test_a_busy_database_loses_nothing(stage: Tour) -> None:
 
     writer.start()
     stage.site.proa("channel", "set", up.CHANNEL, NEW)
-    tour.allow_quiet_updates(remote)
-    stage.run(f"{tour.STOP_TIMER} sudo systemctl start proa-update", timeout=1800)
+    actions.allow_quiet_updates(remote)
+    stage.run(f"{actions.STOP_TIMER} sudo systemctl start proa-update", timeout=1800)
     up.wait_for_health_check(guest, remote, version=NEW)
     writer.ended.set()
     writer.join()
@@ -142,5 +142,5 @@ def test_a_busy_database_loses_nothing(stage: Tour) -> None:
     assert writer.stored() >= writer.accepted
     assert stage.status()["condition"] == "committed"
 
-    tour.reboot_into(stage, NEW)
+    actions.reboot_into(stage, NEW)
     assert writer.stored() >= writer.accepted

@@ -5,7 +5,7 @@ import itertools
 import pytest
 
 from proa import paths
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour, updates
 from support import nspawn, steps
 
 pytestmark = pytest.mark.machine
@@ -37,12 +37,12 @@ def starts(stage):
 def updated():
     """Return a machine after a quiet update, and the containers that have restarted."""
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
-        for step in tour.STEPS:
+        for step in updates.STEPS:
             if step.name in STEPS:
                 steps.check(stage, step)
         stage.current()[1].run("sudo sh -e", stdin=WORKLOAD.encode(), timeout=600)
         before = starts(stage)
-        print(*tour.update_quietly(stage), sep="\n")
+        print(*actions.update_quietly(stage), sep="\n")
         print(stage.run("sudo journalctl -u 'proa-quiet*' -u systemd-networkd"))
         yield stage, {name for name, time in starts(stage).items() if time != before[name]}
 

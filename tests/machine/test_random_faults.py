@@ -18,7 +18,7 @@ from proa import paths
 from proa.lab import releases, site, up
 from proa.lab.machines import cluster
 from proa.lab.machines.shell import ShellError
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
 from support import faults
 from support.faults import GROUP, KEEP
@@ -69,7 +69,7 @@ def fleet():
     with tour.stage(paths.cache_dir(), keep=False) as stage:
         releases.make_keys(stage.site)
         for version in (FIRST, GOOD, BAD, LAST):
-            tour.build(stage, version)
+            actions.build(stage, version)
             up.publish(stage.site, version, GROUP if version == FIRST else None, deltas=3)
         port, log = site.server_port(), stage.site.home / "server.log"
         stage.server = stage.site.serve(port=port, log=log, die_with_parent=True)

@@ -10,7 +10,7 @@ from proa.lab.machines import accelerator, machine, shell
 from proa.lab.machines.configdrive import cloud_config
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Firmware
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from support import released
 
 pytestmark = pytest.mark.machine
@@ -38,7 +38,7 @@ def stage(commit, release):
             version=released.VERSION,
             firmware=Firmware.UEFI,
             accelerator=accelerator.choose(emulator, old / "vmlinuz", site.cache),
-            memory_mib=tour.MEMORY_MIB,
+            memory_mib=actions.MEMORY_MIB,
             ssh_port=machine.free_port(),
             application_port=machine.free_port(),
             server_port=port,
@@ -51,7 +51,7 @@ def stage(commit, release):
         )
         stage.shell = stage.machine.shell(site.ssh_key)
         stage.machine.start(emulator, die_with_parent=True)
-        tour.wait_for_commit(stage, released.VERSION, "")
+        actions.wait_for_commit(stage, released.VERSION, "")
         yield stage
 
 
@@ -62,13 +62,13 @@ def test_the_kernel_keeps_its_defaults_and_gets_the_settings_of_the_owner(stage,
     stage.run(r"printf 'loop\nip_tables\n' | sudo tee --append /etc/modules")
     settings = "vm.max_map_count = 2000000\nkernel.dmesg_restrict = 0\nkernel.pid_max = 99999"
     stage.run(f"echo '{settings}' | sudo tee /etc/sysctl.d/10-owner.conf")
-    tour.run_update(stage)
+    actions.run_update(stage)
     if commit == released.COMMITS[0]:
-        tour.reboot(stage)
+        actions.reboot(stage)
     else:
-        tour.allow_quiet_updates(stage.shell)
+        actions.allow_quiet_updates(stage.shell)
         stage.run("sudo systemctl start --no-block proa-reboot")
-    tour.wait_for_commit(stage, "1.0.0", "")
+    actions.wait_for_commit(stage, "1.0.0", "")
     print(stage.run("sudo proactl status; journalctl -u proa-defaults -u systemd-networkd"))
     assert stage.run(KERNEL) == before
     assert stage.run("sysctl vm.max_map_count kernel.dmesg_restrict kernel.pid_max") == settings

@@ -7,7 +7,7 @@ from proa.lab import up
 from proa.lab.machines import machine
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Firmware
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 
 pytestmark = pytest.mark.machine
 
@@ -15,19 +15,19 @@ pytestmark = pytest.mark.machine
 @pytest.mark.parametrize("firmware", [Firmware.UEFI, Firmware.BIOS])
 def test_only_a_reboot_starts_a_staged_version(firmware):
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
-        tour.build_first(stage)
-        tour.build(stage, "1.1.0")
+        actions.build_first(stage)
+        actions.build(stage, "1.1.0")
         up.publish(stage.site, "1.1.0", deltas=0)
-        tour.boot_new(stage, "web-1", firmware)
-        tour.run_update(stage)
+        actions.boot_new(stage, "web-1", firmware)
+        actions.run_update(stage)
         boot = machine.boot_id(stage.shell)
         stage.shell.close()
         stage.machine.cut_power()
         stage.machine.start(Emulator.from_cache(stage.site.cache, print), die_with_parent=True)
-        assert tour.wait_for_commit(stage, "1.0.0", boot)["staged"]["version"] == "1.1.0"
+        assert actions.wait_for_commit(stage, "1.0.0", boot)["staged"]["version"] == "1.1.0"
         # After a minute without use, /boot is not mounted.
-        stage.run(f"{tour.STOP_TIMER} sudo systemctl stop proa-trial.service boot.mount")
-        up.wait_for_health_check(*stage.current(), not_boot=tour.reboot(stage))
+        stage.run(f"{actions.STOP_TIMER} sudo systemctl stop proa-trial.service boot.mount")
+        up.wait_for_health_check(*stage.current(), not_boot=actions.reboot(stage))
         print(stage.run("sudo journalctl -u proa-staged -u proa-health"))
         assert stage.status()["verdict"]["verdict"] == "good"
         assert "ordering cycle" not in stage.run("sudo journalctl _PID=1")

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab.tours import tour
+from proa.lab.tours import tour, updates
 from proa.lab.tours.tour import Step, Tour
 from support import steps
 
@@ -20,6 +20,8 @@ def stage() -> Iterator[Tour]:
         yield new_tour
 
 
-@pytest.mark.parametrize("step", [*tour.STEPS, *tour.BIOS_STEPS], ids=lambda step: str(step.name))
+@pytest.mark.parametrize(
+    "step", [*updates.STEPS, *updates.BIOS_STEPS], ids=lambda step: str(step.name)
+)
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)

@@ -9,7 +9,7 @@ import pytest
 from proa import paths
 from proa.lab import up
 from proa.lab.machines import machine
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour, updates
 from proa.lab.tours.tour import Step, Tour
 from support import steps
 
@@ -25,14 +25,14 @@ def stage() -> Iterator[Tour]:
 
 
 @pytest.mark.parametrize(
-    "step", [step for step in tour.STEPS if step.name in STEPS], ids=lambda step: str(step.name)
+    "step", [step for step in updates.STEPS if step.name in STEPS], ids=lambda step: str(step.name)
 )
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 
 
 def test_an_update_does_not_stop_containers(stage: Tour) -> None:
-    print(*tour.update_quietly(stage), sep="\n")
+    print(*actions.update_quietly(stage), sep="\n")
 
 
 def test_a_reboot_during_the_trial_is_no_failure(stage: Tour) -> None:
@@ -40,7 +40,7 @@ def test_a_reboot_during_the_trial_is_no_failure(stage: Tour) -> None:
     guest, remote = stage.current()
     check = "/etc/proa/health.d/slow"
     remote.run(f"sudo install -D -m 755 /dev/stdin {check}", stdin=b"#!/bin/sh\nsleep 50\n")
-    before = tour.reboot(stage)
+    before = actions.reboot(stage)
     guest.wait_until(
         remote,
         lambda shell: machine.boot_id(shell) != before or None,
@@ -48,12 +48,12 @@ def test_a_reboot_during_the_trial_is_no_failure(stage: Tour) -> None:
         timeout=up.BOOT_TIMEOUT,
     )
     stage.run(f"sudo rm {check}")
-    tour.reboot_into(stage, "1.1.0")
+    actions.reboot_into(stage, "1.1.0")
     log = stage.run("sudo journalctl --no-pager -o cat -b -1 -u proa-trial.service")
     assert "this boot does not count as a try" in log
 
 
 def test_a_command_starts_the_other_version(stage: Tour) -> None:
-    stage.run(tour.STOP_TIMER)
+    stage.run(actions.STOP_TIMER)
     stage.run("sudo proactl rollback", timeout=1800)
-    tour.reboot_into(stage, "1.0.0")
+    actions.reboot_into(stage, "1.0.0")

@@ -12,7 +12,7 @@ from proa.lab import releases, site, up
 from proa.lab.machines import machine
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Firmware
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour
 from proa.wire import health
 
 pytestmark = pytest.mark.machine
@@ -66,13 +66,13 @@ def used():
     with tour.stage(paths.cache_dir(), keep=False) as stage:
         releases.make_keys(stage.site)
         for version in ("1.0.0", "1.1.0"):
-            tour.build(stage, version)
+            actions.build(stage, version)
             up.publish(stage.site, version, deltas=0)
         stage.server_port, log = site.server_port(), stage.site.home / "server.log"
         stage.server = stage.site.serve(port=stage.server_port, log=log, die_with_parent=True)
-        tour.boot_new(stage, "web-1", Firmware.BIOS)
-        stage.run(tour.STOP_TIMER)
-        tour.container(stage)
+        actions.boot_new(stage, "web-1", Firmware.BIOS)
+        stage.run(actions.STOP_TIMER)
+        actions.container(stage)
         stage.shell.run("sudo sh -e", stdin=WORKLOAD.encode(), timeout=300)
         yield stage
 
@@ -84,7 +84,7 @@ def _log(used):
 
 
 def update(used, *options):
-    used.run(f"{tour.STOP_TIMER} sudo proactl update {' '.join(options)}")
+    used.run(f"{actions.STOP_TIMER} sudo proactl update {' '.join(options)}")
     assert used.status()["staged"]["version"] == "1.1.0"
 
 
@@ -99,13 +99,13 @@ def test_a_power_cut_does_not_start_a_staged_version(used):
     used.shell.close()
     used.machine.cut_power()
     used.machine.start(Emulator.from_cache(used.site.cache, print), die_with_parent=True)
-    assert tour.wait_for_commit(used, "1.0.0", before)["staged"]["version"] == "1.1.0"
+    assert actions.wait_for_commit(used, "1.0.0", before)["staged"]["version"] == "1.1.0"
 
 
 def test_a_reboot_does_not_start_a_version_that_is_no_longer_offered(used):
-    used.run(tour.STOP_TIMER)
+    used.run(actions.STOP_TIMER)
     used.site.proa("channel", "set", "alpha", "1.0.0")
-    assert tour.reboot_into(used, "1.0.0")["staged"] is None
+    assert actions.reboot_into(used, "1.0.0")["staged"] is None
     assert used.server_record()["status_text"] == "up to date"
     used.site.proa("channel", "set", "alpha", "1.1.0")
 
@@ -114,7 +114,7 @@ def test_each_kind_of_workload_counts_against_the_version_that_breaks_it(used):
     used.run("echo 1.1.0 | sudo tee /srv/broken; sudo rm /srv/done; sudo systemctl restart job")
     update(used)
     used.run("until sudo docker ps | grep -q '(healthy).*database'; do sleep 1; done")
-    tour.reboot(used)
+    actions.reboot(used)
 
     def compared(shell):
         text = shell.run("sudo cat /var/lib/proa/update/state.json", timeout=10)
@@ -125,7 +125,7 @@ def test_each_kind_of_workload_counts_against_the_version_that_breaks_it(used):
     judged = health.judge(health.load(state["before"]), health.load(state["after"]))
     assert set(judged.worse) == BREAKABLE
     assert set(judged.already) == {"container looping", "unit backup.service"}
-    assert "1.1.0" in tour.wait_for_commit(used, "1.0.0", "")["failed"]
+    assert "1.1.0" in actions.wait_for_commit(used, "1.0.0", "")["failed"]
     assert reported(used)["verdict"] == "bad"
 
 
@@ -135,16 +135,16 @@ def test_a_problem_that_remains_after_the_rollback_is_inconclusive(used):
     used.shell.run("sudo install /dev/stdin /etc/proa/health.d/registry", stdin=check)
     used.run("sudo touch /run/registry")
     update(used, "--force")
-    status = tour.reboot_into(used, "1.0.0")
+    status = actions.reboot_into(used, "1.0.0")
     assert (status["failed"], list(status["inconclusive"])) == ({}, ["1.1.0"])
     assert reported(used)["verdict"] == "inconclusive"
-    assert "is tried again later" in tour.run_update(used)[-1]
+    assert "is tried again later" in actions.run_update(used)[-1]
 
 
 def test_the_version_is_committed_when_that_problem_has_ended(used):
     used.run("sudo rm /etc/proa/health.d/registry")
-    assert "1.1.0 is staged" in tour.run_update(used)[-1]
-    status = tour.reboot_into(used, "1.1.0")
+    assert "1.1.0 is staged" in actions.run_update(used)[-1]
+    status = actions.reboot_into(used, "1.1.0")
     assert status["inconclusive"] == {}
     assert "(healthy)" in used.run("sudo docker ps --filter name=database")
     assert "unit backup.service failed" in reported(used)["sentence"]

@@ -7,13 +7,11 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from proa.lab import up
-from proa.lab.machines import machine, nspawn, shell
+from proa.lab.machines import nspawn, shell
 from proa.lab.machines.cluster import Cluster
 from proa.lab.machines.configdrive import cloud_config
 from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Record
 from proa.lab.machines.nspawn import Machine
-from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.machines.shell import Shell
 from proa.lab.site import Site
 
@@ -33,20 +31,15 @@ def started(site: Site, release: Path, directory: Path) -> Iterator[tuple[Machin
     """Start a machine that runs ``release``; remove it afterwards."""
     emulator = Emulator.from_cache(site.cache, print)
     key = shell.make_key(site.ssh_key)
-    record = Record(
-        name="web",
-        version="1.0.0",
-        firmware=Firmware.BIOS,
-        accelerator=Accelerator.NSPAWN,
-        memory_mib=512,
-        ssh_port=machine.free_port(),
-        application_port=machine.free_port(),
-        server_port=1,
-    )
     user_data = cloud_config(hostname="web", ssh_keys=[key], update_conf=up.update_conf(1))
     disk = release / "disk.raw"
     guest = nspawn.create(
-        directory, record, emulator, disk=disk, ssh_keys=[key], user_data=user_data
+        directory,
+        nspawn.new_record("web"),
+        emulator,
+        disk=disk,
+        ssh_keys=[key],
+        user_data=user_data,
     )
     try:
         with guest.shell(site.ssh_key) as remote:

@@ -10,13 +10,7 @@ from collections.abc import Mapping, Sequence
 
 from proa import paths
 from proa.cli import progress
-from proa.lab.tours import cluster as cluster_tour
-from proa.lab.tours import containers as container_tour
-from proa.lab.tours import health as health_tour
-from proa.lab.tours import install as install_tour
-from proa.lab.tours import reboots as reboot_tour
-from proa.lab.tours import takeover as takeover_tour
-from proa.lab.tours import tour
+from proa.lab.tours import cluster, containers, health, install, reboots, takeover, tour, updates
 from proa.wire.errors import UserError
 
 EPILOG = """\
@@ -45,12 +39,12 @@ exit status: 0 every step succeeded; 1 a step failed, and the steps after it did
 
 
 TOPICS: Mapping[str, Sequence[tour.Step]] = {
-    "cluster": cluster_tour.STEPS,
-    "reboots": reboot_tour.STEPS,
-    "health": health_tour.STEPS,
-    "containers": container_tour.STEPS,
-    "install": install_tour.STEPS,
-    "takeover": takeover_tour.STEPS,
+    "cluster": cluster.STEPS,
+    "reboots": reboots.STEPS,
+    "health": health.STEPS,
+    "containers": containers.STEPS,
+    "install": install.STEPS,
+    "takeover": takeover.STEPS,
 }
 
 
@@ -69,7 +63,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     started = time.monotonic()
-    steps: Sequence[tour.Step] = (*tour.STEPS, *(tour.BIOS_STEPS if args.qemu else ()))
+    steps: Sequence[tour.Step] = (*updates.STEPS, *(updates.BIOS_STEPS if args.qemu else ()))
     if args.topic != "updates":
         if args.qemu:
             raise UserError(f"--qemu does not work with `proa tour {args.topic}`", code=2)

@@ -7,12 +7,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from proa.factory.debian import sdk
-from proa.lab.machines import machine, nspawn, shell
+from proa.lab.machines import nspawn, shell
 from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Record
 from proa.lab.machines.network import Network
 from proa.lab.machines.nspawn import Machine
-from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.machines.shell import Shell
 from proa.lab.site import Site
 
@@ -30,19 +28,9 @@ class Cluster:
 
     def add(self, name: str, user_data: str) -> None:
         """Create a machine."""
-        record = Record(
-            name=name,
-            version="1.0.0",
-            firmware=Firmware.BIOS,
-            accelerator=Accelerator.NSPAWN,
-            memory_mib=512,
-            ssh_port=machine.free_port(),
-            application_port=machine.free_port(),
-            server_port=1,
-        )
         guest = nspawn.create(
             self.site.machines / name,
-            record,
+            nspawn.new_record(name),
             self.emulator,
             disk=self.release / "disk.raw",
             ssh_keys=[shell.make_key(self.site.ssh_key)],

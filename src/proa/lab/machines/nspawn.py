@@ -93,6 +93,20 @@ class Machine(machine.Machine):
         """Do nothing: there is no firmware that could hang."""
 
 
+def new_record(name: str) -> Record:
+    """Return the record of a machine with free ports. Firmware and memory have no effect."""
+    return Record(
+        name=name,
+        version="1.0.0",
+        firmware=qemu.Firmware.BIOS,
+        accelerator=qemu.Accelerator.NSPAWN,
+        memory_mib=512,
+        ssh_port=machine.free_port(),
+        application_port=machine.free_port(),
+        server_port=1,
+    )
+
+
 def create(
     directory: Path,
     record: Record,

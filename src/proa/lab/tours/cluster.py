@@ -9,7 +9,8 @@ from proa.lab import releases, site
 from proa.lab.machines import cluster
 from proa.lab.machines.cluster import Cluster
 from proa.lab.machines.shell import ShellError
-from proa.lab.tours.tour import PAGE, Step, StepFailed, Tour, build, container_image
+from proa.lab.tours.actions import PAGE, build, container_image
+from proa.lab.tours.tour import Step, StepFailed, Tour
 
 _HTTPD = '["/bin/busybox", "httpd", "-f", "-h", "/www"]'
 NAMES = ("web-1", "web-2", "web-3")

@@ -8,8 +8,9 @@ from collections.abc import Mapping, Sequence
 
 from proa.lab import up
 from proa.lab.services import lxc
-from proa.lab.tours import tour
-from proa.lab.tours.tour import PAGE, Step, StepFailed, Tour, container_image
+from proa.lab.tours import actions
+from proa.lab.tours.actions import PAGE, container_image
+from proa.lab.tours.tour import Step, StepFailed, Tour
 
 # The four ways, and the ports of their web servers.
 UNIT, DECLARED, MACHINE, IMPORTED = "unit", "declared", "machine", "imported"
@@ -54,22 +55,22 @@ _RUN = (
 )
 
 
-def start(shared: Tour) -> list[str]:
-    return [*tour.build_first(shared), *tour.boot_first(shared)]
+def start(tour: Tour) -> list[str]:
+    return [*actions.build_first(tour), *actions.boot_first(tour)]
 
 
-def with_docker(shared: Tour) -> list[str]:
+def with_docker(tour: Tour) -> list[str]:
     """Run the application in a systemd unit like CoreOS's, and as a declared container."""
-    _, remote = shared.current()
-    remote.run("sudo docker import - hello", stdin=container_image(shared), timeout=300)
-    image = lxc.ensure(shared.site.cache, PAGE, shared.report)
+    _, remote = tour.current()
+    remote.run("sudo docker import - hello", stdin=container_image(tour), timeout=300)
+    image = lxc.ensure(tour.site.cache, PAGE, tour.report)
     remote.run("cat > rootfs.tar.xz", stdin=(image / lxc.ROOTFS).read_bytes())
-    _apply(shared, _CONFIG)
-    _wait(shared, UNIT, DECLARED)
+    _apply(tour, _CONFIG)
+    _wait(tour, UNIT, DECLARED)
     return ["$ cat web.yaml", *_indented(_CONFIG), f"$ {_APPLY}"]
 
 
-def from_lxc(shared: Tour) -> list[str]:
+def from_lxc(tour: Tour) -> list[str]:
     """Run an LXC image with systemd-nspawn, and with Docker."""
     commands = (
         _IMPORT,
@@ -79,53 +80,53 @@ def from_lxc(shared: Tour) -> list[str]:
         _RUN,
     )
     for command in commands:
-        shared.report(command)
-        shared.run(command)
-    _wait(shared, *PORTS)
-    shown = shared.run("sudo proactl containers")
+        tour.report(command)
+        tour.run(command)
+    _wait(tour, *PORTS)
+    shown = tour.run("sudo proactl containers")
     return [*(f"$ {c}" for c in commands), "$ sudo proactl containers", *_indented(shown)]
 
 
-def replace(shared: Tour) -> list[str]:
+def replace(tour: Tour) -> list[str]:
     """Change the declared container to one that does not work. The previous one runs again."""
     bad = _CONFIG.replace(f"command: {_HTTPD}", "command: sleep 1000\n      health_timeout: 5")
-    _apply(shared, bad)
-    _wait(shared, DECLARED)
-    shown = shared.run("sudo proactl containers")
+    _apply(tour, bad)
+    _wait(tour, DECLARED)
+    shown = tour.run("sudo proactl containers")
     if "failed: not healthy within 5 s" not in shown:
         raise StepFailed(f"the container should have failed:\n{shown}")
     return ["$ sudo proactl containers", *_indented(shown)]
 
 
-def update(shared: Tour) -> list[str]:
+def update(tour: Tour) -> list[str]:
     """Install another version of the system. All four containers run again after the reboot."""
-    evidence = tour.build(shared, "1.1.0")
-    up.publish(shared.site, "1.1.0")
-    shared.run("sudo systemctl start proa-update", timeout=1800)
-    status = tour.reboot_into(shared, "1.1.0")
-    _wait(shared, *PORTS)
-    found = json.loads(shared.run("sudo proactl containers --json"))
+    evidence = actions.build(tour, "1.1.0")
+    up.publish(tour.site, "1.1.0")
+    tour.run("sudo systemctl start proa-update", timeout=1800)
+    status = actions.reboot_into(tour, "1.1.0")
+    _wait(tour, *PORTS)
+    found = json.loads(tour.run("sudo proactl containers --json"))
     running = [one["name"] for one in found if one["state"] == "running"]
     if sorted(running) != sorted(PORTS):
         raise StepFailed(f"only these containers run: {running}")
     return [*evidence, f"{status['version']} is {status['condition']}; all four web servers answer"]
 
 
-def _apply(shared: Tour, config: str) -> None:
+def _apply(tour: Tour, config: str) -> None:
     """Apply a cloud-config, and wait until its containers are healthy or have failed."""
-    shared.current()[1].run("cat > web.yaml", stdin=config.encode())
-    shared.run(f"{_APPLY} && sudo systemctl start proa-containers")
+    tour.current()[1].run("cat > web.yaml", stdin=config.encode())
+    tour.run(f"{_APPLY} && sudo systemctl start proa-containers")
 
 
-def _wait(shared: Tour, *names: str) -> None:
+def _wait(tour: Tour, *names: str) -> None:
     """Wait until the web servers of these containers answer."""
-    address = shared.run("hostname -I").split()[0]
+    address = tour.run("hostname -I").split()[0]
     end = time.monotonic() + 120
     for name in names:
         command = f"curl --silent --max-time 5 http://{address}:{PORTS[name]}/"
-        while PAGE not in shared.run(command, check=False):
+        while PAGE not in tour.run(command, check=False):
             if time.monotonic() > end:
-                shown = shared.run("sudo proactl containers", check=False)
+                shown = tour.run("sudo proactl containers", check=False)
                 raise StepFailed(f"container {name} does not answer:\n{shown}")
             time.sleep(0.5)
 

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 
 from proa.lab import releases, up
 from proa.lab.machines.cluster import Cluster
-from proa.lab.tours import cluster as cluster_tour
-from proa.lab.tours import reboots as reboot_tour
+from proa.lab.tours import cluster, reboots
+from proa.lab.tours.actions import PAGE, build, container_image
 from proa.lab.tours.cluster import NAMES, wait_for
-from proa.lab.tours.tour import PAGE, Step, StepFailed, Tour, build, container_image
+from proa.lab.tours.tour import Step, StepFailed, Tour
 
 _SHOP = """\
 #cloud-config
@@ -40,7 +40,7 @@ def create(tour: Tour) -> list[str]:
     releases.make_keys(tour.site)
     evidence = build(tour, "1.0.0")
     up.publish(tour.site, "1.0.0")
-    cluster_tour.start(tour, NAMES, reboot_tour.SETTINGS)
+    cluster.start(tour, NAMES, reboots.SETTINGS)
     machines, image = tour.machines(), container_image(tour)
     tour.report("starting the shop")
     for name in NAMES:

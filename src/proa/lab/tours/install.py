@@ -15,15 +15,8 @@ from proa.lab.machines.configdrive import cloud_config
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST, Accelerator, Firmware, Hardware
-from proa.lab.tours.tour import (
-    Step,
-    StepFailed,
-    Tour,
-    build,
-    reboot_into,
-    run_update,
-    wait_for_commit,
-)
+from proa.lab.tours.actions import build, reboot_into, run_update, wait_for_commit
+from proa.lab.tours.tour import Step, StepFailed, Tour
 
 NAME = "metal-1"
 MEMORY_MIB = 1024

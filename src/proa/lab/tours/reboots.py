@@ -12,20 +12,18 @@ from proa.lab import releases, up
 from proa.lab.machines.cluster import Cluster
 from proa.lab.machines.qemu import Firmware
 from proa.lab.services import poller
-from proa.lab.tours import cluster as cluster_tour
-from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.tour import (
+from proa.lab.tours import cluster
+from proa.lab.tours.actions import (
     HEALTH_TIMEOUT,
     PAGE,
-    Step,
-    StepFailed,
-    Tour,
     boot_new,
     build,
     container,
     container_image,
     update_quietly,
 )
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.tour import Step, StepFailed, Tour
 
 NAMES = ("web-1", "web-2", "web-3", "web-4", "web-5")
 NEEDED = 4
@@ -45,7 +43,7 @@ def create(tour: Tour) -> list[str]:
     releases.make_keys(tour.site)
     evidence = build(tour, "1.0.0")
     up.publish(tour.site, "1.0.0")
-    _, status = cluster_tour.start(tour, NAMES, SETTINGS)
+    _, status = cluster.start(tour, NAMES, SETTINGS)
     return [*evidence, "$ proactl cluster status", *(f"  {line}" for line in status.splitlines())]
 
 

@@ -12,7 +12,8 @@ from proa.lab.machines import accelerator, configdrive, debian, machine, qemu, s
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Firmware, Hardware
-from proa.lab.tours.tour import Step, StepFailed, Tour, build
+from proa.lab.tours.actions import build
+from proa.lab.tours.tour import Step, StepFailed, Tour
 
 NAME = "web-1"
 MEMORY_MIB = 1024

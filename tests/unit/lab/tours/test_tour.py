@@ -10,14 +10,14 @@ import pytest
 from proa.lab.services import poller
 from proa.lab.services.poller import Answer
 from proa.lab.site import Site
-from proa.lab.tours import tour
+from proa.lab.tours import actions, tour, updates
 from proa.lab.tours.tour import Step, StepFailed, Tour
 from proa.wire.errors import UserError
 
 
 def test_each_release_of_the_tour_extends_proas_recipe() -> None:
-    for version, files in tour.RELEASES.items():
-        document = tomllib.loads(tour.recipe(version))
+    for version, files in actions.RELEASES.items():
+        document = tomllib.loads(actions.recipe(version))
         assert document["os"]["extends"] == "proa"
         added = {file["path"]: file["content"] for file in document.get("files", [])}
         assert added == files
@@ -26,7 +26,7 @@ def test_each_release_of_the_tour_extends_proas_recipe() -> None:
 def test_a_flipped_byte_is_restored(tmp_path: Path) -> None:
     path = tmp_path / "payload"
     path.write_bytes(bytes(1000))
-    with tour._one_byte_flipped(path):
+    with updates._one_byte_flipped(path):
         changed = path.read_bytes()
         assert len(changed) == 1000
         assert sum(byte != 0 for byte in changed) == 1
@@ -38,7 +38,7 @@ def test_a_replaced_directory_is_restored_even_after_an_error(tmp_path: Path) ->
     for directory in (own, other):
         directory.mkdir()
         (directory / "name").write_text(directory.name)
-    with pytest.raises(UserError), tour._in_place_of(own, other):
+    with pytest.raises(UserError), updates._in_place_of(own, other):
         assert (own / "name").read_text() == "other"
         raise UserError("stop")
     assert (own / "name").read_text() == "own"
@@ -67,7 +67,7 @@ def test_files_can_be_kept_after_the_tour(tmp_path: Path) -> None:
 
 
 def test_steps_have_unique_names() -> None:
-    names = [step.name for step in tour.STEPS]
+    names = [step.name for step in updates.STEPS]
     assert len(set(names)) == len(names)
 
 
@@ -93,4 +93,4 @@ def test_the_timers_command_is_read_from_the_output_of_systemctl() -> None:
         "{ path=/usr/bin/proactl ; argv[]=/usr/bin/proactl update --scheduled ; "
         "ignore_errors=no ; start_time=[n/a] ; pid=0 }"
     )
-    assert tour._argv(shown) == "/usr/bin/proactl update --scheduled"
+    assert updates._argv(shown) == "/usr/bin/proactl update --scheduled"
