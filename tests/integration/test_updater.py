@@ -64,7 +64,7 @@ def test_an_update_with_real_signatures_and_dm_verity_succeeds(
     assert world.proactl("update", "--check") == 0
     assert "1.1.0 is available" in output.readouterr().out
     assert world.untouched()
-    world.machine.users = ["anna"]
+    world.machine.log_in("anna")
     assert world.proactl("update", "--scheduled") == 0
     out = output.readouterr()
     assert "1.1.0 is staged; it starts in 2 min" in out.out

@@ -280,7 +280,7 @@ class Machine:
         self.on = False
         self.verity: Callable[[Sequence[str]], Completed] = self._fake_verity
         self.failed_units = ""
-        self.users: list[str] = []
+        self.sessions: list[dict[str, object]] = []
         self.inhibitors: list[list[str]] = []
         self.reboot_pending = False
         self.running = installed
@@ -354,6 +354,15 @@ class Machine:
         self.up += seconds
         (self.root / "proc/uptime").write_text(f"{self.up} 0\n")
 
+    def log_in(self, user: str, *, typing: bool = True) -> None:
+        """Start a session on another console."""
+        console = self.root / f"dev/tty{len(self.sessions) + 1}"
+        console.parent.mkdir(exist_ok=True)
+        console.touch()
+        login = console.stat()
+        os.utime(console, (login.st_ctime + (60 if typing else -1), login.st_ctime + 60))
+        self.sessions.append({"user": user, "uid": login.st_uid, "tty": console.name})
+
     def run(self, command: Sequence[str], _timeout: float) -> Completed:
         """Imitate the machine's programs."""
         self.commands.append(tuple(command))
@@ -362,7 +371,7 @@ class Machine:
         if command[0] == "systemd-analyze":
             return run_command(command, 60)
         if command[0] == "loginctl":
-            return Completed(0, json.dumps([{"user": user, "tty": "pts/0"} for user in self.users]))
+            return Completed(0, json.dumps(self.sessions))
         if command[0] == "busctl":
             return Completed(0, json.dumps({"data": [self.inhibitors]}))
         if command[-1] == UNIT:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import pwd
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass
@@ -24,6 +25,7 @@ STATUS = progress.REBOOT
 WARNED = "/run/proa/reboot-warned.json"
 """The users and programs that were warned, and at which uptime."""
 
+ON_TRIAL = "a configuration is on trial"
 _STARTS = "it starts"
 
 
@@ -42,17 +44,24 @@ class Reboot:
     group: bool = False
     forced: bool = False
 
+    @property
+    def waits_for_trial(self) -> bool:
+        """An operator may want to see whether the machine boots with a configuration on trial."""
+        return self.group or not self.by
+
 
 @dataclass(frozen=True)
 class Wait:
     """Why the machine does not reboot yet, and how many seconds to wait before asking again.
 
-    ``since`` is when the reason began, in seconds since 1970, or 0.
+    ``since`` is when the reason began, in seconds since 1970, or 0. ``local`` reasons are those of
+    :func:`obstacle`, which any command can check for itself.
     """
 
     reason: str
     seconds: float = 10.0
     since: float = 0
+    local: bool = False
 
 
 def find(system: System, config: Config) -> Reboot | None:
@@ -81,6 +90,9 @@ def describe(system: System, config: Config) -> str:
     wait = pending and obstacle(system, config, pending)
     if not wait:
         seen = read(system, STATUS)
+        overruled = seen.get("reason") == ON_TRIAL and pending and not pending.waits_for_trial
+        if seen.get("local") or overruled:  # the service has not noticed the change yet
+            seen = {}
         wait = Wait(str(seen.get("reason", "")), since=float(seen.get("since", 0)))
     if not wait.reason:
         return "the machine reboots now" if pending and pending.by else f"{_STARTS} now"
@@ -103,14 +115,15 @@ def obstacle(system: System, config: Config, reboot: Reboot) -> Wait | None:
     if reboot.by:
         return None
     if config.reboot_problem:
-        return Wait(config.reboot_problem, 60)
+        return Wait(config.reboot_problem, 60, local=True)
     if config.reboot_windows:
         opening = windows.opening(system, config.reboot_windows)
         if opening is None:
-            return Wait("its reboot window never opens", 60)
+            return Wait("its reboot window never opens", 60, local=True)
         if opening > system.now():
             when = time.strftime("%a %Y-%m-%d %H:%M", time.localtime(opening))
-            return Wait(f"its reboot window opens on {when}", min(opening - system.now(), 60))
+            seconds = min(opening - system.now(), 60)
+            return Wait(f"its reboot window opens on {when}", seconds, local=True)
     return _users(system, config)
 
 
@@ -129,7 +142,8 @@ def _users(system: System, config: Config) -> Wait | None:
     if left <= 0:
         return None
     reason = f"{_STARTS} in {_minutes(left)}; in use by {', '.join(sorted(found))}"
-    return Wait(reason, min(left, 10))
+    # Check often at first: the session that has started the update may end right away.
+    return Wait(reason, min(left, 1 + config.reboot_delay - left, 10), local=True)
 
 
 def _minutes(seconds: float) -> str:
@@ -139,24 +153,39 @@ def _minutes(seconds: float) -> str:
 def _logged_in(system: System) -> set[str]:
     """Return the users with a terminal. logind does not know the terminals of SSH sessions."""
     sessions = _parsed(system.run(["loginctl", "list-sessions", "--json=short"], 60).output) or []
-    return {session["user"] for session in sessions if session.get("tty")}.union(
-        _owner(path) for path in _terminals(system)
-    )
+    on_consoles = {session["user"] for session in sessions if _has_typed(system, session)}
+    return on_consoles.union(map(_user_name, _terminals(system).values()))
 
 
-def _owner(path: Path) -> str:
+def _has_typed(system: System, session: Mapping[str, Any]) -> bool:
+    """Return whether a session has had input on its terminal. An automatic login has had none."""
+    if not session.get("tty"):
+        return False
     try:
-        return path.owner()
+        terminal = system.path(f"/dev/{session['tty']}").stat()
+    except OSError:
+        return False
+    # A login and a logout change the terminal's owner, which sets ctime. Input sets only atime.
+    return terminal.st_uid == session["uid"] and terminal.st_atime > terminal.st_ctime
+
+
+def _user_name(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
     except KeyError:
-        return f"user {path.stat().st_uid}"
+        return f"user {uid}"
 
 
-def _terminals(system: System) -> list[Path]:
-    """Return the terminals of users. In a container, one of them is the console."""
+def _terminals(system: System) -> dict[Path, int]:
+    """Return the pseudo terminals with their owners, except for the console of a container."""
     console = system.path("/dev/console")
     used = console.stat().st_rdev if console.exists() else -1
-    found = sorted(system.path("/dev/pts").glob("[0-9]*"))
-    return [path for path in found if path.stat().st_rdev != used]
+    found = {}
+    for path in system.path("/dev/pts").glob("[0-9]*"):
+        with contextlib.suppress(FileNotFoundError):  # its session has just ended
+            if (terminal := path.stat()).st_rdev != used:
+                found[path] = terminal.st_uid
+    return found
 
 
 def _inhibitors(system: System) -> set[str]:
@@ -188,7 +217,7 @@ def show(system: System, wait: Wait | None) -> None:
     if wait is None:
         system.path(STATUS).unlink(missing_ok=True)
     else:
-        write(system, STATUS, {"reason": wait.reason, "since": wait.since})
+        write(system, STATUS, {"reason": wait.reason, "since": wait.since, "local": wait.local})
 
 
 def _parsed(text: str) -> Any:

@@ -92,11 +92,13 @@ class Service:
         self._system = system
         self._lock: Lock | None = None
         self._checked = 0.0
+        self._request = ""
         self._recorded: Condition = {}
         self._server_block: str | None = None
 
     async def step(self) -> Wait | None:
         """Take a step, and return what to wait for before the next one, or None at the end."""
+        self._request = self._system.text(gates.REQUEST)
         try:
             wait = await self._step(settings.read(self._system))
         except (EtcdError, FetchError) as error:
@@ -132,10 +134,9 @@ class Service:
         if progress.read(system).operation != "idle":
             await self._leave(config)
             return Wait("an update is being installed")
-        # An operator may want to see whether the machine boots with that configuration.
-        if system.path(MANIFEST).exists() and (pending.group or not pending.by):
+        if system.path(MANIFEST).exists() and pending.waits_for_trial:
             await self._leave(config)
-            return Wait("a configuration is on trial")
+            return Wait(gates.ON_TRIAL)
         if wait := await self._ask(config, pending):
             return wait
         await self._check_again(pending, 0)  # the version may have been withdrawn meanwhile
@@ -334,9 +335,11 @@ class Service:
         return self._lock
 
     async def wait(self, seconds: float) -> None:
-        """Wait until this machine may have its turn, for at most ``seconds``."""
+        """Wait until this machine may have its turn or gets a request, for at most ``seconds``."""
         if self._lock is None or self._permission() is None:
-            await asyncio.sleep(seconds)
+            while seconds > 0 and self._system.text(gates.REQUEST) == self._request:
+                await asyncio.sleep(min(seconds, 1))
+                seconds -= 1
             return
         try:
             await self._lock.wait(seconds)

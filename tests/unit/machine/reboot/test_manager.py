@@ -81,7 +81,7 @@ def test_a_machine_does_not_reboot_while_a_configuration_is_on_trial(machine):
 
 
 def test_users_and_programs_get_five_minutes(machine: Machine) -> None:
-    machine.users = ["anna"]
+    machine.log_in("anna")
     machine.inhibitors = [["shutdown:sleep", "backup", "Backup runs", "block"]]
     terminal = machine.root / "dev/pts/0"
     terminal.parent.mkdir()
@@ -93,7 +93,7 @@ def test_users_and_programs_get_five_minutes(machine: Machine) -> None:
     assert "A system update starts in 5 min" in warning
     machine.system().sleep(240)
     assert manager.pending(machine.system(), Config()).startswith("it starts in 1 min")
-    machine.users = ["anna", "bob"]  # who has just logged in
+    machine.log_in("bob")
     assert step(machine).startswith("it starts in 5 min")
     assert len(terminal.read_text()) == len(warning)  # it was written once more, from the start
     machine.system().sleep(299)
@@ -105,7 +105,7 @@ def test_users_and_programs_get_five_minutes(machine: Machine) -> None:
 
 
 def test_an_operator_does_not_wait_for_users_and_windows(machine: Machine) -> None:
-    machine.users = ["anna"]
+    machine.log_in("anna")
     config = configure(machine, REBOOT_STRATEGY="off", REBOOT_WINDOWS="2099-01-01 +1m")
     assert manager.schedule(machine.system(), config).startswith("run `reboot` to start it")
     assert not machine.reboot_pending
@@ -113,6 +113,40 @@ def test_an_operator_does_not_wait_for_users_and_windows(machine: Machine) -> No
     assert manager.request(machine.system(), config, "anna") == "the machine reboots now"
     step(machine)
     assert machine.restarting
+
+
+def test_sessions_that_nobody_works_in_do_not_delay_an_update(machine):
+    machine.log_in("core", typing=False)
+    machine.log_in("anna")
+    machine.sessions[-1]["uid"] += 1  # closing: the console has a new owner
+    machine.sessions += [
+        {"user": "bob", "uid": 0, "tty": None},  # a user manager, or a command over SSH
+        {"user": "carl", "uid": 0, "tty": "pts/1"},
+    ]
+    (machine.root / "dev/pts").mkdir()
+    (machine.root / "dev/pts/1").symlink_to("closed")
+    assert manager.schedule(machine.system(), Config()) == "it starts now"
+    step(machine)
+    assert machine.restarting
+
+
+def test_an_update_starts_when_the_session_that_has_staged_it_ends(machine):
+    machine.log_in("anna")
+    assert asyncio.run(service.Service(machine.system()).step()).seconds == pytest.approx(1)
+    machine.sessions.clear()
+    assert manager.pending(machine.system(), Config()) == "it starts now"
+
+
+@pytest.mark.parametrize("reason", ["window", "in use", "on trial"])
+def test_a_request_ends_the_wait(machine, reason):
+    config = configure(machine, REBOOT_WINDOWS="2099-01-01 +1m" if reason == "window" else "")
+    machine.log_in("anna", typing=reason == "in use")
+    machine.system().path(service.MANIFEST).parent.mkdir()
+    machine.system().path(service.MANIFEST).touch()
+    waiting = service.Service(machine.system())
+    assert reason in asyncio.run(waiting.step()).reason
+    assert manager.request(machine.system(), config, "anna") == "the machine reboots now"
+    asyncio.run(asyncio.wait_for(waiting.wait(60), 5))
 
 
 def test_a_cancelled_reboot_is_scheduled_by_the_next_check(machine: Machine) -> None:
