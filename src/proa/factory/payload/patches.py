@@ -7,7 +7,6 @@ them, and an interrupted run continues with them.
 from __future__ import annotations
 
 import hashlib
-import inspect
 import os
 import zlib
 from collections.abc import Sequence
@@ -33,8 +32,8 @@ def _revision() -> str:
     Both must predict the same bytes, so patches of older code cannot be used.
     """
     digest = hashlib.sha256()
-    for module in (patch, wire):
-        digest.update(inspect.getsource(module).encode())
+    for source in (Path(patch.__file__), *sorted(Path(wire.__file__).parent.glob("*.py"))):
+        digest.update(source.read_bytes())
     return digest.hexdigest()
 
 

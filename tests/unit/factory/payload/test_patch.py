@@ -286,7 +286,7 @@ def attempt_short(old: bytes) -> bytes | None:
 def test_bytes_are_added_without_carry(data: bytes, draw: st.DataObject) -> None:
     other = draw.draw(st.binary(min_size=len(data), max_size=len(data)))
     out = bytearray(b"ab" + data + b"c")
-    wire._add(out, 2, other)
+    wire.decode._add(out, 2, other)
     expected = bytes((first + second) & 255 for first, second in zip(data, other, strict=True))
     assert out == b"ab" + expected + b"c"
 

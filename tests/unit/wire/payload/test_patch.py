@@ -54,5 +54,7 @@ def test_patches_for_the_first_decoder_still_work(name: str) -> None:
 def test_the_patches_need_the_predictions(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise, the test above would succeed with any predictions."""
     parts = _parts(name)
-    monkeypatch.setattr(wire, "predict", lambda _layout, _addresses, _start, piece, _shift: piece)
+    monkeypatch.setattr(
+        wire.decode, "predict", lambda _layout, _addresses, _start, piece, _shift: piece
+    )
     assert _apply(parts) != parts["new-sha256"].decode()

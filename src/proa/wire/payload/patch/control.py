@@ -1,0 +1,156 @@
+"""Parse the control stream of a patch."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from proa.wire.payload.patch.addresses import UNLOADED, Copies, Segments
+from proa.wire.payload.patch.base import MAX_COPIES, MAX_FILE, MAX_SEGMENTS, PatchError
+
+# The kinds of patches: the first number of the control stream.
+PLAIN = 0
+ELF = 1
+
+
+class Numbers:
+    """Read unsigned LEB128 numbers below 2**63 from ``data[at:end]``."""
+
+    def __init__(self, data: bytes, at: int, end: int) -> None:
+        if not 0 <= at <= end <= len(data):
+            raise PatchError("a column of the control stream lies outside it")
+        self._data, self.at, self._end = data, at, end
+
+    def next(self) -> int:
+        data, at = self._data, self.at
+        value = shift = 0
+        while True:
+            if at >= self._end or shift > 56:
+                raise PatchError("the control stream ends early or has a number that is too long")
+            byte = data[at]
+            at += 1
+            value |= (byte & 127) << shift
+            if byte < 128:
+                self.at = at
+                return value
+            shift += 7
+
+    def signed(self) -> int:
+        """Return the next number in zigzag encoding: 0, -1, 1, -2, …"""
+        return _signed(self.next())
+
+    def column(self, count: int, most: int) -> array[int]:
+        """Return the next ``count`` numbers, which must not be greater than ``most``."""
+        found = _numbers_up_to(most)
+        for _ in range(count):
+            value = self.next()
+            if value > most:
+                raise PatchError("a copy is longer than the file")
+            found.append(value)
+        return found
+
+    def each(self) -> Iterator[int]:
+        """Yield all remaining numbers."""
+        # This is an inlined next(), because there are millions of numbers, mostly below 128.
+        data, end = self._data, self._end
+        while self.at < end:
+            byte = data[self.at]
+            if byte < 128:
+                self.at += 1
+                yield byte
+            else:
+                yield self.next()
+        raise PatchError("the control stream ends early")
+
+
+def _numbers_up_to(most: int) -> array[int]:
+    return array("I" if most < 1 << 32 else "Q")
+
+
+def _signed(value: int) -> int:
+    return (value >> 1) ^ -(value & 1)
+
+
+@dataclass(frozen=True)
+class Control:
+    """A parsed control stream. Runs are read while the copies are made.
+
+    ``steps`` are columns: address, end and change of each step.
+    """
+
+    kind: int
+    old_size: int
+    copies: Copies
+    segments: Segments
+    btf_strings: int | None
+    steps: tuple[Sequence[int], Sequence[int], Sequence[int]]
+    gaps: Numbers
+    runs: Numbers
+    run_count: int
+
+
+def read_control(control: bytes, new_size: int) -> Control:
+    """Parse a control stream, and check that it gives ``new_size`` bytes."""
+    numbers = Numbers(control, 0, len(control))
+    kind, old_size, count = numbers.next(), numbers.next(), numbers.next()
+    if kind not in (PLAIN, ELF):
+        raise PatchError(f"kind {kind} of patch is not known")
+    if not 0 <= new_size <= MAX_FILE or old_size > MAX_FILE:
+        raise PatchError("a file is too large")
+    if count > MAX_COPIES:
+        raise PatchError("too many copies")
+    segments = Segments()
+    step_starts, step_ends, step_changes = array("Q"), array("Q"), array("q")
+    btf_strings: int | None = None
+    if kind == ELF:
+        relocatable, loads = numbers.next(), numbers.next()
+        if loads > MAX_SEGMENTS or relocatable > 1:
+            raise PatchError("too many segments")
+        places = []
+        at = 0
+        for _ in range(loads):
+            at += numbers.next()
+            size, bias = numbers.next(), numbers.signed()
+            if at + size > MAX_FILE:
+                raise PatchError("a segment is too large")
+            places.append((at, size, bias))
+        segments = Segments(tuple(places), 0 if relocatable else UNLOADED)
+        # One more than the number, 0 for none.
+        btf_strings, step_count = numbers.next() - 1, numbers.next()
+        if btf_strings < 0:
+            btf_strings = None
+        if step_count > MAX_COPIES:
+            raise PatchError("too many steps")
+        at = 0
+        for _ in range(step_count):
+            at += numbers.next()
+            size, delta = numbers.next(), numbers.signed()
+            if at + size >= 1 << 61 or abs(delta) >= 1 << 61:
+                raise PatchError("a step is too large")
+            step_starts.append(at)
+            step_ends.append(at + size)
+            step_changes.append(delta)
+    run_count, gap_bytes = numbers.next(), numbers.next()
+    if run_count > len(control):
+        raise PatchError("too many runs")
+    length, extra = numbers.column(count, old_size), numbers.column(count, new_size)
+    old, new = _numbers_up_to(old_size), _numbers_up_to(new_size)
+    at = written = 0
+    for size, more in zip(length, extra, strict=True):
+        at += numbers.signed()
+        if not 0 <= at <= at + size <= old_size:
+            raise PatchError("a copy lies outside the old file")
+        old.append(at)
+        new.append(written)
+        at += size
+        written += size + more
+        if written > new_size:
+            raise PatchError("the patch makes more than the new file")
+    if written != new_size:
+        raise PatchError("the patch makes less than the new file")
+    gaps = Numbers(control, numbers.at, numbers.at + gap_bytes)
+    runs = Numbers(control, numbers.at + gap_bytes, len(control))
+    copies = Copies(length, old, new, extra)
+    steps = (step_starts, step_ends, step_changes)
+    return Control(kind, old_size, copies, segments, btf_strings, steps, gaps, runs, run_count)
