@@ -13,7 +13,7 @@ import pytest
 from tuf.api.metadata import TargetFile
 from tuf.ngclient import Updater
 
-from proa.factory.signing import repository
+from proa.factory.signing import repository, targets
 from proa.machine.system.errors import Code
 from proa.machine.update import payload as machine_payload
 from proa.machine.update import progress, stage
@@ -216,7 +216,7 @@ def test_the_raw_image_is_used_if_payload_metadata_is_invalid(
     world: World, pair: Pair, output: Output, case: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is signed, but in a newer format or simply wrong."""
-    make = repository._payload_target
+    make = targets._payload_target
 
     def invalid_target(*arguments: object, **more: object) -> object:
         target = make(*arguments, **more)  # type: ignore[arg-type]
@@ -225,7 +225,7 @@ def test_the_raw_image_is_used_if_payload_metadata_is_invalid(
         )
         return target
 
-    monkeypatch.setattr(repository, "_payload_target", invalid_target)
+    monkeypatch.setattr(targets, "_payload_target", invalid_target)
     ship(world, pair)
     assert world.proactl("update") == 0
     error = output.readouterr().err

@@ -18,7 +18,7 @@ from proa.factory.payload import report as payload_report
 from proa.factory.payload.compare import Usr
 from proa.factory.payload.file import PayloadFile
 from proa.factory.payload.report import Report
-from proa.factory.signing import repository
+from proa.factory.signing.targets import verify_release
 from proa.wire import manifest
 from proa.wire.errors import UserError
 
@@ -119,7 +119,7 @@ def _make(args: argparse.Namespace) -> int:
     with progress.step("Checking the releases") as step:
         for release in args.releases:
             step.report(str(release))
-            repository.verify_release(release)
+            verify_release(release)
     *olds, new = [payload.open_release(release) for release in args.releases]
     old = olds[0] if olds else None
     with progress.step(f"Making {args.out}") as step:
@@ -236,9 +236,9 @@ def _verify(args: argparse.Namespace) -> int:
     payload_file = file.open_payload(args.payload)
     with progress.step(f"Verifying {args.payload}") as step:
         step.report("reading the releases")
-        new, _ = repository.verify_release(args.new)
+        new, _ = verify_release(args.new)
         if args.old:
-            repository.verify_release(args.old)
+            verify_release(args.old)
         file.compare(payload_file, new)
         if payload_file.source and not args.old:
             raise UserError(

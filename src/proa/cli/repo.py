@@ -11,7 +11,8 @@ from pathlib import Path
 from proa import paths
 from proa.cli import options
 from proa.factory.signing import repository
-from proa.factory.signing.repository import Lifetimes, Listed
+from proa.factory.signing.repository import Listed
+from proa.factory.signing.signer import Lifetimes
 
 EPILOG = """\
 Signatures expire, so that nobody can hide updates from machines by serving an old copy of the

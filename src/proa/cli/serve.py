@@ -11,6 +11,7 @@ from pathlib import Path
 from proa.cli import options
 from proa.factory.signing import repository
 from proa.factory.signing.keys import KeysError
+from proa.factory.signing.signer import DEFAULT_LIFETIMES
 from proa.server import run as server
 
 EPILOG = """\
@@ -83,7 +84,7 @@ def refresher(repo: Path, online_keys: Path) -> Callable[[datetime], datetime]:
     """
 
     def refresh(now: datetime) -> datetime:
-        lifetimes = repository.DEFAULT_LIFETIMES
+        lifetimes = DEFAULT_LIFETIMES
         # Publishing holds the lock for long. The server retries instead of waiting.
         signed = repository.refresh(repo, online_keys, now, force=False, lock_seconds=1)
         return min(

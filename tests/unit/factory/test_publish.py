@@ -8,7 +8,8 @@ import pytest
 
 from proa.factory import publish
 from proa.factory.payload import compressor
-from proa.factory.signing.repository import Listed, Payload
+from proa.factory.signing.repository import Listed
+from proa.factory.signing.targets import Payload
 from proa.wire.errors import UserError
 from proa.wire.manifest import Manifest, Package
 from proa.wire.payload.codec import Zstd

@@ -12,8 +12,17 @@ from tuf.api.exceptions import ExpiredMetadataError, UnsignedMetadataError
 
 from proa.factory import atomic
 from proa.factory.signing import keys, repository
+from proa.factory.signing.errors import (
+    LOCKED_EXIT,
+    RELEASE_EXIT,
+    REPOSITORY_EXIT,
+    TAKEN_EXIT,
+    UNKNOWN_EXIT,
+    WRITE_EXIT,
+    PublishError,
+)
 from proa.factory.signing.keys import KeysError
-from proa.factory.signing.repository import Lifetimes, PublishError
+from proa.factory.signing.signer import Lifetimes
 from proa.wire import manifest
 from support.releases import make_release
 from support.tuf_client import Client
@@ -98,7 +107,7 @@ def test_publishing_other_bytes_under_the_same_version_is_rejected(site: Site) -
     other = make_release(site.path / "other", "1.0.0", content=b"other")
     with pytest.raises(PublishError, match="different content") as caught:
         repository.publish(other, site.repository, site.keys, NOW)
-    assert caught.value.code == repository.TAKEN_EXIT
+    assert caught.value.code == TAKEN_EXIT
     assert _files(site.repository) == before
 
 
@@ -110,7 +119,7 @@ def test_an_altered_file_is_rejected(site: Site, name: str) -> None:
     (release / name).write_bytes(data)
     with pytest.raises(PublishError, match=f"{name} does not match the manifest") as caught:
         repository.publish(release, site.repository, site.keys, NOW)
-    assert caught.value.code == repository.RELEASE_EXIT
+    assert caught.value.code == RELEASE_EXIT
     assert not site.repository.exists()
 
 
@@ -127,7 +136,7 @@ def test_a_file_that_changes_while_it_is_copied_is_rejected(
     monkeypatch.setattr(atomic, "sweep", sweep)
     with pytest.raises(PublishError, match="changed while") as caught:
         repository.publish(release, site.repository, site.keys, NOW)
-    assert caught.value.code == repository.RELEASE_EXIT
+    assert caught.value.code == RELEASE_EXIT
     assert _metadata(_files(site.repository)) == _metadata(before)
 
 
@@ -146,7 +155,7 @@ def test_an_incomplete_release_is_rejected(site: Site, damage: object, message: 
     damage(release)
     with pytest.raises(PublishError, match=message) as caught:
         repository.publish(release, site.repository, site.keys, NOW)
-    assert caught.value.code == repository.RELEASE_EXIT
+    assert caught.value.code == RELEASE_EXIT
 
 
 def _drop_file(release: Path, name: str) -> None:
@@ -246,7 +255,7 @@ def test_a_concurrent_publish_times_out_and_the_first_succeeds(site: Site) -> No
         pytest.raises(PublishError, match="another command is changing") as caught,
     ):
         site.publish("1.1.0", lock_seconds=0)
-    assert caught.value.code == repository.LOCKED_EXIT
+    assert caught.value.code == LOCKED_EXIT
     assert site.has(site.client(), "1.0.0")
     assert site.publish("1.1.0", lock_seconds=0).new, "the lock was released"
 
@@ -263,7 +272,7 @@ def test_a_full_disk_is_reported_and_nothing_changes(site: Site) -> None:
             repository.publish(release, site.repository, site.keys, NOW)
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
-    assert caught.value.code == repository.WRITE_EXIT
+    assert caught.value.code == WRITE_EXIT
     assert _metadata(_files(site.repository)) == _metadata(before)
     assert not list(site.repository.rglob(".new-*"))
     assert site.publish("1.1.0").new
@@ -405,7 +414,7 @@ def test_a_repository_of_other_keys_is_not_extended(site: Site, tmp_path: Path) 
     release = make_release(tmp_path / "release", "1.1.0")
     with pytest.raises(PublishError, match="created with other keys") as caught:
         repository.publish(release, site.repository, tmp_path / "stranger", NOW)
-    assert caught.value.code == repository.REPOSITORY_EXIT
+    assert caught.value.code == REPOSITORY_EXIT
 
 
 def test_forged_metadata_is_not_signed_again(site: Site) -> None:
@@ -417,7 +426,7 @@ def test_forged_metadata_is_not_signed_again(site: Site) -> None:
     path.write_text(json.dumps(document))
     with pytest.raises(PublishError, match="not signed by the keys") as caught:
         site.publish("1.1.0")
-    assert caught.value.code == repository.REPOSITORY_EXIT
+    assert caught.value.code == REPOSITORY_EXIT
 
 
 @pytest.mark.parametrize("name", ["timestamp.json", "1.snapshot.json", "1.targets.json"])
@@ -426,7 +435,7 @@ def test_the_error_for_damaged_metadata_names_the_file(site: Site, name: str) ->
     (site.repository / "metadata" / name).write_bytes(b"\x00garbage")
     with pytest.raises(PublishError, match=name) as caught:
         site.publish("1.1.0")
-    assert caught.value.code == repository.REPOSITORY_EXIT
+    assert caught.value.code == REPOSITORY_EXIT
 
 
 # --- Withdrawing and listing --------------------------------------------------------------------
@@ -460,7 +469,7 @@ def test_the_error_for_an_unknown_version_lists_the_known_ones(site: Site) -> No
     site.publish("1.0.0")
     with pytest.raises(PublishError, match=r"no version 9\.9\.9") as caught:
         repository.resign(site.repository, site.keys, NOW, withdraw="9.9.9")
-    assert caught.value.code == repository.UNKNOWN_EXIT
+    assert caught.value.code == UNKNOWN_EXIT
     assert "1.0.0" in str(caught.value.hint)
 
 
@@ -482,7 +491,7 @@ def test_a_missing_repository_is_reported_and_not_created(site: Site, command: s
             repository.resign(nowhere, site.keys, NOW)
         else:
             repository.list_versions(nowhere)
-    assert caught.value.code == repository.REPOSITORY_EXIT
+    assert caught.value.code == REPOSITORY_EXIT
     assert not nowhere.exists()
 
 

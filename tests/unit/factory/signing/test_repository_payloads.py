@@ -12,7 +12,8 @@ import pytest
 
 from proa.factory import atomic
 from proa.factory.signing import keys, repository
-from proa.factory.signing.repository import PublishError
+from proa.factory.signing.errors import PAYLOAD_EXIT, REPOSITORY_EXIT, PublishError
+from proa.factory.signing.targets import verify_release
 from proa.wire import manifest
 from proa.wire.errors import UserError
 from proa.wire.payload import format as form
@@ -121,7 +122,7 @@ def test_a_payload_for_another_release_is_rejected(site: Site) -> None:
         before = site.signed()
         with pytest.raises(PublishError, match=r"produces a different usr\.erofs") as caught:
             site.publish(release, *payloads)
-        assert caught.value.code == repository.PAYLOAD_EXIT
+        assert caught.value.code == PAYLOAD_EXIT
         assert site.signed() == before
 
 
@@ -141,7 +142,7 @@ def test_a_damaged_payload_is_rejected(site: Site, damage: Any, message: str) ->
     site.full.write_bytes(damage(site.full.read_bytes()))
     with pytest.raises(UserError, match=message) as caught:
         site.publish(site.new, site.full)
-    assert caught.value.code == repository.PAYLOAD_EXIT
+    assert caught.value.code == PAYLOAD_EXIT
     assert site.client().fetch("1.1.0/manifest.json") is None
 
 
@@ -202,9 +203,9 @@ def test_an_interrupted_addition_of_payloads_leaves_the_old_repository_intact(
 
 def test_find_release_recreates_the_release_directory(site: Site, tmp_path: Path) -> None:
     release = repository.find_release(site.repository, "1.0.0", tmp_path / "found")
-    repository.verify_release(release)
+    verify_release(release)
     (published,) = site.repository.glob("targets/1.0.0/*.usr.erofs")
     published.write_bytes(b"altered")
     with pytest.raises(PublishError, match="does not match the signed sha256") as caught:
         repository.find_release(site.repository, "1.0.0", tmp_path / "again")
-    assert caught.value.code == repository.REPOSITORY_EXIT
+    assert caught.value.code == REPOSITORY_EXIT

@@ -1,0 +1,183 @@
+"""Verify releases and payloads, and describe them as TUF targets."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from tuf.api.metadata import (
+    TargetFile,
+    Targets,
+)
+
+from proa.factory import atomic
+from proa.factory.payload import file as payload_file
+from proa.factory.payload.file import PayloadFile
+from proa.factory.signing.errors import PAYLOAD_EXIT, RELEASE_EXIT, PublishError, damaged
+from proa.factory.signing.storage import target_path
+from proa.wire import manifest, version
+from proa.wire.manifest import BOOT, MANIFEST, PAYLOAD_FILES, Manifest, ManifestError
+
+WITHDRAWN = "x-proa-withdrawn"
+
+Report = Callable[[str], None]
+
+
+@dataclass(frozen=True)
+class Payload:
+    """A published payload with its ``size`` in bytes.
+
+    A delta has the root hash (``source``) and the version (``origin``) that it updates from. Both
+    are empty for the full payload.
+    """
+
+    name: str
+    size: int
+    source: str
+    origin: str
+    encoder: str
+
+
+def verify_release(release: Path) -> tuple[Manifest, dict[str, TargetFile]]:
+    """Check a release directory against its manifest, and return the targets to publish."""
+    path = release / MANIFEST
+    try:
+        data = path.read_bytes()
+        contents = manifest.load(data)
+    except OSError as error:
+        raise PublishError(
+            f"cannot read {path}: {error.strerror}",
+            hint="Pass the directory that `proa build --out` wrote.",
+            code=RELEASE_EXIT,
+        ) from None
+    except ManifestError as error:
+        raise PublishError(f"{path}: {error}", code=RELEASE_EXIT) from None
+    targets = {MANIFEST: _target(contents.version, MANIFEST, atomic.digest(path))}
+    installer = (BOOT,) if BOOT in contents.files else ()  # extensions have none
+    for name in (*PAYLOAD_FILES, *installer):
+        if (expected := contents.files.get(name)) is None:
+            raise PublishError(
+                f"the release is incomplete: {path} does not list {name}", code=RELEASE_EXIT
+            )
+        try:
+            digest = atomic.digest(release / name)
+        except OSError as error:
+            raise PublishError(
+                f"cannot read {release / name}: {error.strerror}", code=RELEASE_EXIT
+            ) from None
+        if (digest.size, digest.sha256) != (expected.size, expected.sha256):
+            raise PublishError(
+                f"{release / name} does not match the manifest: it has {digest.size} bytes and "
+                f"sha256 {digest.sha256[:12]}… instead of {expected.size} bytes and "
+                f"{expected.sha256[:12]}…",
+                hint="The file was modified after the build. Build the release again.",
+                code=RELEASE_EXIT,
+            )
+        targets[name] = _target(contents.version, name, digest)
+    return contents, targets
+
+
+def version_of(path: str) -> str:
+    return path.partition("/")[0]
+
+
+def withdrawn_versions(targets: Targets) -> dict[str, str]:
+    """Return the withdrawn versions with the sha256 of their manifests."""
+    return dict(targets.unrecognized_fields.get(WITHDRAWN, {}))
+
+
+def set_withdrawn(targets: Targets, withdrawn: Mapping[str, str]) -> None:
+    targets.unrecognized_fields.pop(WITHDRAWN, None)
+    if withdrawn:
+        targets.unrecognized_fields[WITHDRAWN] = withdrawn
+
+
+def _target(release: version.Version, name: str, digest: atomic.Digest) -> TargetFile:
+    # Omaha clients expect sha1. It cannot be in ``hashes``, whose first entry names the file.
+    return TargetFile(
+        digest.size,
+        {"sha256": digest.sha256},
+        f"{release}/{name}",
+        {"custom": {"sha1": digest.sha1}},
+    )
+
+
+def _payload_target(
+    path: str, payload: PayloadFile, digest: atomic.Digest, origin: str
+) -> TargetFile:
+    """Return the target of a payload.
+
+    Its ``custom`` object has what machines need to choose a payload: length and hash of the head,
+    the required decoder, root hash and version of the source ("" for a full payload), and the
+    temporary disk space in bytes.
+    """
+    head = {"length": payload.head_length, "sha256": payload.head_sha256}
+    details = {
+        "head": head,
+        "encoder": payload.head.encoder,
+        "source": payload.source,
+        "from": origin,
+        "scratch": payload.head.scratch,
+    }
+    return TargetFile(digest.size, {"sha256": digest.sha256}, path, {"custom": {"proa": details}})
+
+
+def payload_of(target: TargetFile) -> Payload:
+    details = target.unrecognized_fields["custom"]["proa"]
+    name = target.path.partition("/")[2]
+    return Payload(name, target.length, details["source"], details["from"], details["encoder"])
+
+
+def verify_payloads(
+    payloads: Sequence[Path], name: str, release: Mapping[str, TargetFile], report: Report
+) -> list[tuple[PayloadFile, atomic.Digest]]:
+    """Verify that payloads are intact and produce the files of ``release``, version ``name``."""
+    verified = []
+    for path in payloads:
+        report(f"verifying {path.name}")
+        payload = payload_file.open_payload(path)
+        for file, size, sha256 in payload_file.list_files(payload.head):
+            if (size, sha256) != (release[file].length, release[file].hashes["sha256"]):
+                raise PublishError(
+                    f"{path} does not belong to {name}: it produces a different {file}",
+                    hint="Publish it with the release that it was made for.",
+                    code=PAYLOAD_EXIT,
+                )
+        payload_file.check_blobs(payload)
+        verified.append((payload, atomic.digest(path)))
+    return verified
+
+
+def unpublished_payloads(
+    offered: Sequence[tuple[PayloadFile, atomic.Digest]],
+    name: str,
+    targets: Mapping[str, TargetFile],
+    repository: Path,
+) -> dict[Path, TargetFile]:
+    """Return the payloads that the repository does not have yet, with their new targets."""
+    versions = _root_hashes(repository, targets) if offered else {}
+    new_targets = {}
+    for payload, digest in offered:
+        path = f"{name}/{payload.name}"
+        existing = targets.get(path)
+        if existing and existing.hashes["sha256"] == digest.sha256:
+            continue
+        # If the source was withdrawn, its version is known only from the old target.
+        before = payload_of(existing).origin if existing else ""
+        origin = versions.get(payload.source, before)
+        new_targets[payload.path] = _payload_target(path, payload, digest, origin)
+    return new_targets
+
+
+def _root_hashes(repository: Path, targets: Mapping[str, TargetFile]) -> dict[str, str]:
+    """Return the published versions by verity root hash."""
+    versions = {}
+    for path, target in targets.items():
+        if path.endswith(f"/{MANIFEST}"):
+            file = target_path(repository, target)
+            try:
+                versions[manifest.load(file.read_bytes()).root_hash] = version_of(path)
+            except (OSError, ManifestError) as error:
+                raise damaged(file, str(error)) from None
+    return versions
