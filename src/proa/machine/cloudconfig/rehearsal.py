@@ -1,14 +1,15 @@
 """Show what a document would change on this machine, by making the changes in a copy.
 
 The copy has only the files that the changes read or write. The code is the same as for the real
-changes, but programs are only listed, not run. Files that only some users can read are named, and
-their content is not shown.
+changes, but programs are only listed, not run. Files that only some users can read may contain
+secrets, so their content is shown only on request.
 """
 
 from __future__ import annotations
 
 import difflib
 import os
+import re
 import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -23,6 +24,8 @@ from proa.machine.system.record import dataclass, replace
 
 MAX_SHOWN = 256 * 1024
 """Size in bytes of the largest file whose differences are shown."""
+# These say who may do what. They are private, but contain no secrets.
+_ACCESS_RULES = re.compile(r"/etc/(sudoers|ssh/sshd_config)(\.d/.+)?|.*/authorized_keys(2|\.d/.+)?")
 
 
 @dataclass(frozen=True)
@@ -42,7 +45,11 @@ class Rehearsal:
 
 
 def rehearse(
-    changes: Sequence[Change], machine: Machine, remembered: Mapping[str, str]
+    changes: Sequence[Change],
+    machine: Machine,
+    remembered: Mapping[str, str],
+    *,
+    secrets: bool = False,
 ) -> Rehearsal:
     """Make the changes in a copy of the files that they write. ``machine`` stays as it is."""
     folder = machine.root / "run"
@@ -76,7 +83,7 @@ def rehearse(
             sleep=lambda seconds: None,
         )
         outcome = apply((c for c in changes if c.can_rehearse), rehearsed, remembered)
-        differences = _differences(machine.root, copy)
+        differences = _differences(machine.root, copy, secrets)
     not_rehearsed = (
         _not_rehearsed(change, remembered) for change in changes if not change.can_rehearse
     )
@@ -119,15 +126,17 @@ def _pretend_user(copy: Path, command: Sequence[str]) -> None:
         file.write(f"{name}:x:{uid}:{gid}::{home}:/bin/sh\n")
 
 
-def _differences(machine: Path, copy: Path) -> tuple[Difference, ...]:
+def _differences(machine: Path, copy: Path, secrets: bool) -> tuple[Difference, ...]:
     copies = (Path(folder, name) for folder, _, names in os.walk(copy) for name in names)
     paths = sorted(f"/{file.relative_to(copy)}" for file in copies)
     # The list of programs shows what happens to the account files.
-    differences = (_difference(machine, copy, path) for path in paths if path not in ACCOUNT_FILES)
+    differences = (
+        _difference(machine, copy, path, secrets) for path in paths if path not in ACCOUNT_FILES
+    )
     return tuple(difference for difference in differences if difference is not None)
 
 
-def _difference(machine: Path, copy: Path, path: str) -> Difference | None:
+def _difference(machine: Path, copy: Path, path: str, secrets: bool) -> Difference | None:
     before_link, after_link = files.target_of(machine, path), files.target_of(copy, path)
     if after_link is not None:
         if before_link == after_link:
@@ -137,8 +146,9 @@ def _difference(machine: Path, copy: Path, path: str) -> Difference | None:
     before = None if before_link is not None else files.read(machine, path, MAX_FILE)
     if after is None or (before and before.content == after.content and before.mode == after.mode):
         return None
-    if not (after.mode & 0o004) or (before and not before.mode & 0o004):
-        return Difference(path, why_not="not readable by all users")
+    private = not after.mode & 0o004 or (before and not before.mode & 0o004)
+    if private and not (secrets or _ACCESS_RULES.fullmatch(path)):
+        return Difference(path, why_not="it may contain secrets; add --show-secrets")
     texts = [_text(content) for content in (before.content if before else b"", after.content)]
     if None in texts:
         return Difference(path, why_not="not a text, or too large")

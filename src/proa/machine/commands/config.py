@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import json
 import socket
 import time
@@ -22,7 +23,7 @@ if TYPE_CHECKING:  # imported only by the commands that need them
 
 EPILOG = """\
 examples:
-  proactl config status                    source, changes and problems of this boot
+  proactl config status                    changes and problems of this boot and the last `apply`
   proactl config validate web.yaml         check a document
   generate | proactl config validate --json -
   sudo proactl config diff web.yaml        show what would change, as a unified diff
@@ -39,6 +40,9 @@ nothing was changed; 4 some changes failed
 
 OK, REFUSED, FAILED = 0, 3, 4
 
+APPLIED = "/var/lib/proa/config-applied.json"
+"""The result of the last ``apply``. Undoing a trial restores the one before it."""
+
 
 def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add ``config`` to the command line of ``proactl``."""
@@ -53,6 +57,9 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     validate = actions.add_parser("validate", help="check a document")
     validate.add_argument("--strict", action="store_true", help="treat warnings as errors")
     diff = actions.add_parser("diff", help="show what would change")
+    diff.add_argument(
+        "--show-secrets", action="store_true", help="also show the content of private files"
+    )
     apply = actions.add_parser("apply", help="apply a document now")
     apply.add_argument(
         "--try",
@@ -66,7 +73,7 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     actions.add_parser("confirm", help="keep the changes on trial")
     actions.add_parser("revert", help="undo the changes on trial now")
     actions.add_parser("resume", help="continue a trial after a reboot (used at boot)")
-    actions.add_parser("status", help="show what the boot applied")
+    actions.add_parser("status", help="show what was applied, and what is on trial")
     for action in actions.choices.values():
         # SUPPRESS: `proactl config --json status` means the same.
         action.add_argument(
@@ -128,7 +135,9 @@ def _diff(machine: Machine, options: argparse.Namespace) -> int:
     if plan is None:
         return REFUSED
     history = boot.remembered(machine, "")
-    rehearsed = rehearsal.rehearse(plan.changes, machine, history.fingerprints)
+    rehearsed = rehearsal.rehearse(
+        plan.changes, machine, history.fingerprints, secrets=options.show_secrets
+    )
     document = {
         "format": 1,
         "problems": [asdict(problem) for problem in plan.problems],
@@ -174,6 +183,7 @@ def _status(system: System, options: argparse.Namespace) -> int:
         hint = "see: journalctl -b -u proa-cloudinit"
         raise MachineError(Code.UNEXPECTED, "there is no status of this boot", hint)
     report["trial_until"] = _json_object(system, trial.MANIFEST).get("until")
+    report["applied"] = _json_object(system, APPLIED) or None
     _print(options, report, status_text(report))
     return OK
 
@@ -198,9 +208,6 @@ def status_text(report: dict[str, Any]) -> str:
     ]
     if report.get("instance_id"):
         lines.insert(1, ("Instance", report["instance_id"]))
-    if until := report.get("trial_until"):
-        clock = time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(until))
-        lines.append(("Trial", f"undone at {clock} unless: proactl config confirm"))
     for tried in report.get("tried", ()):
         lines.append(("Tried", f"{tried['name']}: {tried['outcome']} ({tried['seconds']} s)"))
     for problem in report.get("problems", ()):
@@ -212,7 +219,16 @@ def status_text(report: dict[str, Any]) -> str:
         ):
             note = f": {change['note']}" if change["note"] else ""
             lines.append((change["status"].capitalize(), f"{change['what']}{note}"))
+    if applied := report.get("applied"):
+        lines.append(("Applied", f"{applied['file']} at {_clock(applied['time'])}"))
+        lines += (("", line) for line in applied["changes"])
+    if until := report.get("trial_until"):
+        lines.append(("Trial", f"undone at {_clock(until)} unless: proactl config confirm"))
     return "\n".join(f"{label:<9} {words}" for label, words in lines)
+
+
+def _clock(seconds: float) -> str:
+    return time.strftime("%Y-%m-%d %H:%M UTC", time.gmtime(seconds))
 
 
 # Changing.
@@ -229,13 +245,15 @@ def _apply(machine: Machine, options: argparse.Namespace) -> int:
     if len(changes) < len(plan.changes):
         words.append("power_state is ignored here; reboot the machine yourself")
     if options.minutes:
-        trial.begin(machine, changes, options.minutes, (boot.STATE,))
+        trial.begin(machine, changes, options.minutes, (boot.STATE, APPLIED))
         words += [f"cannot be undone: {what}" for what in trial.cannot_undo(machine, changes)]
     history = boot.remembered(machine, "")
     outcome = boot.apply_and_remember(machine, changes, history)
+    results = _lines(outcome.results, done="done", kept="kept", failed="failed")
+    _record(machine, options.file, results)
     if options.minutes:
         trial.applied(machine)
-    words += _lines(outcome.results, done="done", kept="kept", failed="failed")
+    words += results
     if options.minutes:
         unless = "sudo proactl config confirm"
         words.append(f"on trial: undone in {options.minutes} minutes unless: {unless}")
@@ -247,6 +265,16 @@ def _apply(machine: Machine, options: argparse.Namespace) -> int:
     }
     _print(options, document, "\n".join(words) or "nothing to change")
     return FAILED if outcome.failed else OK
+
+
+def _record(machine: Machine, file: str, changes: list[str]) -> None:
+    from proa.machine.cloudconfig.machine import root_ids
+    from proa.machine.system import files
+
+    name = "standard input" if file == "-" else file
+    content = json.dumps({"file": name, "time": time.time(), "changes": changes}).encode()
+    with contextlib.suppress(files.FileProblem, OSError):  # a full disk must not hide the results
+        files.write(machine.root, APPLIED, content, 0o644, *root_ids())
 
 
 def _print(options: argparse.Namespace, document: object, text: str) -> None:

@@ -278,7 +278,17 @@ def test_diff_does_not_print_secrets(fake: Fake, capsys: pytest.CaptureFixture[s
         assert fake.call(*arguments) == 0
         output = capsys.readouterr().out
         assert "/srv/key" in output and "/home/alice/.ssh/authorized_keys" in output
-        assert not any(secret in output for secret in ("hunter2", HASH, "AAAAC3Nz"))
+        assert not any(secret in output for secret in ("hunter2", HASH))
+    assert fake.call("diff", "--show-secrets", path) == 0
+    assert "+hunter2" in capsys.readouterr().out
+
+
+def test_diff_shows_who_gets_access(fake, capsys):
+    user = f"{{name: alice, sudo: 'ALL=(ALL) ALL', ssh_authorized_keys: ['{KEY}']}}"
+    assert fake.call("diff", fake.document(f"users: [{user}]\nssh_pwauth: true\n")) == 0
+    output = capsys.readouterr().out
+    assert "+alice ALL=(ALL) ALL" in output and f"+{KEY}" in output
+    assert "not shown" not in output
 
 
 def test_diff_without_differences(fake: Fake, capsys: pytest.CaptureFixture[str]) -> None:
@@ -623,6 +633,22 @@ def test_the_status_of_the_last_boot(fake: Fake, capsys: pytest.CaptureFixture[s
     ]
     assert fake.call("status", "--json") == 0
     assert json.loads(capsys.readouterr().out)["source"] == "config drive /dev/sr0"
+
+
+def test_the_status_shows_the_last_document_that_was_not_undone(fake, capsys):
+    def status():
+        capsys.readouterr()
+        assert fake.call("status") == 0
+        return capsys.readouterr().out
+
+    (fake.root / cloudinit.STATUS[1:]).write_text('{"state": "nothing", "source": null}')
+    fake.call("apply", fake.document("hostname: a\n"))
+    first = status()
+    assert "web.yaml at " in first and "done: hostname a" in first
+    fake.call("apply", "--try", "5", fake.document("hostname: b\n"))
+    assert "done: hostname b" in status()
+    fake.call("revert")
+    assert status() == first
 
 
 def test_the_status_shows_a_trial(fake: Fake, capsys: pytest.CaptureFixture[str]) -> None:
