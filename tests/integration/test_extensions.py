@@ -9,6 +9,7 @@ import pytest
 
 from proa.factory import publish
 from proa.factory.signing import keys, repository
+from proa.machine.commands import proactl
 from proa.machine.system import http
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
@@ -104,3 +105,24 @@ def test_signatures_of_extensions_are_renewed_and_withdrawn_with_the_system(site
         repository.resign(site.repository, site.path / "keys", later, withdraw=name)
     listed = {one.version: one.withdrawn for one in repository.list_versions(extension)}
     assert listed == {"1.0.0": False, "1.1.0": True}
+
+
+def test_only_what_the_server_has_for_this_version_is_listed_as_available(site, capsys):
+    def states(server):
+        site.system.path("/etc/proa/update.conf").write_text(f"SERVER={server}\n")
+        capsys.readouterr()
+        assert proactl.main(["extension", "list"], site.system) == 0
+        return dict(line.split(maxsplit=1) for line in capsys.readouterr().out.splitlines())
+
+    known = '{"lxc": [], "podman": [], "zfs": []}'
+    site.system.path("/usr/share/proa/extensions.json").write_text(known)
+    site.publish("1.0.0", "lxc")
+    site.publish("1.1.0", "podman")
+    with running(run.Settings(site.repository, site.path / "server.db", port=0)) as url:
+        assert states(f"{url}/v1/update/") == {
+            "compose": "not downloaded yet",
+            "lxc": "available",
+            "podman": "not published",
+            "zfs": "not published",
+        }
+    assert states(url)["lxc"] == states("disabled")["lxc"] == "server unreachable"

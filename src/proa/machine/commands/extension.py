@@ -32,6 +32,8 @@ class View:
     enabled: bool
     downloaded: bool
     packages: list[str]
+    available: bool | None
+    """Whether the server has it for the running version; None if it does not answer."""
 
 
 def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -67,9 +69,17 @@ def run(system: System, options: argparse.Namespace) -> int:
     known: dict[str, list[str]] = json.loads(system.text(AVAILABLE, "{}"))
     if options.action == "list":
         enabled, version = extensions.enabled(system), str(running(system).version)
+        known = {name: [] for name in enabled} | known
+        published = extensions.published(system, known)
         views = [
-            View(name, name in enabled, extensions.is_here(system, name, version), packages)
-            for name, packages in sorted({**{name: [] for name in enabled}, **known}.items())
+            View(
+                name,
+                name in enabled,
+                extensions.is_here(system, name, version),
+                packages,
+                published.get(name),
+            )
+            for name, packages in sorted(known.items())
         ]
         found = json.dumps([asdict(view) for view in views], indent=1)
         print(found if options.json else "\n".join(map(_as_text, views)))
@@ -102,7 +112,12 @@ def _download(system: System) -> None:
 
 
 def _as_text(view: View) -> str:
-    state = "enabled" if view.enabled else "available"
-    if view.enabled and not view.downloaded:
+    if view.downloaded:
+        state = "enabled" if view.enabled else "available"
+    elif view.enabled:
         state = "not downloaded yet"
+    else:
+        state = {True: "available", False: "not published", None: "server unreachable"}[
+            view.available
+        ]
     return f"{view.name:<18} {state:<19} {', '.join(view.packages)}".rstrip()

@@ -9,8 +9,10 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import json
 from collections.abc import Callable, Collection
 from pathlib import Path
+from typing import Any
 from urllib.parse import urljoin
 
 from proa.machine.system import http
@@ -27,6 +29,9 @@ BY_HAND = f"{EXTENSIONS}/by-hand"
 """The list of `proactl extension enable`."""
 IMAGES = "/var/lib/proa/extensions"
 """Directory with NAME-VERSION.raw, its hash tree (.verity) and root hash (.roothash)."""
+
+_MAX_METADATA = 8 << 20
+_SHORT_PATIENCE = http.Patience(connect=5, slow_for=5)
 
 Report = Callable[[str], None]
 
@@ -52,10 +57,43 @@ def is_here(system: System, name: str, version: str) -> bool:
 
 def fetch_for_running(system: System, patience: http.Patience, report: Report) -> None:
     """Download the enabled extensions that the running version lacks."""
-    server = settings.read(system).server
+    fetch(system, Offer(running(system).version, (_repository(system),)), patience, report)
+
+
+def _repository(system: System) -> str:
     # An update check returns no address if there is nothing to update.
-    offer = Offer(running(system).version, (urljoin(server, "/repository/"),))
-    fetch(system, offer, patience, report)
+    return urljoin(settings.read(system).server, "/repository/")
+
+
+def published(system: System, names: Collection[str]) -> dict[str, bool]:
+    """Return whether the server has each extension for the running version, as far as it answers.
+
+    This is only for display: signatures are checked when an extension is downloaded.
+    """
+    base, target = _repository(system), f"{running(system).version}/{manifest.MANIFEST}"
+    found = {}
+    with contextlib.suppress(http.FetchError, ValueError, LookupError, TypeError, RecursionError):
+        for name in names:
+            found[name] = target in _targets(f"{base}{manifest.EXTENSIONS}/{name}/")
+    return found
+
+
+def _targets(repository: str) -> set[str]:
+    """Return the files that a repository lists; none if it does not exist."""
+
+    def read(file: str) -> Any:
+        pieces = http.get(f"{repository}metadata/{file}", _MAX_METADATA, _SHORT_PATIENCE)
+        return json.loads(b"".join(pieces))["signed"]
+
+    try:
+        signed = read("timestamp.json")
+    except http.FetchError as error:
+        if error.status in (403, 404, 410):
+            return set()
+        raise
+    for file in ("snapshot.json", "targets.json"):
+        signed = read(f"{signed['meta'][file]['version']:d}.{file}")
+    return set(signed["targets"])
 
 
 def fetch(system: System, offer: Offer, patience: http.Patience, report: Report) -> None:
