@@ -17,7 +17,7 @@ _NOISE = re.compile(r"^Panic#.*\n|^<\d+>", re.MULTILINE)
 
 # The kernel, systemd and the health check. What applications print may be secret.
 _JOURNAL = (
-    *("journalctl", "--no-pager", "--lines=300", "_TRANSPORT=kernel", "+", "_PID=1"),
+    *("journalctl", "--no-pager", "--quiet", "--lines=300", "_TRANSPORT=kernel", "+", "_PID=1"),
     *("+", "SYSLOG_IDENTIFIER=proactl"),
 )
 
@@ -31,10 +31,13 @@ class Record:
 
 
 def read(system: System, since: float) -> Record:
-    """Return what was logged between ``since`` and this boot."""
-    until = system.now() - system.uptime
-    times = (f"--since=@{since:.0f}", f"--until=@{until:.0f}")
-    journal = system.run([*_JOURNAL, *times], 60).output.strip()
+    """Return the end of the previous boot's log, and the last kernel panic after ``since``."""
+    # Times cannot select a boot: the clock may have changed, and a container has its host's uptime.
+    previous = ["--boot=-1"]
+    if system.updated_quietly:  # for the journal, it is still the same boot
+        previous = ["--boot=0", f"--until=@{system.now() - system.uptime:.0f}"]
+    done = system.run([*_JOURNAL, *previous], 60)
+    journal = done.output.strip() if done.code == 0 else ""
     panic = _last_panic(system, since)
     cause = _CAUSE.search(panic)
     return Record(omaha.end_of_log(f"{journal}\n{panic}"), (cause[1] or cause[2]) if cause else "")

@@ -29,10 +29,10 @@ def store(root: Path, time: int, *panic: str) -> None:
         (folder / "dmesg.txt").write_text(text)
 
 
-def read(root: Path, journal: str = "old log\n") -> blackbox.Record:
+def read(root: Path, journal: str = "old log\n", code: int = 0) -> blackbox.Record:
     def run(command: Sequence[str], _timeout: float) -> Completed:
         assert command[0] == "journalctl"
-        return Completed(0, journal)
+        return Completed(code, journal)
 
     return blackbox.read(System(root, run=run), since=1000)
 
@@ -63,3 +63,8 @@ def test_a_long_log_keeps_its_end(tmp_path: Path) -> None:
     log = read(tmp_path, '"quoted"\n' * 10_000).log
     assert log.endswith(CRASH[-1].strip())
     assert MAX_LOG / 3 < len(log) < MAX_LOG / 2
+
+
+def test_an_error_of_journalctl_is_not_the_log(tmp_path):
+    store(tmp_path, 2000, *CRASH)
+    assert read(tmp_path, "No journal boot entry found", 1).log.strip() == "".join(CRASH).strip()
