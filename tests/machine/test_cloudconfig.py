@@ -271,7 +271,7 @@ def test_a_second_boot_repeats_only_changes_for_every_boot(booted: Booted) -> No
     booted.wait_for_last_stage()
     changes = {c["what"]: c["status"] for c in booted.status()["changes"]}
     done = {name for name, status in changes.items() if status == "done"}
-    repeated = {"script bootcmd", "start sail.service", "final message", "mask locksmithd.service"}
+    repeated = {"script bootcmd", "start sail.service", "final message"}
     assert done <= repeated, done
     assert changes["file /etc/sail/plain"] == "kept"
     assert booted.run("sudo cat /etc/sail/plain") == "mine"

@@ -51,8 +51,9 @@ class Change:
     erases = False
     """Whether making it again could destroy data."""
     formerly = ("", "")
-    """The class and field that contained this record in earlier releases. Its fingerprint is still
-    the same, or an update would repeat the change."""
+    """The class and field that contained this record in earlier releases. Machines have stored
+    fingerprints with these names. With others, an update or a rollback would repeat the change,
+    even one that formats a disk."""
 
     title = ""
     """Describes the change. ``{0}`` is the change itself, as in :meth:`str.format`."""

@@ -435,7 +435,7 @@ def _storage(storage: Storage) -> Iterator[Change]:
 #
 # * ``etcd`` and ``etcd2`` both set up etcd 3.5, ``etcd.service``. ``etcd2.service`` is an alias.
 # * A new update group or server needs no restart, because the updater does not stay in memory.
-# * locksmithd.service only gets commands if this version has it.
+# * There is no locksmithd.service, but ``cluster/access.py`` reads its drop-in.
 
 
 def _service_files(config: Config, metadata: Metadata) -> Iterator[Change]:
@@ -485,18 +485,23 @@ def _service_changes(config: Config) -> Iterator[Change]:
     if variables and "ETCD_NAME" not in dict(variables):
         # The machine ID, as on CoreOS: hostnames may be the same, names of members may not.
         variables = (*variables, ("ETCD_NAME", "%m"))
+    fleet = config.fleet if _brings_unit(config, "fleet.service") else ()
     for unit, pairs, more, mode in (
         ("etcd.service", variables, directories, 0o644),
-        ("fleet.service", config.fleet, (), _mode(config.fleet)),
+        ("fleet.service", fleet, (), _mode(fleet)),
         (LOCKSMITHD, config.locksmith, (), _mode(config.locksmith)),
     ):
         if pairs:
             path = f"/run/systemd/system/{unit}"
-            yield MaskUnit(path, mask=False)
+            if unit != LOCKSMITHD:
+                yield MaskUnit(path, mask=False)
             content = environment_drop_in(pairs, more)
             yield WriteFile(f"{path}.d/20-cloudinit.conf", content, mode)
-    if strategy := dict(config.update).get("REBOOT_STRATEGY"):
-        yield MaskUnit(f"/run/systemd/system/{LOCKSMITHD}", mask=strategy == "off")
+
+
+def _brings_unit(config: Config, name: str) -> bool:
+    as_file = any(file.path.endswith(f"/{name}") for file in config.write_files)
+    return as_file or any(unit.name == name and unit.content for unit in config.units)
 
 
 def _unit_changes(config: Config) -> Iterator[Change]:
@@ -524,9 +529,6 @@ def _unit_changes(config: Config) -> Iterator[Change]:
         for unit in units
         if unit.command and not unit.for_networkd
     )
-    if strategy := dict(config.update).get("REBOOT_STRATEGY"):
-        command = "stop" if strategy == "off" else "restart"
-        commands += (CommandUnit(LOCKSMITHD, command, if_there=True),)
     yield from commands if len(commands) < 2 else (CommandUnits(commands),)
     for unit in units:
         if unit.at_boot and not unit.mask and unit.disable:

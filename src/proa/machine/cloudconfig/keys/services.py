@@ -67,7 +67,7 @@ _SERVICES = {
     "coreos.fleet": (
         FLEET,
         "FLEET",
-        "is stored, but has no effect: Proa has no fleet, which was discontinued in 2017; "
+        "has no effect: Proa has no fleet, which was discontinued in 2017; "
         "start units with coreos.units, or run Kubernetes or Nomad",
     ),
     "coreos.flannel": (

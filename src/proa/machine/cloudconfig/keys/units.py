@@ -66,7 +66,7 @@ NOT_HERE = {
     "ntpd.service": "systemd-timesyncd sets the time; do not mask it",
     "iscsid.service": "Proa has no iSCSI",
     LOCKSMITHD: (
-        "this version has no reboot manager;"
+        "Proa has its own reboot manager;"
         " set coreos.update.reboot_strategy to control reboots after updates"
     ),
 }

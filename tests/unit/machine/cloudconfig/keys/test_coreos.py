@@ -305,8 +305,10 @@ def test_an_invalid_reboot_window_is_rejected(window: str) -> None:
     assert plan(f"#cloud-config\ncoreos: {{locksmith: {{{window}}}}}\n".encode()).refused
 
 
-def test_options_of_fleet_are_written_with_a_warning() -> None:
+def test_options_of_fleet_are_written_only_for_the_owners_unit() -> None:
     body = "coreos: {fleet: {public-ip: 10.0.0.1, metadata: 'role=web', disable_engine: true}}\n"
+    assert not changes(body)
+    body += "write_files: [{path: /etc/systemd/system/fleet.service, content: '[Service]'}]\n"
     assert files(body)["/run/systemd/system/fleet.service.d/20-cloudinit.conf"] == (
         "[Service]\n"
         'Environment="FLEET_DISABLE_ENGINE=true"\n'
@@ -330,10 +332,11 @@ def test_a_password_for_etcd_is_readable_only_by_root_and_never_shown(
     section: str, options: object
 ) -> None:
     assert "etcd_password" in joined(options)
-    body = f"coreos: {{{section}: {{etcd_password: hunter2}}}}\n"
+    units = "[{name: fleet.service, content: '[Service]'}]"
+    body = f"coreos: {{{section}: {{etcd_password: hunter2}}, units: {units}}}\n"
     result = planned(body)
-    (file,) = [c for c in result.changes if isinstance(c, WriteFile)]
-    assert (file.mode, b"hunter2" in file.content) == (0o600, True)
+    (file,) = [c for c in result.changes if isinstance(c, WriteFile) and b"hunter2" in c.content]
+    assert file.mode == 0o600
     messages = [*map(str, result.problems), *(c.describe() for c in result.changes), repr(result)]
     assert not any("hunter2" in text for text in messages)
 
@@ -422,23 +425,15 @@ def test_files_are_written_in_the_recorded_order_and_units_after_them() -> None:
         "file /etc/systemd/system/b.service",
         "unmask etcd.service",
         f"file {ETCD_DROP_IN}",
-        "unmask fleet.service",
-        "file /run/systemd/system/fleet.service.d/20-cloudinit.conf",
-        "unmask locksmithd.service",
         "file /run/systemd/system/locksmithd.service.d/20-cloudinit.conf",
-        "mask locksmithd.service",
         "restart b.service",
     ]
 
 
-def test_a_reboot_strategy_restarts_locksmithd_and_off_masks_it() -> None:
-    runtime = "/run/systemd/system/locksmithd.service"
-    off = changes("coreos: {update: {reboot_strategy: off}}\n")
-    assert off[1] == MaskUnit(runtime)
-    assert off[-1] == CommandUnit("locksmithd.service", "stop", if_there=True)
-    on = changes("coreos: {update: {reboot_strategy: reboot}}\n")
-    assert on[1] == MaskUnit(runtime, mask=False)
-    assert on[-1] == CommandUnit("locksmithd.service", "restart", if_there=True)
+@pytest.mark.parametrize("strategy", ["off", "reboot"])
+def test_a_reboot_strategy_is_only_a_setting(strategy):
+    (only,) = changes(f"coreos: {{update: {{reboot_strategy: {strategy}}}}}\n")
+    assert only.variables == (("REBOOT_STRATEGY", strategy),)
 
 
 def test_a_new_update_group_or_server_needs_no_restart() -> None:
@@ -465,7 +460,7 @@ def test_changing_the_port_of_sshd_like_on_coreos_causes_a_warning(name: str) ->
 
 def test_masking_locksmithd_causes_a_warning() -> None:
     (problem,) = problems("coreos: {units: [{name: locksmithd.service, mask: true}]}\n")
-    assert "set coreos.update.reboot_strategy to control reboots" in problem
+    assert "Proa has its own reboot manager; set coreos.update.reboot_strategy" in problem
 
 
 def test_an_obsolete_ca_option_in_a_drop_in_of_etcd_causes_a_warning() -> None:
