@@ -13,6 +13,7 @@ The command prints the number of cases for each result. ``--first`` continues fr
 from __future__ import annotations
 
 import argparse
+import json
 import random
 import shutil
 import tempfile
@@ -37,7 +38,7 @@ from support import payload_machine
 from support.machine import Machine, make_release
 
 BASE = "http://mirror/repository/"
-_ROLES = ("root.json", "timestamp.json", "snapshot.json", "targets.json", manifest.MANIFEST)
+ROLES = ("root.json", "timestamp.json", "snapshot.json", "targets.json", manifest.MANIFEST)
 
 # Inputs that are hard for JSON parsers: deep nesting, long numbers, no data, wrong data, long data.
 _BOMBS = (b"[" * 100_000, b'{"a":' * 50_000, b"9" * 100_000, b"", b"\xff\xfe", bytes(9 << 20))
@@ -132,9 +133,9 @@ def case(sample: Sample, good: stage.Release, number: int) -> str:
     """Damage one file; return the result."""
     rng = random.Random(number)
     shutil.rmtree(sample.system.state_dir)
-    if rng.random() < 0.2:
+    if seen := rng.random() < 0.2:
         shutil.copytree(sample.seen, sample.system.state_dir)
-    role = rng.choice(_ROLES)
+    role = rng.choice(ROLES)
     # The newest file of this role is damaged. For the root, a damaged new version is added.
     name = max((path for path in sample.files if path.endswith(role)), key=_number)
     place = "metadata/2.root.json" if role == "root.json" else name
@@ -148,11 +149,18 @@ def case(sample: Sample, good: stage.Release, number: int) -> str:
     data = damage(sample.files[name], rng, other)
     if rng.random() < 0.1:
         data = rng.choice((other, *_BOMBS))
+    # A machine does not download these two again while the timestamp is the same.
+    cached = seen and role in ("snapshot.json", "targets.json")
+    harmless = cached or data == sample.files.get(place)
     try:
         release = sample.find_release({**sample.files, place: data})
     except MachineError as error:
+        assert not harmless, f"the machine rejected an intact repository: {error.message}"
         assert error.message, "the error has no message"
         return f"{role}: refused, code {error.code}"
+    if not harmless:  # no hash covers the timestamp, so only its signed part must be the same
+        assert role == "timestamp.json", f"the machine accepted a damaged {role}"
+        assert json.loads(data)["signed"] == json.loads(sample.files[name])["signed"]
     assert release == good, "the machine accepted a release that was not signed"
     return f"{role}: accepted the signed release"
 

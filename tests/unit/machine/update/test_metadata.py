@@ -15,7 +15,6 @@ CASES = int(os.environ.get("PROA_MUTATIONS", "500"))
 
 def test_altered_metadata_is_rejected_with_a_reason(tmp_path: Path) -> None:
     results = metadata.run(metadata.make(tmp_path), range(CASES))
-    assert sum(results.values()) == CASES
-    refused = sum(count for result, count in results.items() if "refused" in result)
-    # The others succeed, because the machine already has the file or the change has no effect.
-    assert refused > CASES / 2
+    # Each case checks that the machine accepts its file only if the damage cannot matter.
+    refused = {result.partition(":")[0] for result in results if "refused" in result}
+    assert refused == set(metadata.ROLES)
