@@ -20,6 +20,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from xml.parsers import expat
 
+from proa.wire.event import Event as Event
 from proa.wire.text import printable
 
 DEFAULT_APP_ID = "{e96281a6-d1af-4bde-9a0a-97b76e56dc57}"
@@ -147,23 +148,6 @@ class OmahaError(ValueError):
         super().__init__(message)
         self.message = message
         self.code = code
-
-
-@dataclass(frozen=True)
-class Event:
-    """Something that happened on a machine. ``errorcode`` may have flags, see :func:`mask_error`.
-
-    ``previous_version`` ran before the update. ``error_version`` is the version that failed,
-    ``reason`` says why, and ``log`` is the end of its log.
-    """
-
-    type: int
-    result: int
-    errorcode: int | None = None
-    previous_version: str | None = None
-    reason: str | None = None
-    error_version: str | None = None
-    log: str | None = None
 
 
 @dataclass(frozen=True)

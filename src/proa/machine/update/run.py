@@ -29,8 +29,9 @@ from proa.machine.update import (
 )
 from proa.machine.update.server import Offer, Server
 from proa.machine.update.settings import Config
-from proa.machine.update.state import Check, Event, State, Store, Transfer
+from proa.machine.update.state import Check, State, Store, Transfer
 from proa.machine.update.trial import Phase, Trial, expect_reboot
+from proa.wire.event import Event
 from proa.wire.omaha import ErrorCode, EventResult, EventType
 
 

@@ -136,7 +136,7 @@ class Server:
             board=f"{system.architecture}-usr",
             ping=check,
             update_check=check,
-            events=tuple(omaha.Event(**dataclasses.asdict(event)) for event in state.events),
+            events=state.events,
             next_version=staged,
             waits_for=waits_for,
         )

@@ -12,9 +12,10 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, Completed, System, running
 from proa.machine.update import plan, probe, progress, settings
 from proa.machine.update.server import Offer, Server
-from proa.machine.update.state import Blocked, Candidate, Event, Store
+from proa.machine.update.state import Blocked, Candidate, Store
 from proa.machine.update.trial import Phase, Report, Trial, Trigger
 from proa.wire import health
+from proa.wire.event import Event
 from proa.wire.health import Condition, Finding, Role, State
 from proa.wire.omaha import EventResult, EventType
 

@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from proa.machine.system.machine import System
+from proa.wire.event import Event
 
 # Enough for weeks without a server. Then the oldest ones are dropped.
 _MAX_EVENTS = 50
@@ -203,19 +204,6 @@ class Blocked:
 
     version: str
     reason: str
-
-
-@dataclass(frozen=True)
-class Event:
-    """An Omaha event that has not reached the server yet."""
-
-    type: int
-    result: int
-    errorcode: int | None = None
-    previous_version: str | None = None
-    reason: str | None = None
-    error_version: str | None = None
-    log: str | None = None
 
 
 @dataclass(frozen=True)

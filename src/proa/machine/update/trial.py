@@ -32,11 +32,11 @@ from proa.machine.update.state import (
     Boot,
     Candidate,
     Doubt,
-    Event,
     Outcome,
     State,
     Store,
 )
+from proa.wire.event import Event
 from proa.wire.health import Judgement, Verdict, listed
 
 # Omaha's event types, results and error codes. ``wire.omaha`` is slow to import at boot.

@@ -8,7 +8,8 @@ from proa.machine.commands import proactl
 from proa.machine.identity import belongings, change, signs
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import Completed, System
-from proa.machine.update.state import Event, Store
+from proa.machine.update.state import Store
+from proa.wire.event import Event
 from support.machine import PowerCut
 
 OLD = "0123456789abcdef0123456789abcdef"

@@ -19,12 +19,12 @@ from proa.machine.update.state import (
     Candidate,
     Check,
     Download,
-    Event,
     Health,
     State,
     Store,
     decode,
 )
+from proa.wire.event import Event
 
 FULL = State(
     aleph_version="1.0.0",
