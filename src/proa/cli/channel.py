@@ -7,12 +7,14 @@ import json
 from dataclasses import asdict
 from datetime import UTC, datetime
 
-from proa.cli import options
-from proa.server import admin
+from proa.cli import options, progress
+from proa.server import admin, catalogue
 
 EPILOG = """\
 A channel is a named pointer to a published version. Machines that follow it and run an older
 version are offered the new one at their next check, within about 45 minutes.
+
+Channels are in the database of `proa serve`, so run this command on the host of your server.
 
 examples:
   proa channel set alpha 1.1.0              update the machines on alpha to 1.1.0
@@ -43,10 +45,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     change.add_argument(
         "--force", action="store_true", help="accept a release that was built for other channels"
     )
-    options.add(change, "--repo")
     show = actions.add_parser("list", help="list all channels")
     for action in (change, show):
-        options.add(action, "--db", "--json")
+        options.add(action, "--repo", "--db", "--json")
 
 
 def run(args: argparse.Namespace) -> int:
@@ -65,13 +66,22 @@ def run(args: argparse.Namespace) -> int:
             print(json.dumps(asdict(channel), indent=1))
         else:
             print(f"Channel {channel.name} now points to {channel.version}.")
+        options.show_database(args)
         return 0
     channels = admin.list_channels(args.db)
+    withdrawn = catalogue.load_or_empty(args.repo).withdrawn
     if args.json:
-        print(json.dumps([asdict(channel) for channel in channels], indent=1))
+        listed = [asdict(c) | {"withdrawn": c.version in withdrawn} for c in channels]
+        print(json.dumps(listed, indent=1))
     else:
         rows = [
             (c.name, c.version or "-", "allowed" if c.allow_downgrade else "-") for c in channels
         ]
-        print(options.table(("CHANNEL", "VERSION", "DOWNGRADES"), rows))
+        print(options.table(("CHANNEL", "VERSION", "DOWNGRADES"), rows), flush=True)
+    for channel in channels:
+        if channel.version in withdrawn:
+            progress.warn(
+                f"warning: {channel.version} was withdrawn, so {channel.name} offers no update\n"
+                f"  Choose another version: proa channel set {channel.name} VERSION"
+            )
     return 0

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import sys
 from dataclasses import asdict
 from datetime import UTC, datetime
 
-from proa.cli import options
+from proa.cli import options, progress
 from proa.server.cluster import admin
 from proa.server.cluster.admin import Invitation, Report
 from proa.server.cluster.registry import Machine
@@ -34,6 +35,8 @@ exit status:
    9  the database cannot be used
   13  the cluster exists already
 """
+
+_LOOPBACK = re.compile(r"https?://(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\])[:/]", re.IGNORECASE)
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -104,7 +107,15 @@ def run(args: argparse.Namespace) -> int:
             invitation = admin.create(args.db, args.name, args.size, now, **details)
             _show_config(invitation, args.size, as_json=args.json)
         else:
-            _show_url(admin.invite(args.db, args.name, now, **details), as_json=args.json)
+            invitation = admin.invite(args.db, args.name, now, **details)
+            _show_url(invitation, as_json=args.json)
+        if not args.url and (local := _LOOPBACK.match(invitation.url)):
+            progress.warn(
+                f"warning: other machines cannot reach {local[1]}, where `proa serve` last ran\n"
+                f"  Get a join URL for them: proa cluster token {args.name} --url http://HOST:PORT"
+            )
+    if args.action != "list":
+        options.show_database(args)
     return 0
 
 

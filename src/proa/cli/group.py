@@ -43,6 +43,7 @@ def run(args: argparse.Namespace) -> int:
             print(json.dumps(asdict(group), indent=1))
         else:
             print(f"Group {group.name} now follows channel {group.channel}.")
+        options.show_database(args)
         return 0
     groups = admin.list_groups(args.db)
     if args.json:

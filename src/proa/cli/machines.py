@@ -54,6 +54,7 @@ def run(args: argparse.Namespace) -> int:
             print(
                 printable(f"Removed {', '.join(one.alias or one.machine_id for one in removed)}.")
             )
+        options.show_database(args)
         return 0
     if args.log:
         last, log = admin.last_failure(args.db, args.log)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
@@ -22,7 +23,7 @@ def add(parser: argparse.ArgumentParser, *names: str, inherited: bool = False) -
     definitions: dict[str, dict[str, Any]] = {
         "--name": {
             "default": "proa",
-            "type": _machine_name,
+            "type": machine_name,
             "help": "machine name (default: %(default)s)",
         },
         "--json": {"action": "store_true", "help": "print JSON"},
@@ -55,7 +56,7 @@ def add(parser: argparse.ArgumentParser, *names: str, inherited: bool = False) -
         parser.add_argument(name, **definitions[name] | default)
 
 
-def _machine_name(text: str) -> str:
+def machine_name(text: str) -> str:
     """Accept a hostname, or the name of a test machine that exists already."""
     label = r"[A-Za-z0-9]([A-Za-z0-9-]{0,61}[A-Za-z0-9])?"
     existing = (path.parent.name for path in paths.data_dir().glob("machines/*/machine.json"))
@@ -64,6 +65,35 @@ def _machine_name(text: str) -> str:
     raise argparse.ArgumentTypeError(
         f"{text!r} is not a hostname; use up to 63 letters, digits and dashes, such as web-1"
     )
+
+
+def writable_directory(path: Path) -> None:
+    """Raise :class:`UserError` unless ``path`` is a writable directory, or can become one."""
+    existing = next(one for one in (path, *path.absolute().parents) if os.path.lexists(one))
+    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+        problem = "writable" if existing.is_dir() else "a directory"
+        message = f"cannot write to {path}: {existing} is not {problem}"
+        raise UserError(message, hint="choose another directory")
+
+
+def output_directory(path: Path) -> None:
+    """Raise :class:`UserError` unless a finished directory can be moved to ``path``."""
+    writable_directory(path)
+    writable_directory(path.absolute().parent)
+    if path.exists() and any(path.iterdir()):
+        hint = "choose another directory, or remove this one"
+        raise UserError(f"{path} exists and is not empty", hint=hint)
+    if path.is_symlink() or path.is_mount():
+        hint = "choose a new directory in it"
+        raise UserError(f"cannot replace {path}: it is a link or a mount point", hint=hint)
+
+
+def show_database(args: argparse.Namespace) -> None:
+    """Print which database was changed: that of a workstation has no effect on a server."""
+    if not args.json:
+        sys.stdout.flush()
+        where = f"{args.db.absolute()} on {os.uname().nodename}"
+        print(f"Changed the database {where}.", file=sys.stderr)
 
 
 def passphrase(file: Path | None) -> bytes | None:

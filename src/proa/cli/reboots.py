@@ -74,4 +74,6 @@ def run(args: argparse.Namespace) -> int:
             text = options.table(("MACHINE", "GROUP", "SINCE"), rows)
             text = text if rows else "No machines are rebooting."
     print(json.dumps(document, indent=1) if args.json else text)
+    if args.action:
+        options.show_database(args)
     return 0

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli import options
+from proa.cli import options, progress
 from proa.factory.signing import repository
 from proa.factory.signing.repository import Listed
 from proa.factory.signing.signer import Lifetimes
@@ -98,7 +98,8 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         return _list(args.repo, as_json=True)
     print(f"{message}.")
-    print(_expiries(args.repo))
+    print(_expiries(args.repo), flush=True)
+    progress.warn(f"Changed {args.repo.absolute()}. If your server has a copy, update that too.")
     return 0
 
 

@@ -8,11 +8,13 @@ from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 
-from proa.cli import options
+from proa.cli import options, progress
 from proa.factory.signing import repository
 from proa.factory.signing.keys import KeysError
 from proa.factory.signing.signer import DEFAULT_LIFETIMES
+from proa.server import catalogue
 from proa.server import run as server
+from proa.wire.errors import UserError
 
 EPILOG = """\
 Point machines to the server with SERVER=URL/v1/update/ in /etc/proa/update.conf. They download
@@ -65,6 +67,11 @@ def run(args: argparse.Namespace) -> int:
             f"cannot read the online keys: {args.online_keys} is not a directory",
             hint="Copy the directory keys/online to this host. `proa keys init` creates it.",
         )
+    try:
+        catalogue.load(args.repo)
+    except UserError as error:
+        hint = "Machines get no updates until you publish a release there, or correct --repo."
+        progress.warn(f"warning: {error.message}\n  {hint}")
     settings = server.Settings(
         repository=args.repo,
         database=args.db,

@@ -6,7 +6,7 @@ import argparse
 import os
 
 from proa import paths
-from proa.cli import options
+from proa.cli import options, progress
 from proa.lab import up
 from proa.lab.machines import shell
 from proa.lab.site import Site
@@ -31,6 +31,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     site = Site(paths.data_dir(), paths.cache_dir())
+    first = "".join(args.arguments[:1])
+    if args.name == "proa" and any(first == path.name for path in site.machines.glob("*")):
+        progress.warn(f"warning: {first} runs as a command; for that machine, use --name {first}")
     machine = up.existing(site, args.name, running=True)
     remote, ssh_options = list(args.arguments), []
     if remote[:1] == ["--"]:

@@ -62,8 +62,9 @@ def run(args: argparse.Namespace) -> int:
             )
         )
         return 0 if machine.is_running else NOT_RUNNING
+    name = "" if args.name == "proa" else f" --name {args.name}"
     if seconds is None:
-        print(f"machine      {record.name}: not running (start it: ./proa up)")
+        print(f"machine      {record.name}: not running (start it: {paths.command()} up{name})")
     else:
         print(f"machine      {record.name}: up {progress.duration(seconds)}")
     print(f"image        {record.version}")
@@ -72,11 +73,12 @@ def run(args: argparse.Namespace) -> int:
     print(f"port 8080    http://127.0.0.1:{record.application_port}/")
     print(
         f"updates      http://127.0.0.1:{record.server_port}/v1/update/"
-        + ("" if server_runs else " (not running; start it with: ./proa up)")
+        + ("" if server_runs else f" (not running; start it with: {paths.command()} up{name})")
     )
     print(f"directory    {machine.directory}")
     if machine.is_running:
-        print(f"\n{report if report is not None else 'SSH is not ready yet.'}")
+        silent = f"The machine does not answer over SSH. See: {paths.command()} console{name} --log"
+        print(f"\n{silent if report is None else report}")
     return 0 if machine.is_running else NOT_RUNNING
 
 

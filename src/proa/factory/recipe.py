@@ -7,6 +7,7 @@ extend another recipe: single values replace those of the base, and lists are ad
 from __future__ import annotations
 
 import dataclasses
+import os
 import re
 import tomllib
 from collections.abc import Mapping
@@ -114,10 +115,10 @@ def load(path: Path) -> Recipe:
 
 
 def _load(path: Path, extended_by: tuple[Path, ...]) -> Recipe:
-    if path in extended_by:
+    if os.path.realpath(path) in map(os.path.realpath, extended_by):
         raise RecipeError(f"{path} extends itself")
     try:
-        text = path.read_text()
+        text = path.read_text(encoding="utf-8")
     except OSError as error:
         raise RecipeError(f"cannot read the recipe {path}: {error.strerror}") from None
     except UnicodeDecodeError:

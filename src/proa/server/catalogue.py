@@ -63,7 +63,7 @@ class Reader:
         """Return the current catalogue. It is empty before the first release is published."""
         try:
             info = (self._repository / "metadata" / "timestamp.json").stat()
-        except FileNotFoundError:
+        except (FileNotFoundError, NotADirectoryError):
             return Catalogue()
         seen = (info.st_ino, info.st_mtime_ns, info.st_size)
         if seen != self._seen:
@@ -85,11 +85,20 @@ def load(repository: Path) -> Catalogue:
         releases = {name: _release(repository, name, targets["targets"]) for name in names}
         return Catalogue(releases, frozenset(targets.get("x-proa-withdrawn", {})))
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
+        why = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else repr(error)
         raise UserError(
-            f"cannot read the repository {repository}: {error!r}",
+            f"cannot read the repository {repository}: {why}",
             hint="Check that --repo is the directory that `proa publish --repo` wrote to.",
             code=REPOSITORY_EXIT,
         ) from None
+
+
+def load_or_empty(repository: Path) -> Catalogue:
+    """Read the catalogue for a command that also works without a repository."""
+    try:
+        return load(repository)
+    except UserError:
+        return Catalogue()
 
 
 def _signed(path: Path) -> dict[str, Any]:

@@ -215,6 +215,8 @@ class Store:
         self._lock = threading.RLock()
         try:
             path.parent.mkdir(parents=True, exist_ok=True)
+            if path.exists() and not path.is_file():
+                raise OSError(None, "Not a regular file")
             # It contains the private keys of clusters.
             path.touch(0o600)
             path.chmod(0o600)
@@ -229,7 +231,13 @@ class Store:
                 self._keep_old(path.with_name(f"{path.name}.schema-{schema}"), reading)
             self._db.execute("PRAGMA foreign_keys = ON")
             self._migrate(path)
-        except (sqlite3.Error, OSError) as error:
+        except OSError as error:
+            raise UserError(
+                f"cannot use the server database {path}: {error.strerror}",
+                hint="Check --db, and run the command as the user who runs the server.",
+                code=DATABASE_EXIT,
+            ) from None
+        except sqlite3.Error as error:
             raise UserError(
                 f"cannot use the server database {path}: {error}",
                 hint="Restore a backup, or move the file away and set the channels again: "
