@@ -1,12 +1,13 @@
-"""Put a cloud-config into a CD image, without the release that it was made from."""
+"""Put a cloud-config into a CD image of Proa, or onto a configuration disk."""
 
 from __future__ import annotations
 
 import argparse
 from pathlib import Path
 
-from proa.cli import progress
+from proa.cli import options, progress
 from proa.factory.platforms import iso
+from proa.lab.machines import configdrive
 from proa.machine.cloudconfig import seed
 from proa.wire.errors import UserError
 
@@ -14,8 +15,11 @@ EPILOG = """\
 The system that starts from the CD or USB stick uses this cloud-config, unless another one is
 available. Anyone who has the image can read it.
 
+`cidata` writes a small disk with only the configuration. Attach it to a virtual machine.
+
 examples:
   proa iso customize proa-1.1.0.iso --config user-data --out web.iso
+  proa iso cidata --config user-data --hostname web-1 --out web-1.iso
 
 exit status: 0 written; 1 failed (the message says why); 2 wrong usage
 """
@@ -27,18 +31,31 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     customize.add_argument(
         "image", type=Path, metavar="IMAGE", help="a CD image that `proa image iso` has made"
     )
-    customize.add_argument(
-        "--config", required=True, type=Path, metavar="FILE", help="the cloud-config"
+    cidata = actions.add_parser("cidata", help="write a configuration disk for one machine")
+    cidata.add_argument(
+        "--hostname", required=True, type=options.machine_name, help="the machine's hostname"
     )
-    customize.add_argument(
-        "--out", required=True, type=Path, metavar="FILE", help="the image to write"
-    )
+    for action in (customize, cidata):
+        action.add_argument(
+            "--config", required=True, type=Path, metavar="FILE", help="the cloud-config"
+        )
+        action.add_argument(
+            "--out", required=True, type=Path, metavar="FILE", help="the image to write"
+        )
 
 
 def run(args: argparse.Namespace) -> int:
-    config = seed.read(args.config, progress.warn)["user-data"]
+    files = seed.read(args.config, progress.warn)
+    if args.out.exists() and args.out.samefile(args.config):
+        raise UserError(f"--out would overwrite the cloud-config {args.config}", code=2)
+    if args.action == "cidata" and "meta-data" in files:
+        raise UserError(f"--hostname would replace {args.config}/meta-data; remove it", code=2)
     try:
-        iso.customize(args.image, config, args.out)
+        if args.action == "cidata":
+            names = f'instance-id: "{args.hostname}"\nlocal-hostname: "{args.hostname}"\n'
+            configdrive.write_iso(args.out, "cidata", {**files, "meta-data": names})
+        else:
+            iso.customize(args.image, files["user-data"], args.out)
     except OSError as error:
         where = error.filename or args.out
         raise UserError(f"cannot write the image: {where}: {error.strerror}") from None

@@ -32,20 +32,21 @@ def write(path: Path, *, name: str, ssh_keys: Sequence[str], user_data: str) -> 
     write_iso(path, LABEL, files)
 
 
-def write_iso(path: Path, label: str, files: Mapping[str, str]) -> None:
+def write_iso(path: Path, label: str, files: Mapping[str, str | bytes]) -> None:
     """Write an ISO 9660 file system with Rock Ridge and Joliet names to ``path``."""
     iso = pycdlib.PyCdlib()
     iso.new(vol_ident=label, joliet=3, rock_ridge="1.09", interchange_level=3)
     short = {PurePosixPath("."): ""}  # ISO 9660's short names, which Linux ignores
     for number, (name, text) in enumerate(files.items()):
+        data = text.encode() if isinstance(text, str) else text
         whole = PurePosixPath(name)
         for folder in reversed(whole.parents):
             if folder not in short:
                 short[folder] = f"{short[folder.parent]}/DIR{len(short)}"
                 iso.add_directory(short[folder], rr_name=folder.name, joliet_path=f"/{folder}")
         iso.add_fp(
-            io.BytesIO(text.encode()),
-            len(text.encode()),
+            io.BytesIO(data),
+            len(data),
             f"{short[whole.parent]}/FILE{number}.;1",
             rr_name=whole.name,
             joliet_path=f"/{whole}",
