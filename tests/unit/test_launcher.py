@@ -75,7 +75,7 @@ def test_an_existing_environment_is_used(launcher: ModuleType, cache: Path) -> N
     python_path, pycache, arguments = result.stdout.strip().split("|")
     assert python_path == str(LAUNCHER.parent / "src")
     assert pycache == str(cache / "pycache"), "byte code must not be written into the checkout"
-    assert arguments == "-m proa.cli machines --json"
+    assert arguments == "-P -m proa.cli machines --json"
 
 
 def test_an_incomplete_environment_is_not_used(launcher: ModuleType, cache: Path) -> None:
@@ -102,19 +102,31 @@ def test_an_incomplete_environment_is_not_used(launcher: ModuleType, cache: Path
     assert not (environment / ".complete").exists()
 
 
-def test_missing_programs_are_reported_by_package(launcher: ModuleType, tmp_path: Path) -> None:
-    needs = {"openssh-client": "ssh-not-here", "keyring": str(tmp_path / "no.gpg"), "dash": "sh"}
-    assert launcher.missing_packages(needs) == ["openssh-client", "keyring"]
+@pytest.mark.parametrize(
+    "line",
+    [
+        "sail",
+        "test --fast",
+        "up web-1",
+        "build --version x --out /tmp/x",
+        "image x --release r --out o",
+    ],
+)
+def test_wrong_arguments_install_nothing(cache, line):
+    assert _run(*line.split(), cache=cache, path="/nowhere").returncode == 2
+    assert not cache.exists()
 
 
-def test_only_builds_as_an_ordinary_user_need_uidmap(
-    launcher: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    assert "uidmap" in launcher.needed_packages("up")
-    assert "uidmap" not in launcher.needed_packages("ssh")
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    assert "uidmap" not in launcher.needed_packages("up")
+def test_all_commands_define_their_arguments_without_libraries():
+    code = f"""if True:
+        import runpy, sys
+        sys.path.append({str(LAUNCHER.parent / "src")!r})
+        from proa.cli import main
+        with runpy.run_path({str(LAUNCHER)!r})["without_libraries"]():
+            for name in main.COMMANDS:
+                main._parser([name])
+    """
+    assert subprocess.run([sys.executable, "-BS", "-c", code], check=False).returncode == 0
 
 
 def test_the_first_up_starts_with_what_it_does_and_how_long_it_takes(
@@ -122,60 +134,9 @@ def test_the_first_up_starts_with_what_it_does_and_how_long_it_takes(
 ) -> None:
     first = _run("up", cache=cache, path="/nowhere").stderr
     assert first.startswith("This installs Proa's tools")
-    assert "takes about 5 minutes" in first
+    assert "takes several minutes" in first
     _ready_environment(launcher, cache)
-    assert "5 minutes" not in _run("up", cache=cache, path="/nowhere").stderr
-
-
-def test_no_package_manager_is_needed_if_nothing_is_missing(launcher: ModuleType) -> None:
-    launcher.install_packages([])
-
-
-def test_ordinary_users_get_the_command_to_install_packages(
-    launcher: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    monkeypatch.setattr(launcher.shutil, "which", lambda _name: "/usr/bin/apt-get")
-    with pytest.raises(launcher.Missing) as raised:
-        launcher.install_packages(["debian-archive-keyring", "mmdebstrap"])
-    command = "sudo apt-get install --no-install-recommends debian-archive-keyring mmdebstrap"
-    assert command in str(raised.value)
-
-
-def test_systems_without_apt_get_the_names_of_packages(
-    launcher: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setenv("PATH", "/nowhere")
-    with pytest.raises(launcher.Missing, match="debian-archive-keyring"):
-        launcher.install_packages(["debian-archive-keyring"])
-
-
-def test_root_updates_the_package_lists_if_needed(
-    launcher: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    log = tmp_path / "log"
-    # Installing fails until the package lists exist, like in a new container.
-    _fake_program(
-        tmp_path / "bin" / "apt-get",
-        f'echo "$DEBIAN_FRONTEND $*" >> {log}\n'
-        f"case $* in *update*) : > {tmp_path}/lists ;; *) [ -e {tmp_path}/lists ] ;; esac",
-    )
-    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    launcher.install_packages(["debian-archive-keyring"])
-    actions = [line.split()[-1] for line in log.read_text().splitlines()]
-    assert actions == ["debian-archive-keyring", "update", "debian-archive-keyring"]
-    assert all(line.startswith("noninteractive ") for line in log.read_text().splitlines())
-
-
-def test_apts_errors_are_shown(
-    launcher: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    _fake_program(tmp_path / "bin" / "apt-get", "echo 'E: no space left'; exit 100")
-    monkeypatch.setenv("PATH", f"{tmp_path / 'bin'}:{os.environ['PATH']}")
-    monkeypatch.setattr(os, "geteuid", lambda: 0)
-    with pytest.raises(launcher.Missing, match="E: no space left"):
-        launcher.install_packages(["debian-archive-keyring"])
+    assert "minutes" not in _run("up", cache=cache, path="/nowhere").stderr
 
 
 def test_an_old_python_starts_a_newer_one(
@@ -186,18 +147,15 @@ def test_an_old_python_starts_a_newer_one(
     monkeypatch.setenv("PATH", str(tmp_path))
     called: list[list[str]] = []
     monkeypatch.setattr(os, "execv", lambda _path, arguments: called.append(arguments))
-    with pytest.raises(launcher.Missing):  # only because execv came back
-        launcher.use_new_python(["up"])
+    launcher.use_new_python(["up"])
     assert called[0] == [str(tmp_path / "python3.12"), str(LAUNCHER), "up"]
 
 
-def test_an_old_python_without_a_newer_one_is_an_error(
-    launcher: ModuleType, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_old_python_without_a_newer_one_is_an_error(launcher, monkeypatch, capsys):
     monkeypatch.setattr(launcher.sys, "version_info", (3, 9, 2))
     monkeypatch.setenv("PATH", "/nowhere")
-    with pytest.raises(launcher.Missing, match=r"3\.11 or newer is required; .* is 3\.9\.2"):
-        launcher.use_new_python([])
+    assert launcher.main([]) == launcher.MISSING
+    assert f"3.11 or newer is required; {sys.executable} is 3.9.2" in capsys.readouterr().err
 
 
 def test_old_pythons_can_parse_the_launcher() -> None:

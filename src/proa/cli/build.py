@@ -10,14 +10,14 @@ from pathlib import Path
 from proa import paths
 from proa.cli import options, progress
 from proa.factory import build, privileges, recipe
+from proa.server import catalogue
 from proa.wire import manifest
 from proa.wire.errors import UserError
 from proa.wire.version import VersionError, parse
 
 EPILOG = """\
-A build takes about a minute. The first build, and the first one after Debian has published new
-packages, also downloads packages. Builds are reproducible: the same recipe, version and packages
-give the same bytes.
+The first build, and the first one after Debian has published new packages, downloads packages.
+Builds are reproducible: the same recipe, version and packages give the same bytes.
 
 Building does not need root where user namespaces are available.
 
@@ -40,7 +40,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--out", required=True, type=Path, metavar="DIR", help="directory to create"
     )
     parser.add_argument(
-        "--recipe", type=Path, metavar="FILE", help="the recipe (default: os/recipe.toml)"
+        "--recipe", type=Path, metavar="FILE", help="the recipe (default: Proa's own)"
     )
     parser.add_argument(
         "--root",
@@ -66,21 +66,27 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     options.add(parser, "--json")
 
 
-def run(args: argparse.Namespace) -> int:
+def check(args: argparse.Namespace) -> None:
+    _options(args)
+    options.output_directory(args.out)
+    if args.root and not args.root.is_file():
+        raise UserError(f"{args.root}: no such file", hint="create keys: proa keys init")
+
+
+def _options(args: argparse.Namespace) -> build.BuildOptions:
     recipe_file = args.recipe or recipe.DEFAULT
     version_text = args.version or recipe.load(recipe_file).version
     if not version_text:
         raise UserError(
             "the release has no version",
-            hint=f'add --version 1.2.3, or write version = "1.2.3" below [os] in {recipe_file}',
+            hint='add --version 1.2.3, or write version = "1.2.3" below [os] in your recipe',
             code=2,
         )
     try:
         version = parse(version_text)
     except VersionError as error:
         raise UserError(f"--version: {error}", code=2) from None
-    privileges.become_root()
-    build_options = build.BuildOptions(
+    return build.BuildOptions(
         version=version,
         root_json=args.root or paths.data_dir() / "keys" / "root.json",
         out=args.out.absolute(),
@@ -90,6 +96,15 @@ def run(args: argparse.Namespace) -> int:
         refresh=args.refresh,
         extensions=_extensions(args.extensions, recipe.load(recipe_file)),
     )
+
+
+def run(args: argparse.Namespace) -> int:
+    privileges.become_root()
+    build_options = _options(args)
+    version = build_options.version
+    _warn_if_published(str(version))
+    if not args.recipe and Path("recipe.toml").is_file():
+        progress.warn("warning: building Proa's own recipe; for yours, add --recipe recipe.toml")
     with progress.step(f"Building {version}") as step:
         out = build.build(build_options, step.report)
         step.text = f"Built {version}"
@@ -109,8 +124,18 @@ def run(args: argparse.Namespace) -> int:
     print(f"{out}: {len(release.packages)} packages, kernel {release.kernel}, /usr {mib:.1f} MiB")
     if "Secure Boot" in release.inputs:
         print("  signed for Secure Boot")
-    print(f"  sizes by package: {out / 'sizes.txt'}\n  next: proa publish {args.out}")
+    print(f"  sizes by package: {out / 'sizes.txt'}\n  next: {paths.command()} publish {args.out}")
     return 0
+
+
+def _warn_if_published(version: str) -> None:
+    repository = paths.data_dir() / "repository"
+    published = catalogue.load_or_empty(repository)
+    if version in {*published.releases, *published.withdrawn}:
+        progress.warn(
+            f"warning: {version} is already published in {repository}\n"
+            "  A published version cannot be changed. To ship a change, use a higher --version."
+        )
 
 
 def _extensions(names: Sequence[str], plan: recipe.Recipe) -> tuple[str, ...]:

@@ -15,6 +15,7 @@ from proa.factory.platforms import make
 from proa.factory.platforms.table import PLATFORMS
 from proa.factory.signing import secureboot, ssh
 from proa.wire.errors import UserError
+from proa.wire.manifest import MANIFEST
 
 EPILOG = f"""\
 platforms:
@@ -46,10 +47,12 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     options.add(parser, "--keys", "--passphrase-file", "--json")
 
 
-def run(args: argparse.Namespace) -> int:
-    platforms = (
-        list(PLATFORMS) if args.platforms == ["all"] else list(dict.fromkeys(args.platforms))
-    )
+def _platforms(args: argparse.Namespace) -> list[str]:
+    return list(PLATFORMS if args.platforms == ["all"] else dict.fromkeys(args.platforms))
+
+
+def check(args: argparse.Namespace) -> None:
+    platforms = _platforms(args)
     for name in platforms:
         if name not in PLATFORMS:
             known = ", ".join(PLATFORMS)
@@ -58,6 +61,14 @@ def run(args: argparse.Namespace) -> int:
     if args.config and fixed:
         hint = "make these images without --config"
         raise UserError(f"--config does not work for {', '.join(fixed)}", hint=hint, code=2)
+    options.output_directory(args.out)
+    if not (args.release / MANIFEST).is_file():
+        hint = "use the directory that `proa build --out` wrote"
+        raise UserError(f"{args.release} is not a release: it has no {MANIFEST}", hint=hint)
+
+
+def run(args: argparse.Namespace) -> int:
+    platforms = _platforms(args)
     privileges.become_root()
     try:
         config = args.config.read_bytes() if args.config else b""

@@ -1,24 +1,29 @@
 """The ``proa`` command: run one of its commands and show errors.
 
-Exit status: 0 success; 1 failure (the message says why); 2 wrong usage; 130 stopped with Ctrl-C.
-The ``--help`` of each command lists its other codes.
+Exit status: 0 success; 1 failure (the message says why); 2 wrong usage; 3 a system package is
+missing; 130 stopped with Ctrl-C. The ``--help`` of each command lists its other codes.
 """
 
 from __future__ import annotations
 
 import argparse
 import importlib
+import io
 import os
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from types import FrameType
 
+from proa import __version__, paths
+from proa.cli import host
 from proa.wire.errors import UserError
 
 # In the order of `proa --help`. Each is a module here: its docstring describes the command, EPILOG
-# is the end of its help, arguments() adds its options, and run() returns its exit status.
+# is the end of its help, arguments() adds its options, and run() returns its exit status. An
+# optional check() rejects wrong arguments before anything is installed, so it uses no library.
 COMMANDS = {
+    "init": "write a recipe and a cloud-config to start from",
     "up": "build Proa and boot it in a virtual machine",
     "ssh": "open a shell on the machine",
     "console": "open the machine's serial console",
@@ -29,7 +34,7 @@ COMMANDS = {
     "test": "check and test this checkout",
     "build": "build a release from Debian packages",
     "image": "make images of a release for clouds, hypervisors and network boot",
-    "iso": "put a cloud-config into a CD image",
+    "iso": "put a cloud-config into a CD image or a configuration disk",
     "install": "replace the system of a running server with Proa",
     "keys": "create and rotate the keys that sign releases",
     "payload": "make, inspect, apply and verify update payloads",
@@ -41,6 +46,7 @@ COMMANDS = {
     "cluster": "create clusters, and let machines join them",
     "reboots": "show which machines reboot, and limit how many do",
     "machines": "list machines with their versions and failed updates",
+    "completion": "set up the Tab key for bash, zsh or fish",
 }
 
 EPILOG = """\
@@ -48,6 +54,7 @@ examples:
   proa up                                           build Proa and boot it in a virtual machine
   proa ssh                                          open a shell on that machine
   proa tour                                         watch a machine update, fail and roll back
+  proa init my-os                                   start your own recipe
   proa build --version 1.1.0 --out release-1.1.0    build a release
   proa publish release-1.1.0                        sign and publish it
   proa channel set alpha 1.1.0                      offer it to machines
@@ -62,9 +69,42 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run ``proa`` with the arguments ``argv`` and return its exit status."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     interruptible()
+    if "_ARGCOMPLETE" in os.environ:  # set by the script of `proa completion`
+        import argcomplete
+
+        argcomplete.autocomplete(_parser(os.environ["COMP_LINE"].split()[1:]))
+    return show_errors(lambda: _run(parse(arguments)))
+
+
+def _run(args: argparse.Namespace) -> int:
+    host.provide(host.missing(args.command))
+    return int(args.module.run(args))
+
+
+def parse(arguments: Sequence[str]) -> argparse.Namespace:
+    """Return the checked arguments. Exit after ``--help``, ``--version`` or a usage error."""
+    args, unknown = _parser(arguments).parse_known_args(arguments)
+    if unknown:
+        message = f"unrecognized arguments: {' '.join(unknown)}"
+        if args.parser.get_default("name") and not unknown[0].startswith("-"):
+            message += f"; to choose a machine, use --name {unknown[0]}"
+        args.parser.error(message)
+    if args.command == "test" and not paths.checkout():
+        raise UserError(
+            "an installed Proa has no tests",
+            hint="run `./proa test` in a clone of Proa, or test your recipe with `proa try`",
+        )
+    if hasattr(args.module, "check"):
+        args.module.check(args)
+    return args
+
+
+def show_errors(action: Callable[[], int]) -> int:
+    """Run ``action`` and return its exit status. Print errors that the user can fix."""
+    if isinstance(sys.stdout, io.TextIOWrapper):
+        sys.stdout.reconfigure(errors="backslashreplace")
     try:
-        args = _parser(arguments).parse_args(arguments)
-        return int(args.run(args))
+        return action()
     except UserError as error:
         print(f"proa: {error.message}", file=sys.stderr)
         if error.hint:
@@ -77,6 +117,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         # The output was piped to a program that has ended, such as head.
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         return 1
+    except OSError as error:
+        path = error.filename2 or error.filename
+        where = f"cannot use {path}: " if path else ""
+        print(f"proa: {where}{error.strerror or error}", file=sys.stderr)
+        return 1
 
 
 def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
@@ -86,7 +131,8 @@ def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    subparsers = parser.add_subparsers(metavar="COMMAND", required=True)
+    parser.add_argument("-V", "--version", action="version", version=f"proa {__version__}")
+    subparsers = parser.add_subparsers(metavar="COMMAND", dest="command", required=True)
     chosen = next((word for word in arguments if not word.startswith("-")), None)
     for name, summary in COMMANDS.items():
         subparser = subparsers.add_parser(
@@ -97,7 +143,7 @@ def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
             command = importlib.import_module(f"proa.cli.{name}")
             subparser.description, subparser.epilog = command.__doc__, command.EPILOG
             command.arguments(subparser)
-            subparser.set_defaults(run=command.run)
+            subparser.set_defaults(module=command, parser=subparser)
     return parser
 
 

@@ -28,7 +28,7 @@ def become_root() -> None:
     """
     check()
     if os.geteuid() != 0:
-        command = [sys.executable, "-m", "proa.cli", *sys.argv[1:]]
+        command = [sys.executable, "-P", "-m", "proa.cli", *sys.argv[1:]]
         os.execvp("unshare", ["unshare", *_USER_NAMESPACE, "--", *command])  # noqa: S606
 
 

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
+from proa import paths
 from proa.lab import process
 from proa.lab.machines.machine import free_port
 from proa.lab.process import Process
@@ -67,14 +68,14 @@ class Site:
         """
         messages: list[str] = []
         # With a pipe for stdout too, the command could block while we read stderr.
-        with tempfile.TemporaryFile("w+") as output:
+        with tempfile.TemporaryFile("w+", encoding="utf-8") as output:
             child = subprocess.Popen(
                 self._command(*arguments),
                 env=self._environment(),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.PIPE,
-                text=True,
+                encoding="utf-8",
             )
             with process.ended_on_error(child):
                 for line in child.stderr or ():
@@ -112,16 +113,18 @@ class Site:
         return started
 
     def _command(self, *arguments: str | Path) -> list[str]:
-        return [sys.executable, "-m", "proa.cli", *(str(argument) for argument in arguments)]
+        # -P: files in the current directory must not replace modules.
+        return [sys.executable, "-P", "-m", "proa.cli", *(str(argument) for argument in arguments)]
 
     def _environment(self) -> dict[str, str]:
-        # A relative PYTHONPATH would not work in the server's directory.
-        paths = {
-            "PROA_HOME": self.home,
-            "PROA_CACHE": self.cache,
-            "PYTHONPATH": Path(__file__).resolve().parents[2],
+        return {
+            **os.environ,
+            "PROA_HOME": str(self.home),
+            "PROA_CACHE": str(self.cache),
+            "PYTHONIOENCODING": "utf-8",
+            # A relative PYTHONPATH would not work in the server's directory.
+            "PYTHONPATH": str(paths.PACKAGE.parent),
         }
-        return {**os.environ, **{name: str(path) for name, path in paths.items()}}
 
 
 def server_port(preferred: int | None = None) -> int:
