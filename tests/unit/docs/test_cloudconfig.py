@@ -140,7 +140,7 @@ def test_the_page_shows_the_output_of_validate() -> None:
 def test_every_unit_on_the_page_is_in_the_image() -> None:
     units = set(
         re.findall(
-            r"`(proa-cloudinit[a-z-]*\.service)`", (DOCS / "guides/cloud-config.md").read_text()
+            r"`(proa-cloudinit[a-z-]*\.service)`", (DOCS / "reference/cloud-config.md").read_text()
         )
     )
     assert len(units) == 3

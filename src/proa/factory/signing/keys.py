@@ -42,7 +42,7 @@ ONLINE = ("snapshot", "timestamp")
 ROLES = OFFLINE + ONLINE
 ROOT_LIFETIME = timedelta(days=365)
 
-# Exit status of commands that stop because of keys; documented in docs/guides/signing.md.
+# Exit status of commands that stop because of keys (docs/reference/repository.md).
 KEYS_EXIT = 3
 
 _Signed = TypeVar("_Signed", Root, Snapshot, Targets, Timestamp)

@@ -1,4 +1,4 @@
-"""Describe a server's network as it is now, in netplan's format (docs/guides/network.md)."""
+"""Describe a server's network as it is now, in netplan's format (docs/reference/network.md)."""
 
 from __future__ import annotations
 

@@ -39,7 +39,7 @@ from proa.lab.tours.tour import (
 
 IDLE_MEMORY_MIB = 160
 
-# Exit codes of `proactl update` (docs/guides/updating.md).
+# Exit codes of `proactl update` (docs/reference/proactl.md).
 NOT_OURS, PAYLOAD_DIFFERS, ON_HOLD = 13, 14, 20
 
 # Waits for the end of the boot. Prints the uptime in seconds, the memory, and the Python processes

@@ -36,7 +36,7 @@ examples:
   proactl identity            show whether this machine is a copy of another one
 
 exit status: 0 success, or nothing to do; 2 wrong usage; 10 update server unreachable; 12 metadata
-expired; 17 disk full; 18 another updater is running. All codes: Proa's docs/guides/updating.md.
+expired; 17 disk full; 18 another updater is running. All codes: Proa's docs/reference/proactl.md.
 """
 
 

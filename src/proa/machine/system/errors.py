@@ -8,7 +8,7 @@ from proa.wire.errors import UserError
 
 
 class Code(IntEnum):
-    """Exit codes of ``proactl`` (docs/guides/updating.md). Scripts use them: never reuse one."""
+    """Exit codes of ``proactl`` (docs/reference/proactl.md). Never reuse one."""
 
     OK = 0
     UNEXPECTED = 1

@@ -1,6 +1,6 @@
 """Ask the update server for a version, and deliver events to it. The protocol is Omaha.
 
-``docs/guides/updating.md`` lists everything that is sent.
+``docs/reference/updates.md`` lists everything that is sent.
 """
 
 from __future__ import annotations

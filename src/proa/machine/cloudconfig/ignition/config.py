@@ -1,7 +1,7 @@
 """Turn a complete Ignition or Butane config into a :class:`Config`.
 
 Ignition's format: coreos.github.io/ignition, "Configuration specifications". The differences are in
-docs/guides/ignition.md.
+docs/reference/ignition.md.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ def test_examples_become_the_recorded_files(example: Path) -> None:
     assert files_of(example) == example.with_suffix(".files").read_text()
 
 
-PAGE = Path(__file__).parents[5] / "docs/guides/network.md"
+PAGES = sorted(Path(__file__).parents[5].glob("docs/*/network.md"))
 # Each example in the docs is a code block with the name of its format, followed by a code block
 # with the file name for each resulting file.
 BLOCK = re.compile(r"^```[a-z]+ (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
@@ -31,7 +31,7 @@ BLOCK = re.compile(r"^```[a-z]+ (\S+)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 
 def documented() -> list[tuple[Form, str, dict[str, str]]]:
     examples_found: list[tuple[Form, str, dict[str, str]]] = []
-    for name, content in BLOCK.findall(PAGE.read_text()):
+    for name, content in BLOCK.findall("".join(page.read_text() for page in PAGES)):
         if name in FORMS:
             examples_found.append((cast(Form, name), content, {}))
         else:
