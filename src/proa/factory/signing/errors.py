@@ -7,7 +7,7 @@ from pathlib import Path
 from proa.factory.payload import file as payload_file
 from proa.wire.errors import UserError
 
-# Exit status of commands that publish; documented in docs/guides/signing.md. 3 is KEYS_EXIT.
+# Exit status of commands that publish; documented in docs/reference/repository.md. 3 is KEYS_EXIT.
 RELEASE_EXIT = payload_file.RELEASE_EXIT
 TAKEN_EXIT = 5
 LOCKED_EXIT = 6
