@@ -93,6 +93,8 @@ def begin(machine: Machine, changes: Sequence[Change], minutes: int, also: Seque
         raise MachineError(Code.UNEXPECTED, "another configuration is on trial", hint)
     for rest in (FOLDER, f"{FOLDER}.new"):  # of a trial that was interrupted
         _remove(machine, rest)
+    # All users can read the manifest, for `proactl config status`. Only root can read the backups.
+    files.make_directory(machine.root, f"{FOLDER}.new", 0o711, *root_ids())
     paths = dict.fromkeys((*(p for change in changes for p in paths_of(machine, change)), *also))
     units = dict.fromkeys(unit for change in changes for unit in change.units)
     disabled = {c.name for c in changes if isinstance(c, EnableUnit) and not c.enable}
@@ -108,7 +110,7 @@ def begin(machine: Machine, changes: Sequence[Change], minutes: int, also: Seque
         "failed": _units_in(machine, "failed"),
     }
     content = json.dumps(manifest, indent=1).encode()
-    files.write(machine.root, f"{FOLDER}.new/manifest.json", content, 0o600, *root_ids())
+    files.write(machine.root, f"{FOLDER}.new/manifest.json", content, 0o644, *root_ids())
     new = machine.root / f"{FOLDER}.new"[1:]
     new.rename(machine.root / FOLDER[1:])
     parent = os.open(new.parent, os.O_RDONLY | os.O_DIRECTORY)
@@ -126,7 +128,6 @@ def _keep(machine: Machine, path: str, number: int) -> dict[str, Any]:
     file = files.read(machine.root, path, MAX_FILE)
     if file is None:
         return {"path": path, "kind": "absent"}
-    files.make_directory(machine.root, f"{FOLDER}.new", 0o700, *root_ids())
     files.write(machine.root, f"{FOLDER}.new/{number}", file.content, 0o600, *root_ids())
     ids = {"uid": file.uid, "gid": file.gid}
     return {"path": path, "kind": "file", "mode": file.mode, **ids, "copy": str(number)}

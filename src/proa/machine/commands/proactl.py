@@ -46,8 +46,6 @@ _READ_ONLY = (
     "slots",
     "containers",
     "cluster status",
-    "config status",
-    "extension list",
     "identity status",
     "reboot status",
     *(f"group {a}" for a in group.READ_ONLY),

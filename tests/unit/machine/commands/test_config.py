@@ -657,6 +657,9 @@ def test_the_status_shows_a_trial(fake: Fake, capsys: pytest.CaptureFixture[str]
     capsys.readouterr()
     assert fake.call("status") == 0
     assert "unless: proactl config confirm" in capsys.readouterr().out
+    folder = fake.root / trial.FOLDER[1:]
+    public = [path.name for path in folder.iterdir() if path.stat().st_mode & stat.S_IROTH]
+    assert public == ["manifest.json"] and folder.stat().st_mode & stat.S_IXOTH
 
 
 @pytest.mark.parametrize("text", ["", "[]", "no json"])
