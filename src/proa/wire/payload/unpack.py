@@ -16,7 +16,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import BinaryIO
 
-from proa.wire.payload import patch
 from proa.wire.payload.bytecode import PayloadError
 from proa.wire.payload.codec import Codec, Encoding
 from proa.wire.payload.erofs import PlainFile, pieces
@@ -195,6 +194,8 @@ def _lane_content(
     workshop: Workshop,
 ) -> Iterator[bytes]:
     """Yield the content of a lane. Its frames are made from ``later_lanes``."""
+    from proa.wire.payload import patch  # an update check does not need it
+
     control, diff, extra = sections
     open_source: int = 0
     old: ReadOld = _nothing
