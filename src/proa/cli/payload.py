@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
@@ -269,5 +270,8 @@ def _make_images(
     if compressor_of is not None:
         is_release = compressor_of.is_dir()
         images = [compressor_of / manifest.USR if is_release else compressor_of]
+        if not os.access(images[0], os.R_OK) or not images[0].stat().st_size:
+            message = f"cannot use {images[0]}: it is missing, empty or not readable"
+            raise UserError(message, code=file.SOURCE_EXIT)
     encoder = compressor.for_head(payload_file.head, images, paths.cache_dir())
     file.apply(payload_file, origin, out, encoder.codec(), report)

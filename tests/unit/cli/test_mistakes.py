@@ -15,7 +15,7 @@ from proa.factory import privileges
 from proa.lab import up
 from proa.lab.machines.shell import ShellError
 from proa.server import run as server
-from support.releases import make_release
+from support.releases import make_payload, make_release
 
 
 @pytest.fixture
@@ -69,6 +69,14 @@ def test_an_unusable_path_is_named(proa, published, line):
 def test_a_file_in_place_of_proas_directories_is_named(proa, published, monkeypatch, name):
     monkeypatch.setenv(name, "release/usr.erofs")
     assert "release/usr.erofs" in proa("publish release --no-payloads").err
+
+
+@pytest.mark.parametrize("command", ["iso customize --config config", "payload apply p --source"])
+def test_an_empty_image_is_named(proa, command):
+    Path("config").write_text("#cloud-config\nhostname: a\n")
+    make_payload(make_release(Path("release")), Path("p"))
+    Path("blank").touch()
+    assert "blank" in proa(f"{command} blank --out new").err
 
 
 def test_a_directory_as_database_keeps_its_mode(proa):

@@ -67,8 +67,10 @@ def customize(image: Path, config: bytes, target: Path) -> None:
     archive = live.config_archive(config)
     start = archive[: archive.index(live.CONFIG.encode()) + len(live.CONFIG)]
     with image.open("rb") as file:
-        with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
-            position = content.find(start)
+        position = -1
+        if image.stat().st_size:
+            with mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ) as content:
+                position = content.find(start)
         if position < 0:
             hint = "make it with `proa image iso`"
             raise UserError(f"{image} has no place for a cloud-config", hint=hint)
