@@ -83,9 +83,9 @@ are. Back them up, and keep them out of git.
 Check `server` in `recipe.toml` first. Each release needs a higher version than the last one.
 
 ```sh
-proa build --recipe recipe.toml --version 1.1.0 --out out/1.1.0
-proa publish out/1.1.0
-proa image qemu --release out/1.1.0 --config cloud-config.yaml --out out/images-1.1.0
+proa build --recipe recipe.toml --version 1.1.0 --out release-1.1.0
+proa publish release-1.1.0
+proa image qemu --release release-1.1.0 --config cloud-config.yaml --out images
 ```
 
 Start new machines from the image. To update existing ones, run this on the update server, which
@@ -130,7 +130,7 @@ def run(args: argparse.Namespace) -> int:
         ),
         "cloud-config.yaml": _CONFIG.format(keys=listed or " []"),
         "README.md": _README,
-        ".gitignore": "# Releases and images\n/out/\n",
+        ".gitignore": "# Releases and images\n/release-*/\n/*images/\n*.iso\n",
     }
     options.writable_directory(args.directory)
     args.directory.mkdir(parents=True, exist_ok=True)
