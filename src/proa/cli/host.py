@@ -5,6 +5,7 @@ The launcher uses this module before any library is installed.
 
 from __future__ import annotations
 
+import argparse
 import os
 import shutil
 import subprocess
@@ -38,9 +39,9 @@ NEEDS = {
 }
 
 
-def missing(command: str) -> list[str]:
-    """Return the packages that ``proa COMMAND`` needs and that are not installed."""
-    needs = NEEDS.get(command, {})
+def missing(args: argparse.Namespace) -> list[str]:
+    """Return the packages that a command needs and that are not installed."""
+    needs = {} if args.command == "test" and args.quick else NEEDS.get(args.command, {})
     # Other users than root build in a user namespace.
     if "mmdebstrap" in needs and os.geteuid() != 0:
         needs = needs | {"uidmap": "newuidmap"}

@@ -77,7 +77,7 @@ def main(argv: Sequence[str] | None = None) -> int:
 
 
 def _run(args: argparse.Namespace) -> int:
-    host.provide(host.missing(args.command))
+    host.provide(host.missing(args))
     return int(args.module.run(args))
 
 

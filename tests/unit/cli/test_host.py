@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from proa.cli import host
+from proa.cli import host, main
 
 
 @pytest.fixture
@@ -63,4 +63,10 @@ def test_apts_errors_are_shown(proa, apt):
 def test_only_builds_without_root_need_uidmap(user, command, needed, monkeypatch):
     monkeypatch.setenv("PATH", "/nowhere")
     monkeypatch.setattr(os, "geteuid", lambda: user)
-    assert ("uidmap" in host.missing(command)) == needed
+    assert ("uidmap" in host.missing(main.parse([command]))) == needed
+
+
+def test_the_quick_tests_need_no_package(monkeypatch):
+    monkeypatch.setenv("PATH", "/nowhere")
+    assert host.missing(main.parse(["test"]))
+    assert not host.missing(main.parse(["test", "--quick"]))
