@@ -21,6 +21,7 @@ from benchmarks.cloudconfig_effects import Document, State, read_state
 
 from proa.factory import build
 from proa.factory.debian import sdk
+from proa.factory.debian.tree import unpack
 from proa.factory.image import rootfs
 from proa.factory.progress import Report
 from proa.lab.machines import qemu
@@ -250,7 +251,7 @@ def make(work: Path, caches: Path, benchmarks: Path, report: Report) -> Guest:
     tree = work / "tree"
     tree.mkdir()
     report("unpacking the packages")
-    build.unpack(packed, tree)
+    unpack(packed, tree)
     rootfs._user_core(tree)
     rootfs._programs(tree, tools)
     (tree / "etc/machine-id").write_text(_MACHINE_ID)

@@ -25,6 +25,7 @@ from benchmarks.cluster_guest import CLIENTS, FIGURES, MACHINES
 from proa import paths
 from proa.factory import build, cache
 from proa.factory.debian.sdk import Sdk
+from proa.factory.debian.tree import unpack
 from proa.wire.errors import UserError
 
 PACKAGES = ("etcd-client", "etcd-server", "iproute2", "nftables", "python3", "python3-etcd3gw")
@@ -49,7 +50,7 @@ def run(work: Path, program: str) -> Any:
     _, _, packages = build.prepare(PACKAGES, paths.cache_dir(), say)
     root = work / "root"
     root.mkdir()
-    build.unpack(packages, root)
+    unpack(packages, root)
     say("measuring for some minutes")
     output = Sdk(root, "clients").run(
         ["unshare", "--net", "python3", f"/benchmarks/{program}"],

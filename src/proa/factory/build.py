@@ -10,7 +10,6 @@ import dataclasses
 import hashlib
 import os
 import shutil
-import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +18,7 @@ from proa.factory import atomic, cache, digest, privileges, recipe, system
 from proa.factory.debian import archive, dpkg, sdk, snapshot, tree
 from proa.factory.debian.snapshot import Snapshot
 from proa.factory.image import extensions, images, initrd, inventory, kernel, rootfs
-from proa.factory.progress import Report, with_time_left
+from proa.factory.progress import WARNING, Report, with_time_left
 from proa.factory.signing import secureboot
 from proa.wire import manifest
 from proa.wire.errors import UserError
@@ -73,7 +72,12 @@ def build(options: BuildOptions, report: Report) -> Path:
     _check(options)
     report = with_time_left(report, STAGES)
     plan = recipe.load(options.recipe)
-    state, tools, packages = prepare(plan.packages, options.cache, report, refresh=options.refresh)
+    own = dataclasses.replace(recipe.load(recipe.DEFAULT), kernel=plan.kernel).packages
+    # Without one of Proa's packages, apt would pick a substitute before it sees the owner's.
+    base = own if {*own} <= {*plan.packages} else ()
+    state, tools, packages = prepare(
+        plan.packages, options.cache, report, refresh=options.refresh, base=base
+    )
     everything = packages
     if options.extensions:
         more = [name for key in options.extensions for name in plan.extensions[key].packages]
@@ -82,7 +86,12 @@ def build(options: BuildOptions, report: Report) -> Path:
 
 
 def prepare(
-    packages: Sequence[str], caches: Path, report: Report, *, refresh: bool = False
+    packages: Sequence[str],
+    caches: Path,
+    report: Report,
+    *,
+    refresh: bool = False,
+    base: Sequence[str] = (),
 ) -> tuple[Snapshot, sdk.Sdk, Path]:
     """Return the state of the archive to build from, the SDK, and a tar of installed packages.
 
@@ -92,14 +101,21 @@ def prepare(
     mirrors = archive.find_mirrors()
     report("reading the package lists")
     state = snapshot.current(mirrors, caches, refresh=refresh)
+
+    def install(state: Snapshot) -> tuple[Snapshot, sdk.Sdk, Path]:
+        if state.warning:
+            report(f"{WARNING}{state.warning}. The release may lack security fixes.")
+        tools = sdk.ensure(caches, state, report)
+        return state, tools, tree.ensure(packages, tools, caches, state, report, base)
+
     try:
-        return _install(packages, caches, state, report)
+        return install(state)
     except snapshot.OutdatedSnapshot:
         newer = snapshot.current(mirrors, caches, refresh=True)
         if newer.key == state.key:
             raise
         report("the mirror has newer packages: starting again with these")
-        return _install(packages, caches, newer, report)
+        return install(newer)
 
 
 def build_from(
@@ -126,7 +142,7 @@ def build_from(
         out.mkdir()
 
         report("unpacking the packages")
-        unpack(packages, root)
+        tree.unpack(packages, root)
         installed, owners = dpkg.packages(root), dpkg.owners(root)
         kernel_release = rootfs.kernel_version(root)
         modules = root / "usr/lib/modules" / kernel_release
@@ -141,7 +157,9 @@ def build_from(
         kernel.recompress(modules / "vmlinuz", work, tools, options.cache, report)
 
         report("compressing /usr")
-        usr = images.make_usr(work, out, tools, options.version, epoch, compression)
+        usr = images.make_usr(
+            work, out, tools, options.version, epoch, compression, caches=options.cache
+        )
 
         report("making the initrd")
         initrd.make(
@@ -197,7 +215,7 @@ def build_from(
         if options.extensions and everything:
             shutil.rmtree(root)
             root.mkdir()
-            unpack(everything, root)
+            tree.unpack(everything, root)
             names = [details.package.name for details in installed]
             for name in options.extensions:
                 report(f"making the extension {name}")
@@ -227,24 +245,6 @@ def _check(options: BuildOptions) -> None:
         )
     if not options.root_json.is_file():
         raise UserError(f"{options.root_json}: no such file", hint="create keys: proa keys init")
-
-
-def _install(
-    packages: Sequence[str], caches: Path, state: Snapshot, report: Report
-) -> tuple[Snapshot, sdk.Sdk, Path]:
-    tools = sdk.ensure(caches, state, report)
-    return state, tools, tree.ensure(packages, tools, caches, state, report)
-
-
-def unpack(packages: Path, root: Path) -> None:
-    """Unpack a tar of installed packages to the directory ``root``, without device nodes."""
-    # Only the real root can make those.
-    options = ("--numeric-owner", "--xattrs", "--exclude=./dev/*", "-xpf")
-    result = subprocess.run(
-        ["tar", "-C", root, *options, packages], capture_output=True, text=True, check=False
-    )
-    if result.returncode != 0:
-        raise UserError(f"cannot unpack {packages}: {result.stderr.strip()}")
 
 
 def _without_secrets(server: str) -> str:

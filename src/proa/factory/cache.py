@@ -22,6 +22,7 @@ KEEP: Mapping[str, int] = {
     "kernels": 5,
     "libraries": 12,
     "lxc": 2,
+    "compression": 2,
 }
 
 _PATCH = re.compile(r"\.?([0-9a-f]{64})(?:\.[0-9]+)?", re.ASCII)
@@ -68,6 +69,12 @@ def prune(cache: Path) -> None:
     prune_patches(cache / "patches", now)
     # Temporary directories of builds that were killed.
     for entry in surplus(cache, 0, now, "work-*"):
+        remove(entry)
+
+
+def prune_trees(cache: Path) -> None:
+    """Remove surplus package trees after an hour: each edit of a recipe can add one."""
+    for entry in surplus(cache / "trees", KEEP["trees"], time.time() + IN_USE_FOR - 3600):
         remove(entry)
 
 

@@ -22,7 +22,7 @@ def of_file(path: Path) -> str:
         size = os.fstat(file.fileno()).st_size
         for position in range(0, size, len(_ZEROS)):
             length = min(len(_ZEROS), size - position)
-            if _is_hole(file.fileno(), position, length):
+            if is_hole(file.fileno(), position, length):
                 total.update(_ZEROS[:length])
                 continue
             block = os.pread(file.fileno(), length, position)
@@ -32,7 +32,8 @@ def of_file(path: Path) -> str:
     return total.hexdigest()
 
 
-def _is_hole(descriptor: int, position: int, length: int) -> bool:
+def is_hole(descriptor: int, position: int, length: int) -> bool:
+    """Return whether this part of a file has no blocks on the disk."""
     try:
         return os.lseek(descriptor, position, os.SEEK_DATA) >= position + length
     except OSError as error:

@@ -9,6 +9,9 @@ from collections.abc import Callable, Mapping
 # Called with what a job is doing: "stage", or "stage: 34 of 90".
 Report = Callable[[str], None]
 
+# A report that starts with this stays on the screen.
+WARNING = "warning: "
+
 _COUNT = re.compile(r"\b(\d+) of (\d+)\b")
 
 

@@ -17,7 +17,7 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field, replace
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from pathlib import Path
@@ -40,6 +40,16 @@ _OUTDATED = re.compile(
     r"Failed to fetch .*( 40[34] | 410 |File not found|Hash Sum mismatch|unexpected size)"
 )
 
+_UNKNOWN = re.compile(r"^E: (?:Unable to locate package |Package ')([^\s']+)", re.MULTILINE)
+
+# apt's messages about a mirror that is down. After any other one, the mirror cannot be trusted.
+_UNREACHABLE = re.compile(
+    r"Could not (connect|resolve|wait|handshake)|Unable to connect|failure resolving"
+    r"|Something wicked|Cannot initiate|Connection (failed|timed out|reset)|Error reading from"
+    r"|Invalid response from proxy|  (408|429|5\d\d) |does not have a Release file"
+    r"|Some index files failed"
+)
+
 # The packages that mmdebstrap always installs.
 _MINBASE = ("?essential", "?priority(required)", "apt")
 
@@ -52,17 +62,23 @@ class OutdatedSnapshot(UserError):
     """The mirror no longer has the packages of a snapshot."""
 
 
+class Unreachable(UserError):
+    """The mirror does not answer."""
+
+
 @dataclass(frozen=True)
 class Snapshot:
     """The state of the archive in ``directory``.
 
     ``indices`` maps each suite to the sha256 of its package index. ``date`` is when the newest
     suite was released, in seconds since 1970, and the time stamp of all files in a build.
+    ``warning`` says why it may lack security fixes.
     """
 
     indices: Mapping[str, str]
     date: int
     directory: Path
+    warning: str = field(default="", compare=False)
 
     @property
     def key(self) -> str:
@@ -76,25 +92,35 @@ def current(
 ) -> Snapshot:
     """Return the current snapshot. Check the mirrors every :data:`FRESH_FOR` seconds.
 
-    If the mirrors are unreachable, return the cached snapshot.
+    If the mirrors are unreachable, return the cached snapshot with a warning. Lists that cannot be
+    verified raise :class:`UserError`.
     """
     pointer = caches / "snapshot"
     with cache.locked(caches / "snapshots.lock"):
         cached = None
         if pointer.exists():
             cached = _cached(caches / "snapshots" / pointer.read_text().strip(), mirrors)
-        if cached and not refresh and time.time() - pointer.stat().st_mtime < FRESH_FOR:
+        if cached and not refresh and -60 < time.time() - pointer.stat().st_mtime < FRESH_FOR:
             return cached
         try:
             fetched = _fetch(mirrors, caches, keyring)
-        except UserError:
-            if cached and not refresh:
-                return cached
-            raise
+        except Unreachable:
+            if not cached or refresh:
+                raise
+            problem = "the Debian mirror is unreachable; using the package lists of"
+            return replace(cached, warning=f"{problem} {day(cached.date)}")
         atomic.write(pointer, fetched.directory.name.encode())
         cache.prune(caches)
         prune_downloads(caches)
+        if cached and fetched.date < cached.date:
+            problem = f"the mirror's package lists went back from {day(cached.date)} to"
+            return replace(fetched, warning=f"{problem} {day(fetched.date)}")
         return fetched
+
+
+def day(seconds: float) -> str:
+    """Return the date of a time in seconds since 1970."""
+    return time.strftime("%Y-%m-%d", time.gmtime(seconds))
 
 
 def _cached(directory: Path, mirrors: archive.Mirrors) -> Snapshot | None:
@@ -116,10 +142,14 @@ def load(directory: Path) -> Snapshot:
     :class:`ValueError` if a file is missing or modified.
     """
     indices: dict[str, str] = {}
-    newest = 0
+    newest, warning = 0, ""
     for suite in archive.SUITES:
-        release = _list(directory, f"_dists_{suite}_InRelease")
-        expected, date = parse_release(release.read_text("utf-8", "replace"), _INDEX)
+        release = _list(directory, f"_dists_{suite}_InRelease").read_text("utf-8", "replace")
+        expected, date = parse_release(release, _INDEX)
+        # The host's apt can be set to accept expired lists.
+        until = re.search(r"^Valid-Until: (.+)$", release, re.MULTILINE)
+        if until and (end := parsedate_to_datetime(until[1]).timestamp()) < time.time():
+            warning = f"the package lists of {suite} expired on {day(end)}"
         if expected != _EMPTY:
             index = _list(directory, f"_dists_{suite}_{_INDEX.replace('/', '_')}")
             with index.open("rb") as file:
@@ -127,7 +157,7 @@ def load(directory: Path) -> Snapshot:
                     raise ValueError(f"{index} does not match its Release file")
         indices[suite] = expected
         newest = max(newest, date)
-    return Snapshot(indices, newest, directory)
+    return Snapshot(indices, newest, directory, warning)
 
 
 def _list(directory: Path, ending: str) -> Path:
@@ -171,7 +201,7 @@ def _fetch(mirrors: archive.Mirrors, caches: Path, keyring: str) -> Snapshot:
         if _cached(target, mirrors) is None:
             cache.remove(target)
             directory.rename(target)
-    return Snapshot(fetched.indices, fetched.date, cache.used(target))
+    return replace(fetched, directory=cache.used(target))
 
 
 def _update(work: Path, sources: Path, keyring: str) -> None:
@@ -194,7 +224,13 @@ def _update(work: Path, sources: Path, keyring: str) -> None:
         ) from None
     if result.returncode != 0:
         tail = "\n".join(f"  {line}" for line in result.stderr.splitlines()[-8:])
-        raise UserError(f"cannot read the Debian mirror:\n{tail}", hint=_FETCH_HINT)
+        problems = re.findall(r"^[EW]: .*", result.stderr, re.MULTILINE)
+        if problems and all(map(_UNREACHABLE.search, problems)):
+            raise Unreachable(f"cannot read the Debian mirror:\n{tail}", hint=_FETCH_HINT)
+        raise UserError(
+            f"cannot verify the package lists of the Debian mirror:\n{tail}",
+            hint="update debian-archive-keyring, check the clock, or use another PROA_MIRROR",
+        )
 
 
 def download(
@@ -204,11 +240,12 @@ def download(
     report: Report,
     stage: str,
     base: Iterable[str] = _MINBASE,
+    installed: Path | None = None,
 ) -> None:
     """Download packages, ``base`` and all dependencies to the directory ``packages``.
 
-    mmdebstrap could do this, but would not report its progress. If a download fails, mmdebstrap
-    tries it again and reports the error.
+    mmdebstrap could do this, but would not report its progress. Packages that the tree
+    ``installed`` has are skipped. Raises :class:`UserError` if a package is not available.
     """
     report(stage)
     (packages / "partial").mkdir(parents=True, exist_ok=True)
@@ -220,22 +257,29 @@ def download(
         for file in (state.directory / "lists").iterdir():
             (lists / file.name).symlink_to(file.absolute())
         settings = {"Dir::Cache::archives": packages}
+        if installed:
+            settings["Dir::State::status"] = installed / "var/lib/dpkg/status"
         process = subprocess.Popen(
             [*command, *base, *names],
             env=_apt_environment(Path(work), state.directory / "sources.list", settings),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
-            stderr=subprocess.DEVNULL,
+            stderr=subprocess.STDOUT,
             text=True,
         )
+        errors = ""
         with process:
             try:
                 for line in process.stdout or ():
                     if line.startswith("dlstatus:") and (count := _COUNT.search(line)):
                         report(f"{stage}: {count[0]}")
+                    elif line.startswith("E: "):
+                        errors += line
             except BaseException:
                 process.kill()
                 raise
+    if _OUTDATED.search(errors) or _UNKNOWN.search(errors):
+        raise failure("cannot download the packages", errors)
 
 
 def _apt_environment(work: Path, sources: Path, more: Mapping[str, str | Path]) -> dict[str, str]:
@@ -313,6 +357,11 @@ def kept_downloads(packages: str | Path) -> list[str]:
 
 def failure(what: str, output: str) -> UserError:
     """Return the error for a failed installation with apt's ``output``."""
+    if unknown := _UNKNOWN.findall(output):
+        return UserError(
+            f"Debian 13 has no package {', '.join(unknown)} in its component main",
+            hint="check the names of the packages in the recipe",
+        )
     lines = output.splitlines()
     if missing := [line for line in lines if _OUTDATED.search(line)]:
         tail = "\n".join(f"  {line}" for line in missing[:5])

@@ -16,7 +16,9 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from proa.factory import digest
 from proa.factory.debian.sdk import Sdk
+from proa.factory.image import zstd_cache
 from proa.factory.signing.secureboot import SecureBoot
 from proa.wire.errors import UserError
 from proa.wire.version import Version
@@ -74,21 +76,27 @@ def make_usr(
     epoch: int,
     compression: str,
     extension: str = "",
+    caches: Path | None = None,
 ) -> Usr:
     """Make ``out/usr.erofs`` and ``out/usr.verity`` from ``work/tree/usr``.
 
-    The image of an extension contains ``usr`` itself (systemd-sysext(8)).
+    The image of an extension contains ``usr`` itself (systemd-sysext(8)). With ``caches``,
+    content of earlier builds is compressed faster.
     """
     source = "/work/tree" if extension else "/work/tree/usr"
     name = f"{extension or 'usr'} {version}"
     run = functools.partial(tools.run, work=work, epoch=epoch, binds={"/out": out})
-    run(
-        [
-            *("mkfs.erofs", *erofs_options(compression), f"-T{epoch}", f"-U{stable_uuid(name)}"),
-            *("-Lusr", "/out/usr.erofs", source),
-        ]
-    )
     image, verity = out / "usr.erofs", out / "usr.verity"
+    mkfs = ["mkfs.erofs", *erofs_options(compression)]
+    command = [*mkfs, f"-T{epoch}", f"-U{stable_uuid(name)}", "-Lusr", "/out/usr.erofs", source]
+    if caches and compression == "zstd":
+        table = zstd_cache.prepare(work, tools, caches, mkfs)
+        run([*zstd_cache.PRELOAD, *command], binds={"/out": out, "/zstd-cache": table})
+        if not zstd_cache.is_complete(image):
+            (table / "sizes").unlink(missing_ok=True)
+            run(command)
+    else:
+        run(command)
     # dm-verity hashes whole blocks.
     os.truncate(image, -(-image.stat().st_size // 4096) * 4096)
     verity.unlink(missing_ok=True)
@@ -180,10 +188,10 @@ def write_boot(disk: Path, target: Path, tools: Sdk) -> None:
     }
     with disk.open("rb") as file, tarfile.open(target, "w", format=tarfile.USTAR_FORMAT) as tar:
         for index in range(disk.stat().st_size // _MIB):
-            if index in skipped:
+            is_hole = digest.is_hole(file.fileno(), index * _MIB, _MIB)
+            if index in skipped or (is_hole and index >= _TABLES):
                 continue
-            file.seek(index * _MIB)
-            data = file.read(_MIB)
+            data = os.pread(file.fileno(), _MIB, index * _MIB)
             if index < _TABLES or data != empty[: len(data)]:
                 entry = tarfile.TarInfo(str(index * _MIB))
                 entry.size = len(data)

@@ -14,11 +14,9 @@ from cyclonedx.model.bom import Bom, BomMetaData
 from cyclonedx.model.component import Component, ComponentType
 from cyclonedx.model.contact import OrganizationalEntity
 from cyclonedx.output.json import JsonV1Dot6
-from cyclonedx.schema import SchemaVersion
 from packageurl import PackageURL
 
 from proa.factory.debian.dpkg import Details
-from proa.wire.errors import UserError
 from proa.wire.version import Version
 
 # The file of a release with the paths below /usr of each package, as JSON.
@@ -53,13 +51,10 @@ def write(out: Path, tree: Path, owners: Mapping[str, str], bill: str) -> None:
 
 
 def sbom(packages: Sequence[Details], name: str, version: Version, epoch: int, serial: UUID) -> str:
-    """Return the software bill of materials as CycloneDX 1.6 JSON, checked against its schema.
+    """Return the software bill of materials as CycloneDX 1.6 JSON.
 
     The same arguments always give the same text.
     """
-    # Not at the top: this import takes a second, and `proa payload` does not need it.
-    from cyclonedx.validation.json import JsonStrictValidator
-
     system = Component(
         name=name,
         version=str(version),
@@ -74,11 +69,7 @@ def sbom(packages: Sequence[Details], name: str, version: Version, epoch: int, s
         version=1,
     )
     bom.register_dependency(system, components)
-    text = JsonV1Dot6(bom).output_as_string(indent=1)
-    problem = JsonStrictValidator(SchemaVersion.V1_6).validate_str(text)
-    if problem is not None:
-        raise UserError(f"the SBOM is not valid CycloneDX: {problem}")
-    return text + "\n"
+    return JsonV1Dot6(bom).output_as_string(indent=1) + "\n"
 
 
 def _component(details: Details) -> Component:

@@ -13,6 +13,7 @@ import os
 import re
 import shutil
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from proa.factory.debian.sdk import Sdk
@@ -128,10 +129,13 @@ def _unpack_modules(tree: Path, tools: Sdk, kernel: str) -> None:
 
     The image is compressed anyway, and deltas between two versions of a module are smaller.
     """
-    modules = tree / "usr/lib/modules" / kernel
-    for packed in sorted(modules.rglob("*.ko.xz")):
+
+    def unpack(packed: Path) -> None:
         packed.with_suffix("").write_bytes(lzma.decompress(packed.read_bytes()))
         packed.unlink()
+
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        list(pool.map(unpack, sorted((tree / "usr/lib/modules" / kernel).rglob("*.ko.xz"))))
     tools.run(["depmod", "-b", "/work/tree", kernel], work=tree.parent)
 
 
