@@ -25,6 +25,7 @@ from proa.wire.errors import UserError
 COMMANDS = {
     "init": "write a recipe and a cloud-config to start from",
     "up": "build Proa and boot it in a virtual machine",
+    "try": "build your recipe, update the machine to it, and show the verdict",
     "ssh": "open a shell on the machine",
     "console": "open the machine's serial console",
     "config": "check a cloud-config",
@@ -55,6 +56,7 @@ examples:
   proa ssh                                          open a shell on that machine
   proa tour                                         watch a machine update, fail and roll back
   proa init my-os                                   start your own recipe
+  proa try my-os/recipe.toml                        try it on the machine
   proa build --version 1.1.0 --out release-1.1.0    build a release
   proa publish release-1.1.0                        sign and publish it
   proa channel set alpha 1.1.0                      offer it to machines

@@ -15,7 +15,7 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, TextIO
 
-from proa.factory.progress import seconds_left
+from proa.factory.progress import WARNING, seconds_left
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -38,6 +38,7 @@ class Step:
         self._detail = self._stage = ""
         self._began = self._stage_began = self._last_line = time.monotonic()
         self._end = 0.0  # when the step will probably end, 0 if unknown
+        self._printed: set[str] = set()
         self._live = None
         if stream.isatty() and os.environ.get("TERM") != "dumb":
             self._live = _start_display(self)
@@ -49,6 +50,12 @@ class Step:
 
         The text before a colon names the stage: ``making patches: 34 of 218``.
         """
+        if detail.startswith(WARNING):
+            if self._live is None:
+                print(detail, file=self.stream, flush=True)
+            else:
+                self._live.console.print(detail, markup=False, highlight=False)
+            return
         now = time.monotonic()
         self._detail = _LEFT.sub("", detail)
         is_new = self._detail.partition(":")[0] != self._stage
@@ -57,7 +64,9 @@ class Step:
         match = _LEFT.search(detail)
         left = float(match[1]) if match else seconds_left(detail, now - self._stage_began)
         self._end = 0.0 if left is None else now + left
-        if self._live is None and (is_new or now - self._last_line > _PAUSE):
+        is_due = is_new or now - self._last_line > _PAUSE
+        if self._live is None and is_due and self._detail not in self._printed:
+            self._printed.add(self._detail)
             self._detail, self._last_line = detail, now
             self._print()
 

@@ -16,6 +16,7 @@ from proa.cli import options, progress, repo
 from proa.factory import cache, publish
 from proa.factory.signing import repository
 from proa.factory.signing.repository import Published
+from proa.wire.errors import UserError
 from proa.wire.version import parse
 
 EPILOG = """\
@@ -23,7 +24,7 @@ Publishing does not update any machine. To do that, point a channel to the relea
 `proa channel set`.
 
 Payloads make updates small: a delta has only the differences from an older version, and the full
-payload is a compressed release. Making them can take minutes. To publish at once, use
+payload is a compressed release. A delta with a new kernel takes minutes. To publish at once, use
 --no-payloads, and run the command again later to add them.
 
 A published version cannot be changed. Interrupting the command leaves the repository intact.
@@ -60,6 +61,14 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         help="make deltas from the last N versions (default: 3)",
     )
     parser.add_argument(
+        "--from",
+        dest="origins",
+        action="append",
+        default=[],
+        metavar="VERSION",
+        help="also make a delta from this version; can be repeated",
+    )
+    parser.add_argument(
         "--no-full", action="store_true", help="do not make the full payload, only deltas"
     )
     parser.add_argument("--no-payloads", action="store_true", help="make no payloads")
@@ -70,10 +79,16 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    for origin in args.origins:
+        if not any(v.version == origin and not v.withdrawn for v in publish.listed(args.repo)):
+            hint = "`proa repo list` shows the published versions"
+            raise UserError(f"--from: {origin} is not published, or withdrawn", hint=hint, code=2)
     # The extensions come first: a machine needs them together with the release.
     for extension in publish.extensions(args.release):
         _publish(args, extension)
     published, origins = _publish(args)
+    if not args.dry_run:
+        publish.mark_only_tried(args.repo, published.version, False)
     if args.json:
         document = {**dataclasses.asdict(published), "dry_run": args.dry_run}
         if args.dry_run:
@@ -132,9 +147,8 @@ def _publish(args: argparse.Namespace, extension: str = "") -> tuple[Published, 
 
 
 def _missing_payloads(args: argparse.Namespace, repo_dir: Path, name: str) -> list[str]:
-    exists = (repo_dir / "metadata").is_dir()
-    listed = repository.list_versions(repo_dir) if exists else []
-    return publish.missing(parse(name), listed, args.deltas, not args.no_full)
+    listed, tried = publish.listed(repo_dir), publish.only_tried(args.repo)
+    return publish.missing(parse(name), listed, args.deltas, not args.no_full, args.origins, tried)
 
 
 def _title(origin: str, version: str, extension: str = "") -> str:

@@ -14,7 +14,7 @@ from proa.lab.machines.qemu import Firmware
 from proa.lab.site import Site
 
 EPILOG = """\
-The first run builds Proa from Debian packages, which takes about 5 minutes. Later runs reuse
+The first run builds Proa from Debian packages, which takes a few minutes. Later runs reuse
 everything that has not changed. The machine keeps running until `proa down`. Ctrl-C stops the
 command and removes what it has started.
 
@@ -30,9 +30,13 @@ exit status: 0 the machine is running; 1 it is not (the message says why)
 def arguments(parser: argparse.ArgumentParser) -> None:
     options.add(parser, "--name", "--json")
     parser.add_argument("--bios", action="store_true", help="boot with BIOS instead of UEFI")
-    parser.add_argument(
-        "--memory", type=int, default=512, metavar="MB", help="memory (default: %(default)s)"
-    )
+    parser.add_argument("--memory", type=_memory, metavar="MB", help="memory (default: 512)")
+
+
+def _memory(text: str) -> int:
+    if not text.isdecimal() or int(text) == 0:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number of megabytes, such as 1024")
+    return int(text)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -41,9 +45,18 @@ def run(args: argparse.Namespace) -> int:
     if plan := up.forecast(home, args.name):
         print(plan, file=sys.stderr, flush=True)
     firmware = Firmware.BIOS if args.bios else Firmware.UEFI
-    machine_options = up.MachineOptions(args.name, firmware, args.memory)
+    machine_options = up.MachineOptions(args.name, firmware, args.memory or 512)
     machine, was_running = up.up(home, machine_options, progress.step)
     record = machine.record
+    proa = paths.command()
+    name = "" if args.name == "proa" else f" --name {args.name}"
+    ignored = ["--memory"] if args.memory not in (None, record.memory_mib) else []
+    ignored += ["--bios"] if args.bios and record.firmware is not Firmware.BIOS else []
+    if ignored:
+        progress.warn(
+            f"warning: ignoring {' and '.join(ignored)}: machine {args.name!r} exists already "
+            f"({up.describe(record)})\n  remove it with `{proa} down{name}`, or use another --name"
+        )
     if args.json:
         names = ("name", "version", "firmware", "accelerator")
         ports = ("ssh_port", "application_port", "server_port")
@@ -56,8 +69,6 @@ def run(args: argparse.Namespace) -> int:
     else:
         took = progress.duration(time.monotonic() - started)
         print(f"Machine {args.name!r} is running ({took}).")
-    proa = paths.command()
-    name = "" if args.name == "proa" else f" --name {args.name}"
     print(
         f"""
   {proa} ssh{name}                    open a shell on the machine

@@ -24,22 +24,22 @@ from proa.wire import manifest
 from proa.wire.errors import UserError
 from proa.wire.version import Version
 
-# The stages of a build, and how many seconds each takes on two cores.
-STAGES = {
-    "reading the package lists": 5,
-    "downloading the build tools": 10,
-    "installing the build tools": 25,
-    "downloading the packages": 5,
-    "installing the packages": 25,
-    "unpacking the packages": 2,
-    "making /usr": 4,
-    "compressing the kernel": 2,
-    "compressing /usr": 35,
-    "making the initrd": 1,
-    "making the boot image": 1,
-    "making the disk image": 1,
-    "writing the manifest": 3,
-}
+
+def stages(caches: Path) -> dict[str, float]:
+    """Return the stages of a build, and their seconds on two cores at a pace of 1."""
+    return {
+        "downloading the build tools": 0,
+        "installing the build tools": 20,
+        "downloading the packages": 0,
+        "installing the packages": 22,
+        "adding packages": 6,
+        "unpacking the packages": 1,
+        "making /usr": 3,
+        "compressing /usr": 4 if any(caches.glob("compression/*/sizes")) else 20,
+        "making the initrd": 1,
+        "making the disk image": 1,
+        "writing the manifest": 4,
+    }
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ def build(options: BuildOptions, report: Report) -> Path:
     The directory appears when the release is complete. Raises :class:`UserError`.
     """
     _check(options)
-    report = with_time_left(report, STAGES)
+    report = with_time_left(report, stages(options.cache))
     plan = recipe.load(options.recipe)
     own = dataclasses.replace(recipe.load(recipe.DEFAULT), kernel=plan.kernel).packages
     # Without one of Proa's packages, apt would pick a substitute before it sees the owner's.

@@ -8,7 +8,7 @@ directory is safe; only the next run takes longer.
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from proa.factory.payload import compressor, file
@@ -23,17 +23,47 @@ from proa.wire.version import Version, parse
 FULL = ""  # instead of the version that a delta updates
 
 
-def missing(version: Version, listed: Sequence[Listed], deltas: int, full: bool) -> list[str]:
-    """Return the older versions for which ``version`` has no delta yet, latest first.
+def listed(repo: Path) -> list[Listed]:
+    """Return the versions in a repository, which need not exist yet."""
+    return repository.list_versions(repo) if (repo / "metadata").is_dir() else []
 
-    Only the ``deltas`` latest versions count. With ``full``, :data:`FULL` is included if there is
-    no full payload.
+
+def only_tried(repo: Path) -> list[str]:
+    """Return the versions that were published only for a test machine, the oldest first."""
+    return [one.version for one in listed(repo) if (repo / "tried" / one.version).exists()]
+
+
+def mark_only_tried(repo: Path, version: str, value: bool) -> None:
+    """Record whether a version is published only for a test machine."""
+    mark = repo / "tried" / version
+    if value:
+        mark.parent.mkdir(exist_ok=True)
+        mark.touch()
+    else:
+        mark.unlink(missing_ok=True)
+
+
+def missing(
+    version: Version,
+    listed: Sequence[Listed],
+    deltas: int,
+    full: bool,
+    also: Collection[str] = (),
+    tried: Collection[str] = (),
+) -> list[str]:
+    """Return the versions from which ``version`` has no delta yet, latest first.
+
+    These are the ``deltas`` latest older versions and those in ``also``. Versions that were only
+    ``tried`` do not displace those that the fleet runs; the latest one is for the test machine.
+    With ``full``, :data:`FULL` is included if there is no full payload.
     """
-    older = [v.version for v in listed if not v.withdrawn and parse(v.version) < version]
-    older.sort(key=parse, reverse=True)
+    known = sorted((v.version for v in listed if not v.withdrawn), key=parse, reverse=True)
+    older = [name for name in known if parse(name) < version]
+    shipped = [name for name in older if name not in tried]
+    wanted = {*shipped[:deltas], *older[: min(deltas, 1)], *also} - {str(version)}
     payloads = [p for entry in listed if entry.version == str(version) for p in entry.payloads]
-    origins = {payload.origin for payload in payloads if payload.source}
-    new_origins = [name for name in older[:deltas] if name not in origins]
+    wanted -= {payload.origin for payload in payloads if payload.source}
+    new_origins = [name for name in known if name in wanted]
     return new_origins if not full or any(not p.source for p in payloads) else [FULL, *new_origins]
 
 

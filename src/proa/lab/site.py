@@ -19,6 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa import paths
+from proa.factory.progress import WARNING
 from proa.lab import process
 from proa.lab.machines.machine import free_port
 from proa.lab.process import Process
@@ -46,6 +47,10 @@ class Site:
     @property
     def repository(self) -> Path:
         return self.home / "repository"
+
+    @property
+    def database(self) -> Path:
+        return self.home / "server.db"
 
     @property
     def machines(self) -> Path:
@@ -80,14 +85,15 @@ class Site:
             with process.ended_on_error(child):
                 for line in child.stderr or ():
                     messages.append(line.rstrip())
-                    if report is not None and line.startswith(("▸", "✓")):
+                    if report is not None and line.startswith(("▸", "✓", WARNING)):
                         report(line.strip("▸✓… \n"))
                 status = child.wait()
             output.seek(0)
             result = output.read()
         if status:
             shown = " ".join(str(argument) for argument in arguments)
-            last = "\n".join("  " + line for line in messages[-15:])
+            errors = [line for line in messages if not line.startswith(("▸", "✓", "✗"))]
+            last = "\n".join("  " + line for line in errors[-20:])
             raise UserError(f"`proa {shown}` failed with exit status {status}:\n{last}")
         return result
 

@@ -6,9 +6,10 @@ import contextlib
 import dataclasses
 import fcntl
 import hashlib
+import os
 import shutil
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,6 +17,8 @@ from typing import Protocol
 
 from proa import paths
 from proa.factory import digest, system
+from proa.factory.progress import WARNING, estimate
+from proa.factory.publish import listed
 from proa.lab import process, site
 from proa.lab.machines import accelerator, machine, qemu, shell
 from proa.lab.machines.configdrive import cloud_config
@@ -24,6 +27,7 @@ from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.machines.shell import Shell
 from proa.lab.site import Site
+from proa.server import admin
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
@@ -32,6 +36,9 @@ CHANNEL = "alpha"
 
 # The packages whose code makes an image or is in it.
 IMAGE_PACKAGES = ("factory", "machine", "wire")
+
+# Seconds to create and boot an emulated machine, at a pace of 1.
+_BOOT_SECONDS = 35
 
 # Seconds until SSH must answer. The slowest emulated boot on a busy host took 630 s.
 BOOT_TIMEOUT = 900.0
@@ -64,13 +71,22 @@ class MachineOptions:
 def forecast(home: Site, name: str) -> str:
     """Return what :func:`up` will do and how long it will take: "" if the machine is running."""
     guest = machine.load(home.machines / name)
+    if guest is not None and guest.is_running:
+        return ""
+    seconds = _BOOT_SECONDS / (4 if os.access("/dev/kvm", os.W_OK) else 1)
     if guest is not None:
-        return "" if guest.is_running else f"Starting machine {name!r}: about a minute."
-    trusted = home.root.read_text() if home.root.exists() else ""
-    version, is_built = choose_version(built_from(home), digest_of_sources(trusted))
+        return f"Starting machine {name!r}: {estimate(seconds)}."
+    sources = digest_of_sources(home.root.read_text() if home.root.exists() else "")
+    version, is_built = choose_version(built_from(home), sources, used_versions(home))
     if is_built:
-        return f"Booting Proa {version} in QEMU: about a minute."
-    duration = "2 to 3 minutes" if any((home.cache / "trees").glob("*")) else "about 5 minutes"
+        return f"Booting Proa {version} in QEMU: {estimate(seconds)}."
+    from proa.factory.build import stages
+
+    is_first = not any(home.cache.glob("trees/*"))
+    seconds += sum(
+        n for stage, n in stages(home.cache).items() if is_first or "install" not in stage
+    )
+    duration = estimate(seconds) + (", plus downloads" if is_first else "")
     return f"Building Proa {version} from Debian packages and booting it in QEMU: {duration}."
 
 
@@ -81,7 +97,7 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
     that was created here is removed.
     """
     directory = home.machines / options.name
-    with _locked(home.machines, options.name), contextlib.ExitStack() as undo:
+    with locked(home.machines, options.name), contextlib.ExitStack() as undo:
         guest = machine.load(directory)
         if guest is not None and guest.is_running and _server_runs(guest):
             return guest, True
@@ -109,33 +125,50 @@ def prepare_release(home: Site, step: Step) -> Path:
         with step("Creating the signing keys"):
             home.proa("keys", "init")
     sources = digest_of_sources(home.root.read_text())
-    version, is_built = choose_version(built_from(home), sources)
+    version, is_built = choose_version(built_from(home), sources, used_versions(home))
     release = home.release(version)
     if is_built:
         return release
-    # A release without a stamp was interrupted.
-    shutil.rmtree(release, ignore_errors=True)
     with step(f"Building Proa {version}") as progress:
         build(home, version, progress.report)
-    with step(f"Publishing {version} to channel {CHANNEL}") as progress:
-        publish(home, version, report=progress.report)
+    # A channel that the owner has pointed to a release of their own stays as it is.
+    offered = {one.name: one.version for one in admin.list_channels(home.database)}.get(CHANNEL)
+    channel = CHANNEL if offered is None or offered in built_from(home) else None
+    with step(f"Publishing {version}" + (f" to channel {channel}" if channel else "")) as progress:
+        publish(home, version, channel, report=progress.report)
     _stamp(home, version).write_text(sources + "\n")
     return release
 
 
-def choose_version(built: Mapping[str, str], sources: str) -> tuple[str, bool]:
+def choose_version(
+    built: Mapping[str, str], sources: str, used: Sequence[str] = ()
+) -> tuple[str, bool]:
     """Return the version to run, and whether it has been built.
 
-    ``built`` maps versions to the digest of the sources that they were built from.
+    ``built`` maps versions to the digest of the sources that they were built from. The ``used``
+    versions are not available for a new build.
     """
     versions = sorted(built, key=parse)
     for version in reversed(versions):
         if built[version] == sources:
             return version, True
-    if not versions:
-        return FIRST_VERSION, False
-    newest = parse(versions[-1])
-    return str(dataclasses.replace(newest, patch=newest.patch + 1, pre=())), False
+    version = next_version(versions)
+    while version in used:
+        version = next_version([version])
+    return version, False
+
+
+def next_version(used: Iterable[str]) -> str:
+    """Return the next patch version after all ``used`` ones."""
+    newest = max(map(parse, used), default=None)
+    if newest is None:
+        return FIRST_VERSION
+    return str(dataclasses.replace(newest, patch=newest.patch + (not newest.pre), pre=()))
+
+
+def used_versions(home: Site) -> list[str]:
+    """Return the versions that were built here or published, including withdrawn ones."""
+    return [*built_from(home), *(one.version for one in listed(home.repository))]
 
 
 def built_from(home: Site) -> dict[str, str]:
@@ -155,22 +188,28 @@ def digest_of_sources(trusted: str) -> str:
     return total.hexdigest()
 
 
-def build(home: Site, version: str, report: Callable[[str], None]) -> Path:
+def build(
+    home: Site, version: str, report: Callable[[str], None], options: Sequence[str] = ()
+) -> Path:
     """Build ``version`` with ``proa build`` and return the release's directory."""
     out = home.release(version)
+    shutil.rmtree(out, ignore_errors=True)  # of a run that was interrupted before it published
     out.parent.mkdir(parents=True, exist_ok=True)
     home.proa(
         *("build", "--version", version, "--root", home.root, "--out", out),
-        report=_without_title(report),
+        *options,
+        report=without_title(report),
     )
     return out
 
 
-def _without_title(report: Callable[[str], None]) -> Callable[[str], None]:
+def without_title(report: Callable[[str], None]) -> Callable[[str], None]:
     """Return a function that reports the stages of a `proa` command without its title."""
 
     def show(line: str) -> None:
-        if stage := line.partition(": ")[2]:
+        if line.startswith(WARNING):
+            report(line)
+        elif stage := line.partition(": ")[2]:
             report(stage)
 
     return show
@@ -192,12 +231,12 @@ def publish(
 ) -> None:
     """Publish a release with deltas from the latest versions, and point ``channel`` to it.
 
-    Making a full payload takes minutes, and no machine of the lab needs one.
+    No machine of the lab needs a full payload.
     """
     payloads = ("--no-full", "--deltas", str(deltas))
     home.proa(
         *("publish", home.release(version), "--repo", home.repository, *payloads),
-        report=_without_title(report),
+        report=without_title(report),
     )
     if channel is not None:
         home.proa("channel", "set", channel, version)
@@ -262,7 +301,7 @@ def describe(record: Record) -> str:
 
 def down(home: Site, name: str) -> bool:
     """Stop and remove a machine, and return whether there was one. Keys and releases stay."""
-    with _locked(home.machines, name):
+    with locked(home.machines, name):
         guest = machine.load(home.machines / name)
         if guest is None:
             return False
@@ -332,15 +371,15 @@ def _last_console_line(guest: Machine) -> str:
 
 
 @contextlib.contextmanager
-def _locked(machines: Path, name: str) -> Iterator[None]:
-    """Let only one command at a time create or remove the machine ``name``."""
+def locked(machines: Path, name: str) -> Iterator[None]:
+    """Let only one command at a time create, update or remove the machine ``name``."""
     machines.mkdir(parents=True, exist_ok=True)
     with (machines / f".{name}.lock").open("w") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             raise UserError(
-                f"another `proa` command is creating or removing machine {name!r}",
+                f"another `proa` command is creating, updating or removing machine {name!r}",
                 hint="wait until it has finished, or choose another machine with --name",
             ) from None
         yield

@@ -1,0 +1,87 @@
+"""Build the next version from a recipe, update the test machine to it, and print the verdict."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+import json
+import time
+from pathlib import Path
+
+from proa import paths
+from proa.cli import options, progress
+from proa.factory import recipe
+from proa.wire.errors import UserError
+from proa.wire.version import VersionError, parse
+
+EPILOG = """\
+The test machine is that of `proa up`, and is started if necessary. Only this machine is offered
+the version. It starts the version at once, which ends your sessions on it.
+
+examples:
+  proa try                             try recipe.toml in this directory
+  proa try web.toml --version 2.0.0
+  proa try --json | jq -r .verdict
+
+exit status:
+  0  good: the version is committed
+  1  the version could not be built or installed (the message says why)
+  2  invalid arguments
+  3  a system package is missing
+  4  bad: the machine has rolled back
+  5  inconclusive: the old version has the same problem
+"""
+
+_EXIT = {"good": 0, "bad": 4, "inconclusive": 5}
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "recipe", nargs="?", type=Path, help="the recipe (default: recipe.toml in this directory)"
+    )
+    parser.add_argument("--version", metavar="V", help="the version (default: the next one)")
+    parser.add_argument("--refresh", action="store_true", help="check for new Debian packages now")
+    parser.add_argument(
+        "--extensions", nargs="+", metavar="NAME", help='also build these extensions, or "all"'
+    )
+    options.add(parser, "--name", "--passphrase-file", "--json")
+
+
+def check(args: argparse.Namespace) -> None:
+    if args.recipe is None:
+        args.recipe = Path("recipe.toml")
+        if not args.recipe.exists():
+            hint = f"name a recipe, or create one with `{paths.command()} init`"
+            raise UserError("this directory has no recipe.toml", hint=hint, code=2)
+    recipe.load(args.recipe)
+    options.passphrase(args.passphrase_file)
+    try:
+        args.version = str(parse(args.version)) if args.version else ""
+    except VersionError as error:
+        raise UserError(f"--version: {error}", code=2) from None
+
+
+def run(args: argparse.Namespace) -> int:
+    from proa.lab import tryout, up
+    from proa.lab.site import Site
+
+    started, home = time.monotonic(), Site(paths.data_dir(), paths.cache_dir())
+    build = ["--refresh"] if args.refresh else []
+    build += ["--extensions", *args.extensions] if args.extensions else []
+    publish = [f"--passphrase-file={args.passphrase_file}"] if args.passphrase_file else []
+    if plan := up.forecast(home, args.name):
+        progress.warn(plan)
+    request = tryout.Request(args.recipe, args.version, build, publish)
+    result = tryout.run(home, args.name, request, progress.step)
+    seconds, proa = time.monotonic() - started, paths.command()
+    if args.json:
+        print(json.dumps({**dataclasses.asdict(result), "seconds": round(seconds, 1)}, indent=1))
+        return _EXIT[result.verdict]
+    print(f"{result.version} is {result.verdict}: {result.reason}")
+    if result.verdict == "good":
+        print(f"Machine {args.name!r} has committed it ({progress.duration(seconds)}).")
+        print(f"  to ship it: {proa} publish {result.release}")
+    else:
+        print(f"Machine {args.name!r} has rolled back to {result.running}.")
+        print(f"  log of the failed version: {proa} machines --log {args.name}")
+    return _EXIT[result.verdict]
