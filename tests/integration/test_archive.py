@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from proa.factory.debian import snapshot
+from proa.factory.debian import archive, snapshot
 from proa.factory.debian.snapshot import Snapshot
 from proa.wire.errors import UserError
 from support import mirror
@@ -106,25 +106,49 @@ def test_downloads_report_their_progress_and_leave_the_snapshot_unchanged(
     assert sorted(state.directory.rglob("*")) == before
 
 
-def test_a_mirror_signed_with_another_key_is_rejected(debian: Mirror, tmp_path: Path) -> None:
-    with (
-        mirror.create(tmp_path / "stranger") as stranger,
-        pytest.raises(UserError, match="cannot read the Debian mirror"),
-    ):
-        snapshot.current(debian.mirrors, tmp_path / "cache", keyring=stranger.keyring)
-    assert not list((tmp_path / "cache" / "snapshots").glob("*"))
+@pytest.mark.parametrize("is_cached", [False, True])
+@pytest.mark.parametrize("fault", ["other key", "changed text", "no signature", "changed index"])
+def test_lists_that_cannot_be_verified_stop_the_build(debian, tmp_path, fault, is_cached):
+    cache, suite = tmp_path / "cache", debian.root / "dists/trixie"
+    if is_cached:
+        current(debian, cache)
+        os.utime(cache / "snapshot", (0, 0))
+    if fault == "other key":
+        with mirror.create(tmp_path / "stranger") as stranger:
+            dataclasses.replace(debian, home=stranger.home).publish("2.0", TUESDAY)
+    elif fault == "no signature":
+        (suite / "InRelease").unlink()
+    else:
+        file = suite / ("InRelease" if fault == "changed text" else "main/binary-amd64/Packages")
+        file.write_text(file.read_text().replace("Test", "Evil").replace("1.0", "6.6"))
+    with pytest.raises(UserError, match="cannot verify the package lists"):
+        current(debian, cache)
+    assert len(list(cache.glob("snapshots/*"))) == is_cached
 
 
-def test_an_old_snapshot_is_used_while_the_mirror_is_unreachable(
-    debian: Mirror, tmp_path: Path
-) -> None:
+def test_old_lists_are_used_with_a_warning_while_the_mirror_is_unreachable(debian, tmp_path):
     cache = tmp_path / "cache"
-    before = current(debian, cache)
+    with mirror.served(debian.root) as url:
+        debian = dataclasses.replace(debian, url=url)
+        before = current(debian, cache)
     os.utime(cache / "snapshot", (0, 0))
-    debian.root.rename(tmp_path / "away")
-    assert current(debian, cache) == before
+    after = current(debian, cache)
+    assert (after, before.warning) == (before, "")
+    assert after.warning.endswith("unreachable; using the package lists of 2026-11-23")
     with pytest.raises(UserError, match="cannot read the Debian mirror"):
         current(debian, cache, refresh=True)
+
+
+def test_expired_lists_get_a_warning_even_if_apt_accepts_them(debian, tmp_path, monkeypatch):
+    monkeypatch.setattr(archive, "apt_options", lambda: ['Acquire::Check-Valid-Until "false";'])
+    debian.publish("1.0", f"{MONDAY}\nValid-Until: {TUESDAY}")
+    for _ in ("fetched", "cached"):
+        assert "expired on 2026-11-24" in current(debian, tmp_path / "cache").warning
+
+
+def test_a_misspelt_package_is_named_before_anything_is_installed(debian, tmp_path):
+    with pytest.raises(UserError, match="has no package tinny"):
+        snapshot.download(current(debian, tmp_path), ["tinny"], tmp_path / "p", print, "", ())
 
 
 def test_a_modified_snapshot_is_downloaded_again(debian: Mirror, tmp_path: Path) -> None:

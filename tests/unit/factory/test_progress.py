@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from proa.factory import progress
@@ -21,14 +23,26 @@ def test_the_time_left_of_a_stage_is_calculated_from_its_count(
     assert progress.seconds_left(detail, elapsed=10) == left
 
 
-def test_the_time_left_of_a_job_includes_later_stages() -> None:
+def test_the_time_left_of_a_job_includes_later_stages(monkeypatch) -> None:
+    monkeypatch.setattr(progress, "pace", lambda: 1)
     shown: list[str] = []
-    report = progress.with_time_left(shown.append, {"downloading": 10, "installing": 30})
+    report = progress.with_time_left(shown.append, {"downloading": 0, "installing": 30})
     for detail in ("downloading", "downloading: 90 of 90", "a warning", "installing"):
         report(detail)
     assert shown == [
-        "downloading (40 s left)",
+        "downloading (30 s left)",
         "downloading: 90 of 90 (30 s left)",
         "a warning",
         "installing (30 s left)",
     ]
+
+
+def test_estimates_follow_the_speed_of_the_host_and_of_finished_stages(monkeypatch):
+    monkeypatch.setattr(progress, "pace", lambda: 2)
+    assert progress.estimate(120) == "about 4 minutes"
+    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=iter((0, 500, 540)).__next__))
+    shown = []
+    report = progress.with_time_left(shown.append, {"downloading": 0, "first": 10, "last": 10})
+    for stage in ("downloading", "first", "last"):
+        report(stage)
+    assert shown == ["downloading (40 s left)", "first (40 s left)", "last (30 s left)"]

@@ -16,7 +16,7 @@ import signal
 import tempfile
 import time
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor, as_completed
+from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -111,9 +111,11 @@ def make(old: Release | None, new: Release, out: Path, tools: Tools, report: Rep
     time. Raises :class:`UserError`.
     """
     encoding = _encoding(new)
-    old_usr = Usr(old.usr, tools.codec()) if old else None
-    new_usr = Usr(new.usr, tools.codec())
     report("comparing the two images" if old else "reading the image")
+    with ThreadPoolExecutor(1) as thread:
+        reading = thread.submit(Usr, old.usr, tools.codec()) if old else None
+        new_usr = Usr(new.usr, tools.codec())
+        old_usr = reading.result() if reading else None
     parts = lay_out(old_usr, new_usr, encoding)
     out.parent.mkdir(parents=True, exist_ok=True)
     with (

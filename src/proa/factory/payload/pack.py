@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import lzma
 from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
 import zstandard
@@ -16,6 +17,8 @@ _SETTINGS = ((3, 0, 0), (1, 0, 0), (0, 0, 0), (3, 0, 2), (0, 2, 2), (4, 0, 0))
 _SMALL = 4 << 20
 # The windows of three lanes with three sections each, and of the plan, must fit in MAX_WINDOWS.
 _DICTIONARY = 3 << 20
+# Few machines need a full payload, but every release waits for it. Level 19 takes minutes.
+_LEVEL = 7
 
 
 def pack(data: bytes, *, fast: bool) -> tuple[Section, bytes]:
@@ -32,19 +35,22 @@ def pack(data: bytes, *, fast: bool) -> tuple[Section, bytes]:
 
 def _zstd(data: bytes) -> tuple[Section, bytes]:
     parameters = zstandard.ZstdCompressionParameters.from_level(
-        19, source_size=len(data), window_log=min(22, max(10, len(data).bit_length()))
+        _LEVEL, source_size=len(data), window_log=min(22, max(10, len(data).bit_length()))
     )
     packed = zstandard.ZstdCompressor(compression_params=parameters).compress(data)
     return Section(Packing.ZSTD, len(packed), len(data)), packed
 
 
 def _lzma(data: bytes) -> Sequence[tuple[Section, bytes]]:
-    candidates = []
     dictionary = max(4096, min(_DICTIONARY, 1 << len(data).bit_length()))
-    for lc, lp, pb in _SETTINGS if len(data) <= _SMALL else _SETTINGS[:3]:
-        settings = (pb * 5 + lp) * 9 + lc
-        section = Section(Packing.LZMA, 0, len(data), settings, dictionary)
+
+    def compress(settings: tuple[int, int, int]) -> tuple[Section, bytes]:
+        lc, lp, pb = settings
+        section = Section(Packing.LZMA, 0, len(data), (pb * 5 + lp) * 9 + lc, dictionary)
         filters = [{"preset": 9 | lzma.PRESET_EXTREME, **section.lzma}]
         packed = lzma.compress(data, lzma.FORMAT_RAW, filters=filters)
-        candidates.append((replace(section, stored=len(packed)), packed))
-    return candidates
+        return replace(section, stored=len(packed)), packed
+
+    # A small delta has one group, which would keep only one processor busy.
+    with ThreadPoolExecutor(3) as pool:
+        return list(pool.map(compress, _SETTINGS if len(data) <= _SMALL else _SETTINGS[:3]))

@@ -13,6 +13,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import zstandard
+
 from proa.factory.payload import patch
 from proa.wire.payload import patch as wire
 from proa.wire.payload.bytecode import PayloadError, Reader, Writer
@@ -101,10 +103,7 @@ def make(
     ``kernel`` is what has changed in all modules of the kernel.
     """
     if not old:
-        return [
-            wrap(patch.make(b"", new[start:end]), count, end - start)
-            for count, start, end in _cuts(extents, LITERAL)
-        ]
+        return [_literal(new[start:end], count) for count, start, end in _cuts(extents, LITERAL)]
     complete = wrap(patch.make(old, new, kernel=kernel), len(extents), len(new))
     if complete.weight <= LIMIT and len(complete.patch.control) <= MAX_CONTROL:
         return [complete]
@@ -119,6 +118,11 @@ def make(
         )
         for count, start, end in _cuts(extents, -(-len(new) // parts))
     ]
+
+
+def _literal(data: bytes, extents: int) -> SizedPatch:
+    # A full payload has hundreds of megabytes of these, too much for zlib.
+    return SizedPatch(extents, len(data), patch.make(b"", data), len(zstandard.compress(data, 1)))
 
 
 def make_whole(old: bytes, new: bytes) -> SizedPatch:
