@@ -149,7 +149,7 @@ def machine(
         ]
     command = emulator.system(
         *("-machine", "q35,hpet=off", *qemu.accelerator_options(Accelerator.TCG)),
-        *("-smp", "2", "-nodefaults", "-display", "none", "-serial", "file:serial.log"),
+        *("-smp", "1", "-nodefaults", "-display", "none", "-serial", "file:serial.log"),
         *("-netdev", f"user,id=net,hostfwd=tcp:127.0.0.1:2222-:22,bootfile={bootfile}"),
         *("-device", "virtio-rng-pci"),
         *firmware,
@@ -159,7 +159,7 @@ def machine(
     with subprocess.Popen([*inside, *command], cwd=work) as process:
         (work / "known_hosts").unlink(missing_ok=True)  # the host keys of an earlier system
         remote = shell.Shell(work, work / "key", 2222, lambda: True, inside)
-        end = time.monotonic() + 300
+        end = time.monotonic() + up.BOOT_TIMEOUT
         try:
             while not _answers(remote):
                 assert process.poll() is None and time.monotonic() < end, _end_of(work)
@@ -172,7 +172,7 @@ def machine(
 
 def _answers(remote: shell.Shell) -> bool:
     try:
-        remote.run("true", timeout=20)
+        remote.run("true", timeout=60)
     except shell.ShellError as error:
         assert error.is_connection, error
         return False

@@ -102,7 +102,7 @@ def published() -> Iterator[Tour]:
         yield stage
 
 
-@pytest.fixture(params=Firmware)
+@pytest.fixture(params=[Firmware.UEFI, Firmware.BIOS])
 def stage(published: Tour, request: pytest.FixtureRequest) -> Iterator[Tour]:
     """Start a machine with a database in a container, which a systemd unit runs."""
     published.site.proa("channel", "set", up.CHANNEL, OLD)

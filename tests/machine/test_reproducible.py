@@ -57,6 +57,7 @@ def test_two_builds_are_identical(work: Path) -> None:
     )
     assert {*first.files} == {
         *manifest.PAYLOAD_FILES,
+        manifest.BOOT,
         "vmlinuz",
         "initrd",
         "disk.raw",

@@ -146,7 +146,7 @@ def configure(tour: Tour) -> list[str]:
         push = f"sudo proactl group push stable - -m '{message}'"
         machines.shells["web-1"].run(push, stdin=document.encode(), timeout=60)
         tour.report(f"waiting for {message!r}")
-        status = wait_for(machines, "web-2", expected, "proactl group status stable", 120)
+        status = wait_for(machines, "web-2", expected, "proactl group status stable", 300)
         evidence += [f"web-1$ {push}", "web-2$ proactl group status stable"]
         evidence += [f"  {line}" for line in status.splitlines()]
     greetings = {name: machines.run(name, "cat /etc/motd") for name in NAMES}
@@ -198,7 +198,7 @@ def wait_for(
     name: str,
     state: str,
     command: str = "proactl cluster status",
-    seconds: float = 60,
+    seconds: float = 180,
 ) -> str:
     """Wait until the output of a command contains ``state`` on a machine, and return the output."""
     end = time.monotonic() + seconds

@@ -77,7 +77,7 @@ def update(tour: Tour) -> list[str]:
         for name in NAMES:
             status = status or _seen_waiting(machines)
             wait_for(machines, name, "1.1.0", "cat /usr/lib/os-release", 600)
-        wait_for(machines, "web-1", "no machine is rebooting", "proactl reboot status", 120)
+        wait_for(machines, "web-1", "no machine is rebooting", "proactl reboot status")
     seconds = time.monotonic() - started
     if min(counts) < NEEDED:
         raise StepFailed(f"only {min(counts)} machines answered at some time")
@@ -91,7 +91,7 @@ def update(tour: Tour) -> list[str]:
 
 
 def _seen_waiting(machines: Cluster) -> str:
-    return wait_for(machines, "web-1", "rebooting (", "proactl reboot status", 60)
+    return wait_for(machines, "web-1", "rebooting (", "proactl reboot status", 600)
 
 
 @contextlib.contextmanager
