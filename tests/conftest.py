@@ -2,30 +2,80 @@
 
 from __future__ import annotations
 
+import fcntl
+import gc
 import os
+import random
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 import pytest
-from hypothesis import settings
+from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 
 if TYPE_CHECKING:
     from proa.lab.site import Site
     from support.payload_machine import Network, Pair
 
-# Without a deadline, tests do not fail on a busy host.
-settings.register_profile("proa", deadline=None)
-settings.load_profile("proa")
+SEED = os.environ.get("PROA_SEED") or "0"
 
-# Long files start early, so that all processes end at about the same time. Unit tests run while the
-# first release is built.
+# Neither a busy host nor an earlier run may change the result.
+settings.register_profile(
+    "proa",
+    deadline=None,
+    suppress_health_check=[HealthCheck.too_slow],
+    database=None,
+    derandomize=False,
+)
+settings.load_profile("proa")
+# Hypothesis also draws from the literals of all imported modules, so a seed would give other
+# examples after each edit and in each worker. It has no setting for this.
+providers._get_local_constants = providers.Constants
+
+# Long files start early, so that all processes end at about the same time. Files that keep a
+# processor busy alternate with those that mostly wait. Unit tests run during the first build.
 ORDER = (
-    *(f"machine/test_{name}.py" for name in ("random_faults", "tour", "power_cuts", "update")),
+    *(f"machine/test_{n}.py" for n in ("random_faults", "tour", "platforms", "groups", "cluster")),
+    *(f"machine/test_{n}.py" for n in ("install", "workload", "power_cuts", "health_tour")),
+    *(f"machine/test_{n}.py" for n in ("quiet", "copies", "extensions", "container_faults")),
+    *(f"machine/test_{n}.py" for n in ("released", "update")),
+    *(f"integration/test_{n}.py" for n in ("cluster", "tour")),
     "unit/",
-    *(f"integration/test_{n}.py" for n in ("tour", "cluster", "released", "reboots", "containers")),
+    *(f"integration/test_{n}.py" for n in ("released", "reboots", "containers")),
+    "machine/",
     "",
 )
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_configure(config):
+    config.option.hypothesis_seed = config.option.hypothesis_seed or SEED
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector):
+    """Let one process compile a file and its imports. The others then load the bytecode."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        return (yield)
+
+
+def pytest_collection_finish():
+    gc.freeze()  # otherwise, each full garbage collection visits all modules and tests
+
+
+def pytest_runtest_setup():
+    random.seed(SEED)
+
+
+def pytest_runtest_logreport(report):
+    """Show a worker's failure at once, because the summary may be an hour away."""
+    if report.failed and hasattr(report, "node"):
+        lines = ("", f"FAILED {report.nodeid}", report.longreprtext, report.capstdout[-5000:])
+        print(*lines, sep="\n", flush=True)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -17,8 +17,8 @@ CHECKOUT = Path(__file__).parents[2]
     "command",
     [
         ("-m", "mypy", f"--cache-dir={paths.cache_dir()}/mypy"),
-        ("-m", "ruff", "check", "--no-cache"),
-        ("-m", "ruff", "format", "--no-cache", "--check"),
+        ("-m", "ruff", "check", "--no-cache", ".", "proa"),
+        ("-m", "ruff", "format", "--no-cache", "--check", ".", "proa"),
         ("-c", "from importlinter.cli import lint_imports_command as c; c()", "--no-cache"),
     ],
     ids=("mypy", "ruff check", "ruff format", "import-linter"),

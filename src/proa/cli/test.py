@@ -3,26 +3,35 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import os
+import secrets
 import signal
 import subprocess
 import sys
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 from proa import paths
 from proa.cli import progress
+from proa.lab import releases
+from proa.lab.tours import actions, tour
 
 EPILOG = """\
 Runs on all processors: static checks (ruff, mypy, import-linter), unit tests, real services, the
 tour on machines in systemd-nspawn, and one machine in QEMU that boots, updates and rolls back.
 Arguments after -- go to pytest.
 
+Tests with random data use a fixed seed. --all chooses a random one and prints it; set PROA_SEED to
+repeat it.
+
 examples:
   proa test
-  proa test --quick                   only static checks and unit tests
+  proa test --quick                   only static checks and unit tests; needs no root
   proa test --all                     everything, also power cuts, BIOS and every data source
   proa test --quick -- -k omaha -x
+  PROA_SEED=7 proa test --quick
 
 exit status: 0 everything passed; 1 something failed
 """
@@ -49,24 +58,45 @@ def run(args: argparse.Namespace) -> int:
     cache.mkdir(parents=True, exist_ok=True)
     started = time.monotonic()
     tests = ALL if args.all else TESTS[:1] if args.quick else TESTS
-    together = ["-n", "auto", "--dist", "loadgroup", "--no-loadscope-reorder"]
+    # Tests with machines often wait, so there are more workers than processors.
+    workers = len(os.sched_getaffinity(0)) + (0 if args.quick else 2)
+    together = ["-n", str(workers), "--dist", "loadgroup", "--no-loadscope-reorder"]
     options = ["-o", f"cache_dir={cache}/pytest", *together]
-    if not args.all:
+    environment = {**os.environ, "HYPOTHESIS_STORAGE_DIRECTORY": str(cache / "hypothesis")}
+    if args.all:
+        seed = environment.setdefault("PROA_SEED", str(secrets.randbelow(10**9)))
+        print(f"To repeat this run, set PROA_SEED={seed}", file=sys.stderr)
+    else:
         options += ["-m", "not slow"]
+    with contextlib.nullcontext() if args.quick or "-k" in args.pytest else _building(cache):
+        status = _pytest([*options, *tests, *args.pytest], checkout, environment)
+    print(f"Took {progress.duration(time.monotonic() - started)}.", file=sys.stderr)
+    return 0 if status == 0 else 1
+
+
+@contextlib.contextmanager
+def _building(cache: Path) -> Iterator[None]:
+    """Build the releases that the tests share, while pytest starts and runs the unit tests."""
+    with tour.stage(cache, keep=False) as stage:
+        releases.make_keys(stage.site)
+        recipes = {version: actions.recipe(version) for version in actions.RELEASES}
+        stage.helper = releases.build_ahead(stage.site, recipes)
+        yield
+
+
+def _pytest(arguments: list[str], checkout: Path, environment: dict[str, str]) -> int:
     # Ctrl-C must reach pytest and its workers only once, so that they can stop their machines: they
     # get a session of their own. Shells let programs in the background ignore SIGINT.
     pytest = ["env", "--default-signal=INT", sys.executable, "-m", "pytest"]
     with subprocess.Popen(
-        [*pytest, *options, *tests, *args.pytest],
+        [*pytest, *arguments],
         cwd=checkout,
-        env={**os.environ, "HYPOTHESIS_STORAGE_DIRECTORY": str(cache / "hypothesis")},
+        env=environment,
         start_new_session=True,
     ) as child:
         try:
-            status = child.wait()
+            return child.wait()
         except KeyboardInterrupt:
             os.killpg(child.pid, signal.SIGINT)
             child.wait()
             raise
-    print(f"Took {progress.duration(time.monotonic() - started)}.", file=sys.stderr)
-    return 0 if status == 0 else 1

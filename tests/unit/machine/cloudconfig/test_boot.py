@@ -413,7 +413,9 @@ def test_any_metadata_is_read_or_reported(data: bytes) -> None:
 
 
 @settings(
-    max_examples=100, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture]
+    max_examples=100,
+    deadline=None,
+    suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )
 @given(user_data=st.binary(max_size=100), meta_data=st.binary(max_size=100))
 def test_the_boot_continues_with_any_disk(lab: Lab, user_data: bytes, meta_data: bytes) -> None:

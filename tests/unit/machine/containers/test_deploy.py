@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -112,7 +111,6 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
         write(*arguments)
 
     monkeypatch.setattr(files, "write", counted)
-    monkeypatch.setattr(os, "fsync", lambda _: None)
     return machine
 
 
