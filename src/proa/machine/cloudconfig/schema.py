@@ -45,7 +45,7 @@ DESCRIPTIONS: Mapping[str, str] = {
     "coreos.etcd": "Options of etcd 0.4, mapped to etcd 3.5.",
     "coreos.etcd2": "Options of etcd 2, mapped to etcd 3.5.",
     "coreos.locksmith": "Options of the reboot manager.",
-    "coreos.fleet": "Written to a drop-in, but Proa has no fleet.",
+    "coreos.fleet": "Ignored, unless the document brings its own fleet.service.",
     "coreos.flannel": "Written to /run/flannel/options.env.",
     "coreos.oem": "Written to /etc/oem-release.",
     "bootcmd": "Commands that run at every boot, before the network is up.",
