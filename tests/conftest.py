@@ -6,6 +6,7 @@ import fcntl
 import gc
 import os
 import random
+import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -41,6 +42,8 @@ ORDER = (
     *(f"machine/test_{n}.py" for n in ("quiet", "copies", "extensions", "container_faults")),
     *(f"machine/test_{n}.py" for n in ("released", "update")),
     *(f"integration/test_{n}.py" for n in ("cluster", "tour")),
+    "unit/test_static.py",
+    "unit/machine/update/",
     "unit/",
     *(f"integration/test_{n}.py" for n in ("released", "reboots", "containers")),
     "machine/",
@@ -93,6 +96,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if f"{file(item)}::{item.name}".startswith(slow):
             item.add_marker(pytest.mark.slow)
     items.sort(key=lambda item: [*map(file(item).startswith, ORDER)].index(True))
+
+
+@pytest.fixture
+def in_memory():
+    """Return a directory in memory, for tests that restore a machine hundreds of times."""
+    parent = "/dev/shm" if Path("/dev/shm").is_dir() else None
+    with tempfile.TemporaryDirectory(prefix="proa-power-", dir=parent) as path:
+        yield Path(path)
 
 
 # Fixtures import their modules only when they are used, because most tests do not need them.

@@ -14,9 +14,7 @@ from __future__ import annotations
 import contextlib
 import os
 import random
-import tempfile
 from collections import Counter
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -28,14 +26,6 @@ from support.payload_machine import Network, Pair, only, serve, stage_release
 FIRMWARES: tuple[Firmware, ...] = ("uefi", "bios")
 UNFLUSHED = ("lost", "kept", "some", "torn")
 ROUNDS = int(os.environ.get("PROA_POWER_CUTS", "1"))
-
-
-@pytest.fixture
-def in_memory() -> Iterator[Path]:
-    """Return a directory in memory, because each case creates and removes a machine."""
-    parent = "/dev/shm" if Path("/dev/shm").is_dir() else None
-    with tempfile.TemporaryDirectory(prefix="proa-power-", dir=parent) as path:
-        yield Path(path)
 
 
 def cut(machine: Machine, unflushed: str, rng: random.Random) -> None:

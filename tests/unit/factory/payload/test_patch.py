@@ -130,9 +130,9 @@ def test_pieces_are_small_and_in_order() -> None:
 def test_many_small_differences_can_be_patched(data: st.DataObject) -> None:
     """The decoder adds a few differences one by one, and many at once. Runs may span copies."""
     old = random.Random(3).randbytes(data.draw(st.integers(1, 140_000)))
-    new = bytearray(old)
+    new, chance = bytearray(old), data.draw(st.randoms(use_true_random=True))
     for at in range(data.draw(st.integers(0, 200)), len(new), data.draw(st.integers(1, 5000))):
-        new[at] = (new[at] + data.draw(st.integers(1, 255))) & 255
+        new[at] = (new[at] + chance.randint(1, 255)) & 255
     assert factory.apply(factory.make(old, bytes(new)), old, len(new)) == bytes(new)
 
 

@@ -23,7 +23,7 @@ from proa.machine.cloudconfig.keys.etcd import ETCD, ETCD2
 from support.cloudconfig import plan
 
 DOCS = Path(__file__).parents[4] / "docs"
-SCHEMA = schema.schema()
+SCHEMA = json.loads((DOCS / "cloud-config.schema.json").read_text())
 KINDS, KNOWN = schema.observe()
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import random
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -40,9 +41,8 @@ class Fleet:
     def state(self) -> group.Group:
         return group.parse("web", self.keys)
 
-    def act(self, name: str, fails: frozenset[str]) -> bool:
+    def act(self, name: str, state: group.Group, fails: frozenset[str]) -> bool:
         """Let a machine take its next step; return whether it did anything."""
-        state = self.state
         if name in state.started:  # it finishes what it has started
             number = state.started[name]
             if name in fails:
@@ -61,17 +61,19 @@ class Fleet:
             self.most = max(self.most, len(self.state.started))
         return action in ("queue", "leave", "apply")
 
-    def run(self, fails: frozenset[str], order: st.DataObject) -> None:
+    def run(self, fails: frozenset[str], order: random.Random) -> None:
         """Let machines act in any order until none has anything to do."""
-        waiting = set(self.names)
+        waiting, state = set(self.names), self.state
         while waiting:
-            name = order.draw(st.sampled_from(sorted(waiting)))
-            waiting = set(self.names) if self.act(name, fails) else waiting - {name}
+            name = order.choice(sorted(waiting))
+            waiting.remove(name)
+            if self.act(name, state, fails):
+                waiting, state = set(self.names), self.state
 
 
 @settings(max_examples=20)
-@given(st.integers(1, 25), st.data())
-def test_a_good_version_reaches_all_machines_slowly(size: int, order: st.DataObject) -> None:
+@given(st.integers(1, 25), st.randoms(use_true_random=True))
+def test_a_good_version_reaches_all_machines_slowly(size: int, order: random.Random) -> None:
     fleet = Fleet(size)
     for number in (1, 2):
         fleet.push(number)
@@ -81,8 +83,8 @@ def test_a_good_version_reaches_all_machines_slowly(size: int, order: st.DataObj
 
 
 @settings(max_examples=20)
-@given(st.integers(1, 25), st.data())
-def test_a_bad_version_reaches_one_machine(size: int, order: st.DataObject) -> None:
+@given(st.integers(1, 25), st.randoms(use_true_random=True))
+def test_a_bad_version_reaches_one_machine(size: int, order: random.Random) -> None:
     fleet = Fleet(size)
     fleet.push(1)
     fleet.run(frozenset(), order)
@@ -102,7 +104,7 @@ def test_a_new_machine_gets_the_newest_good_version() -> None:
     fleet.put("machines/web-0", {"version": 1})
     fleet.put("failed/2", {"machine": "web-0", "reason": "unhealthy"})
     for _ in range(3):
-        fleet.act("web-1", frozenset())
+        fleet.act("web-1", fleet.state, frozenset())
     assert fleet.state.applied == {"web-0": 1, "web-1": 1}
 
 
@@ -110,9 +112,9 @@ def test_a_machine_that_was_interrupted_keeps_its_turn_until_it_recovers() -> No
     fleet = Fleet(2)
     fleet.push(1)
     for _ in range(2):
-        fleet.act("web-0", frozenset())
+        fleet.act("web-0", fleet.state, frozenset())
     assert group.next_action(fleet.state, "web-0") == "recover"
-    fleet.act("web-1", frozenset())
+    fleet.act("web-1", fleet.state, frozenset())
     assert group.next_action(fleet.state, "web-1") == "wait"
 
 

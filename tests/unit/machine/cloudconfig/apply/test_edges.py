@@ -101,7 +101,7 @@ class Home(http.server.BaseHTTPRequestHandler):
 def home() -> Iterator[str]:
     Home.got, Home.status = [], 200
     with http.server.HTTPServer(("127.0.0.1", 0), Home) as server:
-        thread = threading.Thread(target=server.serve_forever)
+        thread = threading.Thread(target=server.serve_forever, args=(0.01,))
         thread.start()
         yield f"127.0.0.1:{server.server_port}"
         server.shutdown()
