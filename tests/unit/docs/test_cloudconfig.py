@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
@@ -69,6 +70,7 @@ def rows() -> Iterator[tuple[str, Row]]:
 ROWS = dict(rows())
 
 
+@functools.cache
 def supported_keys() -> set[str]:
     """Return the full paths of the keys that Proa supports."""
     return {

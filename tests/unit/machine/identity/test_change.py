@@ -1,5 +1,6 @@
 """A change of identity loses no file, even if it is interrupted."""
 
+import os
 from dataclasses import replace
 
 import pytest
@@ -58,6 +59,7 @@ class Interrupted(Files):
         super().rename(source, target)
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can rewrite a read-only machine ID")
 @pytest.mark.parametrize("renames", range(11))
 def test_the_next_boot_completes_an_interrupted_change(tmp_path, renames):
     system = member(tmp_path)

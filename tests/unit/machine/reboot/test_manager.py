@@ -86,7 +86,8 @@ def test_users_and_programs_get_five_minutes(machine: Machine) -> None:
     terminal = machine.root / "dev/pts/0"
     terminal.parent.mkdir()
     terminal.touch()
-    reason = "it starts in 5 min; in use by anna, backup (Backup runs), root"
+    reason = "it starts in 5 min; in use by "
+    reason += ", ".join(sorted({"anna", "backup (Backup runs)", terminal.owner()}))
     assert manager.schedule(machine.system(), Config()) == reason
     assert step(machine) == reason
     warning = terminal.read_text()

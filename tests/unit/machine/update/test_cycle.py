@@ -39,10 +39,9 @@ def _no_network(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def tmp_path() -> Iterator[Path]:
-    """A directory in memory: these tests make and remove some 100,000 small files."""
-    with tempfile.TemporaryDirectory(prefix="proa-cycle-", dir=_memory()) as path:
-        yield Path(path)
+def tmp_path(in_memory):
+    """These tests make and remove some 100,000 small files."""
+    return in_memory
 
 
 def _memory() -> str | None:
@@ -311,9 +310,9 @@ def test_a_full_disk_prevents_neither_commit_nor_rollback(
 
 @pytest.mark.parametrize("firmware", FIRMWARES)
 def test_the_first_real_boot_after_a_quiet_update_is_a_trial_too(
-    in_memory: Path, firmware: Firmware
+    tmp_path: Path, firmware: Firmware
 ) -> None:
-    machine = Machine(in_memory / "machine", firmware, make_release("1.0.0"))
+    machine = Machine(tmp_path / "machine", firmware, make_release("1.0.0"))
     new = make_release("1.1.0")
     put(machine, new)
     machine.switch()
@@ -324,7 +323,7 @@ def test_the_first_real_boot_after_a_quiet_update_is_a_trial_too(
     assert "Kernel    started by 1.0.0" in shown
     state = Store(machine.system()).load()
     assert [(e.type, e.result, e.previous_version) for e in state.events] == [(3, 2, "1.0.0")]
-    restore = machine.save(in_memory / "kept")
+    restore = machine.save(tmp_path / "kept")
     machine.boot_until_stable()
     assert machine.running.version == "1.1.0"
     assert Store(machine.system()).load() == replace(state, candidate=None, health=ANY)
@@ -372,11 +371,11 @@ def _prepared(root: Path, firmware: Firmware) -> Machine:
 @pytest.mark.parametrize("fate", ["lost", "kept"])
 @pytest.mark.parametrize("firmware", FIRMWARES)
 def test_a_failed_version_is_recorded_despite_a_power_cut(
-    in_memory: Path, firmware: Firmware, fate: str
+    tmp_path: Path, firmware: Firmware, fate: str
 ) -> None:
     """A version is recorded before it can boot, so that it is not installed again."""
-    machine = _prepared(in_memory / "machine", firmware)
-    restore = machine.save(in_memory / "kept")
+    machine = _prepared(tmp_path / "machine", firmware)
+    restore = machine.save(tmp_path / "kept")
     put_and_shut_down(machine, make_release("3.0.0", "dies"))
     tried = 0
     for cut_at in range(1, machine.files.steps + 1):
@@ -410,11 +409,11 @@ ACTS: dict[str, tuple[Callable[[Machine], object], str]] = {
 @pytest.mark.parametrize("firmware", FIRMWARES)
 @pytest.mark.parametrize("act", ACTS)
 def test_after_a_power_cut_at_any_step_the_old_or_the_new_version_boots(
-    in_memory: Path, firmware: Firmware, act: str
+    tmp_path: Path, firmware: Firmware, act: str
 ) -> None:
     do, new = ACTS[act]
-    machine = _prepared(in_memory / "machine", firmware)
-    restore = machine.save(in_memory / "kept")
+    machine = _prepared(tmp_path / "machine", firmware)
+    restore = machine.save(tmp_path / "kept")
     do(machine)
     steps = machine.files.steps
     assert steps > 5
@@ -440,13 +439,13 @@ def test_after_a_power_cut_at_any_step_the_old_or_the_new_version_boots(
 
 @pytest.mark.parametrize("firmware", FIRMWARES)
 def test_the_next_update_is_possible_after_a_power_cut_while_a_staged_version_is_replaced(
-    in_memory: Path, firmware: Firmware
+    tmp_path: Path, firmware: Firmware
 ) -> None:
     """The running slot was demoted for the staged version, which is older."""
-    machine = _prepared(in_memory / "machine", firmware)
+    machine = _prepared(tmp_path / "machine", firmware)
     put_and_shut_down(machine, make_release("1.5.0"))
     machine.files.settle()
-    restore = machine.save(in_memory / "kept")
+    restore = machine.save(tmp_path / "kept")
     for cut_at in range(1, 12):
         restore()
         machine.files.cut_at = cut_at

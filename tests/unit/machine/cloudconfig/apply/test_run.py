@@ -152,6 +152,7 @@ def test_a_failed_user_does_not_stop_the_rest(fake: Fake) -> None:
 # Files.
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="a write by another user clears the setuid bit")
 def test_a_file_is_written_with_its_mode_and_its_directories(fake: Fake) -> None:
     fake.boot("write_files: [{path: /srv/deep/down/a, content: hi, permissions: '4750'}]\n")
     path = fake.root / "srv/deep/down/a"
