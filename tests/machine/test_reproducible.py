@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from cyclonedx.schema import SchemaVersion
 
 from proa import paths
-from proa.factory import build, cache
+from proa.factory import build, cache, recipe
+from proa.factory.debian import dpkg, tree
 from proa.wire import manifest
 from proa.wire.version import parse
 
@@ -23,10 +26,12 @@ def work() -> Iterator[Path]:
         yield directory
 
 
-def release(caches: Path, out: Path, root: Path) -> Path:
+def built(caches: Path, out: Path, root: Path) -> Path:
     """Build 7.0.0 with the package snapshot in ``caches``."""
+    file = root.with_name("recipe.toml")
+    file.write_text('[os]\nextends = "proa"\n[packages]\ninclude = ["strace", "python3-six"]\n')
     options = build.BuildOptions(
-        version=parse("7.0.0"), root_json=root, out=out, cache=caches, compression="lz4"
+        version=parse("7.0.0"), root_json=root, out=out, cache=caches, recipe=file
     )
     return build.build(options, print)
 
@@ -44,13 +49,14 @@ def another_cache(first: Path, second: Path) -> Path:
     return second
 
 
-def test_two_builds_are_identical(work: Path) -> None:
+@pytest.mark.usefixtures("release")
+def test_a_build_from_the_cache_is_identical_to_one_from_nothing(work: Path) -> None:
     # The trusted root can be any file.
     root = work / "root.json"
     root.write_text("{}")
-    first_release = release(paths.cache_dir(), work / "one", root)
+    first_release = built(paths.cache_dir(), work / "one", root)
     elsewhere = another_cache(paths.cache_dir(), work / "another" / "cache")
-    second_release = release(elsewhere, work / "another" / "two", root)
+    second_release = built(elsewhere, work / "another" / "two", root)
     first, second = (
         manifest.load((out / manifest.MANIFEST).read_bytes())
         for out in (first_release, second_release)
@@ -69,3 +75,21 @@ def test_two_builds_are_identical(work: Path) -> None:
     different = [name for name in first.files if first.files[name] != second.files[name]]
     assert different == []
     assert first == second
+    assert {"strace", "python3-six"} <= {package.name for package in first.packages}
+
+
+def test_the_sbom_of_a_release_is_valid(release):
+    from cyclonedx.validation.json import JsonStrictValidator
+
+    text = (release / "sbom.cdx.json").read_text()
+    assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(text) is None
+
+
+def test_a_package_with_an_account_is_installed_together_with_all_others(work):
+    own, stages = recipe.load(recipe.DEFAULT).packages, []
+    state, tools, _ = build.prepare(own, paths.cache_dir(), print)
+    caches = another_cache(paths.cache_dir(), work / "cache")
+    shutil.copytree(paths.cache_dir() / "trees", caches / "trees", copy_function=os.link)
+    tree.unpack(tree.ensure([*own, "tcpdump"], tools, caches, state, stages.append, own), work)
+    assert stages[-1] == "installing the packages"
+    assert "tcpdump" in {details.package.name for details in dpkg.packages(work)}

@@ -12,6 +12,32 @@ from support.wheel import Installed
 pytestmark = [pytest.mark.machine, pytest.mark.slow]
 
 
+BROKEN = """
+[[files]]
+path = "/usr/lib/proa/health.d/50-shop"
+mode = "0755"
+content = "#!/bin/sh\\nexit 1\\n"
+"""
+
+
+def try_a_good_and_a_bad_recipe(installed):
+    installed.run("proa", "init")
+    recipe = installed.directory / "recipe.toml"
+    good = recipe.read_text().replace("include = []", 'include = ["strace"]')
+    recipe.write_text(good + BROKEN)
+    bad = json.loads(installed.run("sh", "-c", "proa try --json; test $? = 4"))
+    assert (bad["version"], bad["verdict"], bad["running"]) == ("1.0.1", "bad", "1.0.0")
+    assert "50-shop" in bad["reason"]
+    assert "50-shop" in installed.run("proa", "machines", "--log", "proa")
+
+    recipe.write_text(good)
+    assert "1.0.2 is good" in installed.run("proa", "try")
+    assert "1.0.2" in installed.run("proa", "machines")
+    assert "delta from 1.0.0" in installed.run("proa", "ssh", "strace -V && proactl status")
+    channels = json.loads(installed.run("proa", "channel", "list", "--json"))
+    assert {one["name"]: one["version"] for one in channels}["alpha"] == "1.0.0"
+
+
 def test_a_wheel_runs_the_same_release_as_the_checkout(tmp_path_factory):
     directory = tmp_path_factory.mktemp("wheel")
     installed = Installed(directory, paths.cache_dir(), download=True)
@@ -19,6 +45,7 @@ def test_a_wheel_runs_the_same_release_as_the_checkout(tmp_path_factory):
     try:
         version = json.loads(installed.run("proa", "up", "--json"))["version"]
         assert version in installed.run("proa", "ssh", "proactl", "status")
+        try_a_good_and_a_bad_recipe(installed)
     finally:
         installed.run("proa", "down")
 

@@ -30,10 +30,10 @@ from proa.wire.version import parse
 
 _KEEP = 3  # directories of releases that were only tried
 _TIMEOUT = 3600.0  # seconds: three emulated boots that wait for their health check
-_REPORT_TIMEOUT = 60.0  # seconds for the machine to tell the update server
+_ASK_SECONDS = 90.0
+_NOTHING_WORSE = "nothing is worse than before"
 
 _VERSION = ". /etc/os-release; echo $IMAGE_VERSION"
-# `proactl status` would take seconds of an emulated processor each time.
 _STATE = f"{_VERSION}; sudo cat /var/lib/proa/update/state.json"
 
 
@@ -73,7 +73,9 @@ def run(home: Site, name: str, request: Request, step: up.Step) -> Result:
             with step(f"Updating machine {name!r} to {version}") as progress:
                 _update(guest, remote, group, version, progress.report)
             with step("Waiting for the verdict") as progress:
-                verdict, reason, running = _wait(guest, remote, version, progress.report)
+                verdict, reason, running = _wait(
+                    home, guest, remote, group, version, progress.report
+                )
     return Result(version, verdict, reason, running, str(home.release(version)))
 
 
@@ -167,29 +169,40 @@ def _update(guest: Machine, remote: Shell, group: str, version: str, report: Rep
             remote.run("sudo systemctl reboot", timeout=30)
 
 
-def _wait(guest: Machine, remote: Shell, version: str, report: Report) -> tuple[str, str, str]:
-    """Return the verdict, its reason and the running version when the server knows them too."""
-    has_run, undecided = False, time.monotonic()
+def _wait(
+    home: Site, guest: Machine, remote: Shell, group: str, version: str, report: Report
+) -> tuple[str, str, str]:
+    """Return the verdict, its reason and the running version."""
+    asked = time.monotonic()
+    remote.close()
 
     def look(shell: Shell) -> tuple[str, str, str] | None:
-        nonlocal has_run, undecided
-        time.sleep(1)
-        running, _, text = shell.run(_STATE, timeout=30, check=False).partition("\n")
-        try:
-            state = json.loads(text[text.index("{") :])
-        except ValueError:  # the machine is shutting down
+        nonlocal asked
+        # SSH takes seconds of an emulated processor, so prefer what the machine has reported.
+        known = [m for m in admin.list_machines(home.database) if m.machine.group_name == group]
+        if last := max(known, key=lambda one: one.machine.last_seen, default=None):
+            running, outcome = last.machine.version, last.outcome
+            if outcome and outcome.version == version:
+                return outcome.verdict, outcome.sentence or _NOTHING_WORSE, running
+            report(f"{version} is on trial" if running == version else f"starting {version}")
+        if time.monotonic() < asked + _ASK_SECONDS:
             return None
-        if verdict := verdict_in(state, version):
-            is_reported = not state["events"] or time.monotonic() > undecided + _REPORT_TIMEOUT
-            return (*verdict, running) if is_reported else None
-        has_run, undecided = has_run or running == version, time.monotonic()
-        if running == version:
-            report(f"{version} is on trial")
-        elif not state["candidate"]:
-            hint = f"`{paths.command()} ssh proactl status` shows why"
-            raise UserError(f"{version} is no longer staged", hint=hint)
-        else:
-            report(f"checking {running} after the rollback" if has_run else f"starting {version}")
-        return None
+        asked = time.monotonic()
+        return _ask(shell, version)
 
     return guest.wait_until(remote, look, what=f"verdict on {version}", timeout=_TIMEOUT)
+
+
+def _ask(remote: Shell, version: str) -> tuple[str, str, str] | None:
+    """Ask the machine itself, in case it cannot report."""
+    running, _, text = remote.run(_STATE, check=False).partition("\n")
+    try:
+        state = json.loads(text[text.index("{") :])
+    except ValueError:  # the machine is shutting down
+        return None
+    if verdict := verdict_in(state, version):
+        return *verdict, running
+    if running != version and not state["candidate"]:
+        hint = f"`{paths.command()} ssh proactl status` shows why"
+        raise UserError(f"{version} is no longer staged", hint=hint)
+    return None

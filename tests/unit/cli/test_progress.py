@@ -30,6 +30,24 @@ def test_a_log_has_a_line_for_the_start_each_stage_and_the_result() -> None:
     assert last.startswith("✓ Built 1.0.0  (")
 
 
+def test_a_log_has_each_line_once(monkeypatch):
+    monkeypatch.setattr(progress, "_PAUSE", -1)
+    out = io.StringIO()
+    with progress.step("Booting", out) as step:
+        for seconds in range(12):
+            step.report(f"console: starting ({seconds} s left)")
+    assert out.getvalue().count("console") == 1
+
+
+@pytest.mark.parametrize("stream", [io.StringIO, Terminal])
+def test_a_warning_gets_a_line_that_stays(stream, monkeypatch):
+    monkeypatch.setenv("TERM", "xterm")
+    with progress.step("Building", out := stream()) as step:
+        step.report("warning: old lists")
+    assert "warning: old lists\n" in out.getvalue()
+    assert "Building: warning" not in out.getvalue()
+
+
 def test_a_failed_step_is_marked() -> None:
     out = io.StringIO()
     with pytest.raises(OSError), progress.step("Building", out):

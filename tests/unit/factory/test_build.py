@@ -109,8 +109,11 @@ def test_the_sbom_is_valid_and_reproducible() -> None:
         "shell",
     )
     serial = images.stable_uuid("x")
-    # sbom() rejects documents that are invalid in CycloneDX's own schema.
+    from cyclonedx.schema import SchemaVersion
+    from cyclonedx.validation.json import JsonStrictValidator
+
     first = inventory.sbom([details], "Proa", parse("1.0.0"), 1_700_000_000, serial)
+    assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(first) is None
     assert first == inventory.sbom([details], "Proa", parse("1.0.0"), 1_700_000_000, serial)
     assert "pkg:deb/debian/bash@5.2-1?arch=amd64" in first
 

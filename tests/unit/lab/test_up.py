@@ -8,8 +8,10 @@ from pathlib import Path
 import pytest
 
 from proa import paths
+from proa.cli import main
 from proa.lab import site, up
 from proa.lab.machines import machine
+from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.site import Site
 from proa.wire.errors import UserError
 
@@ -83,3 +85,19 @@ def test_the_preferred_port_is_used_if_it_is_free() -> None:
 def test_console_output_has_no_control_sequences() -> None:
     printed = "\x1b[!p\x1b]104\x07\x1b[?7h\x1b[0;32mOK\x1b[0m  \x1b]0;title\x1b\\ready"
     assert machine.CONTROL.sub("", printed) == "OK  ready"
+
+
+def test_a_version_that_the_owner_has_published_is_skipped():
+    used = ["1.0.0", "1.0.1", "2.0.0"]
+    assert up.choose_version({"1.0.0": "before"}, "now", used) == ("1.0.2", False)
+
+
+@pytest.mark.parametrize("option", ["--memory=1024", "--bios", "--memory=512"])
+def test_options_that_an_existing_machine_lacks_get_a_warning(option, monkeypatch, capsys):
+    record = machine.Record("proa", "1.0.0", Firmware.UEFI, Accelerator.TCG, 512, 1, 2, 3)
+    monkeypatch.setattr(up, "forecast", lambda *_: "")
+    monkeypatch.setattr(up, "up", lambda *_: (machine.Machine(Path(), record), True))
+    args = main.parse(["up", option])
+    assert args.module.run(args) == 0
+    warning = f"ignoring {option.partition('=')[0]}"
+    assert (warning in capsys.readouterr().err) == (option != "--memory=512")
