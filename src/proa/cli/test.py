@@ -56,9 +56,6 @@ def run(args: argparse.Namespace) -> int:
     checkout = Path(__file__).parents[3]
     cache = paths.cache_dir()
     cache.mkdir(parents=True, exist_ok=True)
-    if sys.pycache_prefix:
-        # Container images often set this. Each process would then compile the standard library.
-        os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     started = time.monotonic()
     tests = ALL if args.all else TESTS[:1] if args.quick else TESTS
     # Tests with machines often wait, so there are more workers than processors.
