@@ -77,8 +77,8 @@ class Owner:
         return 60 * int(minutes or 0) + float(seconds)
 
     @contextlib.contextmanager
-    def machine(self) -> Iterator[None]:
-        self.run("up")
+    def machine(self, *options: str) -> Iterator[None]:
+        self.run("up", *options)
         try:
             self.wait_for("1.0.0")
             yield
@@ -98,15 +98,21 @@ class Owner:
 def current(owner: Owner) -> Figures:
     owner.run("keys", "init")
     figures = {FIRST: owner.run("build", "--version", "1.0.0", "--out", "first")}
-    with owner.machine():
-        repository = shutil.copytree(owner.home / "repository", owner.home / "copy")
-        figures[LOOP] = owner.run("try", "my.toml", "--version", VERSION)
-        say(owner.messages)
+    figures |= loop(owner)
+    # `proa try` makes no full payload, and its patches must not help here.
+    owner.run("publish", "first", "--repo", "other", "--no-payloads")
+    figures[PUBLISH] = owner.run("publish", f"releases/{VERSION}", "--repo", "other")
+    return figures | sizes(owner.home / "other")
+
+
+def loop(owner: Owner, *options: str) -> Figures:
+    with owner.machine(*options):
+        before = set(owner.caches.glob("trees/*"))
+        total = owner.run("try", "my.toml", "--version", VERSION)
+        for added in set(owner.caches.glob("trees/*")) - before:
+            added.unlink()  # the next run has to install the package too
         steps = {BUILD: "Building", UPDATE: "Updating", VERDICT: "Waiting"}
-        figures |= {name: owner.step(title) for name, title in steps.items()}
-        # `proa try` makes no full payload, and its patches must not help here.
-        figures[PUBLISH] = owner.run("publish", f"releases/{VERSION}", "--repo", repository)
-    return figures | sizes(repository)
+        return {name: owner.step(title) for name, title in steps.items()} | {LOOP: total}
 
 
 def released(owner: Owner) -> Figures:
@@ -138,16 +144,16 @@ def show(results: dict[str, Figures]) -> None:
     for row in (FIRST, BUILD, PUBLISH, UPDATE, VERDICT, LOOP, DELTA, FULL):
         cells = (f"{one[row]:.1f}" if row in one else "-" for one in results.values())
         print(f"{row:28}" + "".join(f"{cell:>10}" for cell in cells))
-    ours = results.pop("proa", {})
-    for peer, theirs in results.items() if ours else ():
-        print(f"\nproa / {peer}")
-        for row, figure in theirs.items():
-            print(f"{row.partition(',')[0]:28}{ours[row] / figure:10.3f}")
+    for ours, peer in (("qemu", "mkosi"), ("qemu", RELEASED), ("nspawn", RELEASED)):
+        if ours in results and peer in results:
+            print(f"\nproa ({ours}) / {peer}")
+            for row in filter(results[ours].get, results[peer]):
+                print(f"{row.partition(',')[0]:28}{results[ours][row] / results[peer][row]:10.3f}")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=("proa", "mkosi", RELEASED))
+    parser.add_argument("--only", choices=("qemu", "nspawn", "mkosi", RELEASED))
     only, packages = parser.parse_args().only, recipe.load(recipe.DEFAULT).packages
     progress.pace()
     build.prepare(packages, paths.cache_dir(), say)
@@ -158,7 +164,8 @@ def main() -> None:
         for name in ("sdk", "snapshots", "downloads"):
             (caches / name).symlink_to(paths.cache_dir() / name)
         runs = {
-            "proa": lambda: current(Owner(CHECKOUT, work / "proa", caches)),
+            "qemu": lambda: current(Owner(CHECKOUT, work / "qemu", caches)),
+            "nspawn": lambda: loop(Owner(CHECKOUT, work / "nspawn", caches), "--nspawn"),
             "mkosi": lambda: dict(
                 zip((FIRST, BUILD), mkosi.builds(work, packages, PACKAGE, say), strict=True)
             ),

@@ -45,6 +45,8 @@ def test_a_wheel_runs_the_same_release_as_the_checkout(tmp_path_factory):
     try:
         version = json.loads(installed.run("proa", "up", "--json"))["version"]
         assert version in installed.run("proa", "ssh", "proactl", "status")
+        installed.run("proa", "down")
+        installed.run("proa", "up", "--nspawn")
         try_a_good_and_a_bad_recipe(installed)
     finally:
         installed.run("proa", "down")

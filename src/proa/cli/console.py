@@ -10,6 +10,7 @@ from proa.cli import options
 from proa.lab import up
 from proa.lab.machines import console, qemu
 from proa.lab.site import Site
+from proa.wire.errors import UserError
 
 EPILOG = """\
 Press Ctrl-] to leave the console. The machine keeps running.
@@ -31,6 +32,9 @@ def run(args: argparse.Namespace) -> int:
     if args.log:
         sys.stdout.write(machine.serial_since())
         return 0
+    if machine.record.accelerator is qemu.Accelerator.NSPAWN:
+        hint = f"add --log to read it, or use `{paths.command()} ssh`"
+        raise UserError("the console of a machine in systemd-nspawn is read-only", hint=hint)
     print("Connected. Press Enter for a prompt and Ctrl-] to leave.", file=sys.stderr)
     console.attach(machine.directory / qemu.CONSOLE, sys.stdin.fileno(), sys.stdout.fileno())
     return 0

@@ -18,6 +18,9 @@ EPILOG = """\
 The test machine is that of `proa up`, and is started if necessary. Only this machine is offered
 the version. It starts the version at once, which ends your sessions on it.
 
+If there is no machine and no KVM, root gets a machine in systemd-nspawn. It is much faster than
+an emulated one, but runs on this host's kernel: to try the kernel and the initrd too, use --qemu.
+
 examples:
   proa try                             try recipe.toml in this directory
   proa try web.toml --version 2.0.0
@@ -44,6 +47,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--extensions", nargs="+", metavar="NAME", help='also build these extensions, or "all"'
     )
+    parser.add_argument("--qemu", action="store_true", help="never use systemd-nspawn")
     options.add(parser, "--name", "--passphrase-file", "--json")
 
 
@@ -69,10 +73,11 @@ def run(args: argparse.Namespace) -> int:
     build = ["--refresh"] if args.refresh else []
     build += ["--extensions", *args.extensions] if args.extensions else []
     publish = [f"--passphrase-file={args.passphrase_file}"] if args.passphrase_file else []
-    if plan := up.forecast(home, args.name):
+    machine = up.MachineOptions(args.name, nspawn=False if args.qemu else None)
+    if plan := up.forecast(home, machine):
         progress.warn(plan)
     request = tryout.Request(args.recipe, args.version, build, publish)
-    result = tryout.run(home, args.name, request, progress.step)
+    result = tryout.run(home, machine, request, progress.step)
     seconds, proa = time.monotonic() - started, paths.command()
     if args.json:
         print(json.dumps({**dataclasses.asdict(result), "seconds": round(seconds, 1)}, indent=1))
@@ -80,6 +85,10 @@ def run(args: argparse.Namespace) -> int:
     print(f"{result.version} is {result.verdict}: {result.reason}")
     if result.verdict == "good":
         print(f"Machine {args.name!r} has committed it ({progress.duration(seconds)}).")
+        if result.accelerator == "nspawn":
+            print("  systemd-nspawn does not run the kernel; to try that, add --qemu --name vm")
+        elif result.accelerator == "tcg" and not args.qemu:
+            print(f"  this machine is emulated; one from `{proa} up --nspawn` is much faster")
         print(f"  to ship it: {proa} publish {result.release}")
     else:
         print(f"Machine {args.name!r} has rolled back to {result.running}.")

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import argparse
 import json
-import sys
+import os
 import time
 
 from proa import paths
 from proa.cli import options, progress
 from proa.lab import up
-from proa.lab.machines.qemu import Firmware
+from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.site import Site
+from proa.wire.errors import UserError
 
 EPILOG = """\
 The first run builds Proa from Debian packages, which takes a few minutes. Later runs reuse
@@ -21,6 +22,7 @@ command and removes what it has started.
 examples:
   proa up
   proa up --bios --memory 1024
+  proa up --nspawn     much faster without KVM, but on this host's kernel
   proa up --json
 
 exit status: 0 the machine is running; 1 it is not (the message says why)
@@ -31,6 +33,16 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     options.add(parser, "--name", "--json")
     parser.add_argument("--bios", action="store_true", help="boot with BIOS instead of UEFI")
     parser.add_argument("--memory", type=_memory, metavar="MB", help="memory (default: 512)")
+    parser.add_argument(
+        "--nspawn", action="store_true", help="use systemd-nspawn instead of QEMU; needs root"
+    )
+
+
+def check(args: argparse.Namespace) -> None:
+    if args.nspawn and (args.bios or args.memory):
+        raise UserError("--bios and --memory are only for machines in QEMU", code=2)
+    if args.nspawn and os.geteuid() != 0:
+        raise UserError("--nspawn needs root", hint="use sudo, or leave out --nspawn", code=2)
 
 
 def _memory(text: str) -> int:
@@ -42,16 +54,17 @@ def _memory(text: str) -> int:
 def run(args: argparse.Namespace) -> int:
     started = time.monotonic()
     home = Site(paths.data_dir(), paths.cache_dir())
-    if plan := up.forecast(home, args.name):
-        print(plan, file=sys.stderr, flush=True)
     firmware = Firmware.BIOS if args.bios else Firmware.UEFI
-    machine_options = up.MachineOptions(args.name, firmware, args.memory or 512)
+    machine_options = up.MachineOptions(args.name, firmware, args.memory or 512, args.nspawn)
+    if plan := up.forecast(home, machine_options):
+        progress.warn(plan)
     machine, was_running = up.up(home, machine_options, progress.step)
     record = machine.record
     proa = paths.command()
     name = "" if args.name == "proa" else f" --name {args.name}"
     ignored = ["--memory"] if args.memory not in (None, record.memory_mib) else []
     ignored += ["--bios"] if args.bios and record.firmware is not Firmware.BIOS else []
+    ignored += ["--nspawn"] if args.nspawn and record.accelerator is not Accelerator.NSPAWN else []
     if ignored:
         progress.warn(
             f"warning: ignoring {' and '.join(ignored)}: machine {args.name!r} exists already "

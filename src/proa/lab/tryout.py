@@ -21,6 +21,7 @@ from proa import paths
 from proa.factory import publish, recipe
 from proa.lab import up
 from proa.lab.machines.machine import Machine
+from proa.lab.machines.qemu import Accelerator
 from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.site import Report, Site
 from proa.machine.system.errors import Code
@@ -56,13 +57,18 @@ class Result:
     reason: str
     running: str
     release: str
+    accelerator: Accelerator
 
 
-def run(home: Site, name: str, request: Request, step: up.Step) -> Result:
-    """Try a recipe on the machine ``name``, which is started or created if necessary."""
-    wanted = recipe.load(request.recipe).version
+def run(home: Site, options: up.MachineOptions, request: Request, step: up.Step) -> Result:
+    """Try a recipe on a test machine, which is started or created if necessary."""
+    name, wanted = options.name, recipe.load(request.recipe).version
     choose_version(up.used_versions(home), request.version, wanted)
-    guest, _ = up.up(home, up.MachineOptions(name), step)
+    guest, _ = up.up(home, options, step)
+    engine = guest.record.accelerator
+    if options.nspawn is False and engine is Accelerator.NSPAWN:
+        hint = f"use another --name, or remove it: {paths.command()} down --name {name}"
+        raise UserError(f"machine {name!r} runs in systemd-nspawn, not QEMU", hint=hint, code=2)
     with up.locked(home.machines, name), guest.shell(home.ssh_key) as remote:
         running = guest.wait_until(
             remote, lambda shell: shell.run(_VERSION), what="answer by ssh", timeout=up.BOOT_TIMEOUT
@@ -76,7 +82,7 @@ def run(home: Site, name: str, request: Request, step: up.Step) -> Result:
                 verdict, reason, running = _wait(
                     home, guest, remote, group, version, progress.report
                 )
-    return Result(version, verdict, reason, running, str(home.release(version)))
+    return Result(version, verdict, reason, running, str(home.release(version)), engine)
 
 
 def choose_version(used: Sequence[str], requested: str, in_recipe: str) -> str:

@@ -20,7 +20,7 @@ from proa.factory import digest, system
 from proa.factory.progress import WARNING, estimate
 from proa.factory.publish import listed
 from proa.lab import process, site
-from proa.lab.machines import accelerator, machine, qemu, shell
+from proa.lab.machines import accelerator, machine, nspawn, qemu, shell
 from proa.lab.machines.configdrive import cloud_config
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.machine import Machine, Record
@@ -38,7 +38,7 @@ CHANNEL = "alpha"
 IMAGE_PACKAGES = ("factory", "machine", "wire")
 
 # Seconds to create and boot an emulated machine, at a pace of 1.
-_BOOT_SECONDS = 35
+_BOOT_SECONDS = 25
 
 # Seconds until SSH must answer. The slowest emulated boot on a busy host took 630 s.
 BOOT_TIMEOUT = 900.0
@@ -61,25 +61,39 @@ Step = Callable[[str], AbstractContextManager[Progress]]
 
 @dataclass(frozen=True)
 class MachineOptions:
-    """The user's options for the machine."""
+    """The user's options for a new machine.
+
+    If ``nspawn`` is None, systemd-nspawn is used where it works and QEMU would have to emulate.
+    """
 
     name: str = "proa"
     firmware: Firmware = Firmware.UEFI
     memory_mib: int = 512
+    nspawn: bool | None = False
 
 
-def forecast(home: Site, name: str) -> str:
+def load(directory: Path) -> Machine | None:
+    """Return the machine in ``directory``, or None if there is none."""
+    guest = machine.load(directory)
+    if guest is not None and guest.record.accelerator is Accelerator.NSPAWN:
+        return nspawn.Machine(directory, guest.record)
+    return guest
+
+
+def forecast(home: Site, options: MachineOptions) -> str:
     """Return what :func:`up` will do and how long it will take: "" if the machine is running."""
-    guest = machine.load(home.machines / name)
+    guest = load(home.machines / options.name)
     if guest is not None and guest.is_running:
         return ""
-    seconds = _BOOT_SECONDS / (4 if os.access("/dev/kvm", os.W_OK) else 1)
+    known = guest.record.accelerator if guest else accelerator.expected(home.cache)
+    is_native = known is not Accelerator.TCG or (guest is None and _may_use_nspawn(options))
+    seconds = _BOOT_SECONDS / (4 if is_native else 1)
     if guest is not None:
-        return f"Starting machine {name!r}: {estimate(seconds)}."
+        return f"Starting machine {options.name!r}: {estimate(seconds)}."
     sources = digest_of_sources(home.root.read_text() if home.root.exists() else "")
     version, is_built = choose_version(built_from(home), sources, used_versions(home))
     if is_built:
-        return f"Booting Proa {version} in QEMU: {estimate(seconds)}."
+        return f"Booting Proa {version}: {estimate(seconds)}."
     from proa.factory.build import stages
 
     is_first = not any(home.cache.glob("trees/*"))
@@ -87,7 +101,7 @@ def forecast(home: Site, name: str) -> str:
         n for stage, n in stages(home.cache).items() if is_first or "install" not in stage
     )
     duration = estimate(seconds) + (", plus downloads" if is_first else "")
-    return f"Building Proa {version} from Debian packages and booting it in QEMU: {duration}."
+    return f"Building Proa {version} from Debian packages and booting it: {duration}."
 
 
 def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
@@ -98,7 +112,7 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
     """
     directory = home.machines / options.name
     with locked(home.machines, options.name), contextlib.ExitStack() as undo:
-        guest = machine.load(directory)
+        guest = load(directory)
         if guest is not None and guest.is_running and _server_runs(guest):
             return guest, True
         if guest is None:
@@ -302,7 +316,7 @@ def describe(record: Record) -> str:
 def down(home: Site, name: str) -> bool:
     """Stop and remove a machine, and return whether there was one. Keys and releases stay."""
     with locked(home.machines, name):
-        guest = machine.load(home.machines / name)
+        guest = load(home.machines / name)
         if guest is None:
             return False
         guest.remove()
@@ -311,7 +325,7 @@ def down(home: Site, name: str) -> bool:
 
 def existing(home: Site, name: str, *, running: bool) -> Machine:
     """Return the machine ``name``, or raise :class:`UserError` with what to do."""
-    guest = machine.load(home.machines / name)
+    guest = load(home.machines / name)
     if guest is None:
         raise UserError(f"there is no machine {name!r}", hint=f"create it: {paths.command()} up")
     if running and not guest.is_running:
@@ -319,22 +333,33 @@ def existing(home: Site, name: str, *, running: bool) -> Machine:
     return guest
 
 
+def _may_use_nspawn(options: MachineOptions) -> bool:
+    if options.nspawn is not None:
+        return options.nspawn
+    can_mount = os.geteuid() == 0 and Path("/dev/loop-control").exists()
+    return can_mount and Path("/sys/fs/erofs").exists()
+
+
 def _create(home: Site, options: MachineOptions, release: Path, step: Step) -> Machine:
     with step("Creating the machine's disk") as progress:
         emulator = Emulator.from_cache(home.cache, progress.report)
         public_key = shell.make_key(home.ssh_key)
         port = site.server_port()
+        engine = accelerator.choose(emulator, release / "vmlinuz", home.cache)
+        if options.nspawn or (engine is Accelerator.TCG and _may_use_nspawn(options)):
+            engine = Accelerator.NSPAWN
         record = Record(
             name=options.name,
             version=release.name,
             firmware=options.firmware,
-            accelerator=accelerator.choose(emulator, release / "vmlinuz", home.cache),
+            accelerator=engine,
             memory_mib=options.memory_mib,
             ssh_port=machine.free_port(),
             application_port=machine.free_port(),
             server_port=port,
         )
-        return machine.create(
+        create = nspawn.create if engine is Accelerator.NSPAWN else machine.create
+        return create(
             home.machines / options.name,
             record,
             emulator,

@@ -43,6 +43,14 @@ def choose(emulator: Emulator, kernel: Path, cache: Path) -> Accelerator:
     return chosen
 
 
+def expected(cache: Path) -> Accelerator:
+    """Return what :func:`choose` will probably return, without starting QEMU."""
+    try:
+        return Accelerator(json.loads((cache / "accelerator.json").read_text())["accelerator"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return Accelerator.KVM if os.access("/dev/kvm", os.W_OK) else Accelerator.TCG
+
+
 def _host(emulator: Emulator) -> str:
     """Describe the host's kernel and processor and the QEMU version, in one line."""
     version = subprocess.run(

@@ -52,14 +52,7 @@ class Machine(machine.Machine):
             ports = {}  # the network forwards them
         command = [
             *(self.network.enter() if self.network is not None else ()),
-            *(
-                "unshare",
-                *namespaces,
-                "--kill-child",
-                sys.executable,
-                "-m",
-                "proa.lab.machines.node",
-            ),
+            *("unshare", *namespaces, "--kill-child", sys.executable, "-m", node.__name__),
             *(str(self.directory), self.record.name, str(emulator.sdk)),
             *(f"{host}:{guest}" for host, guest in ports.items()),
         ]
@@ -127,6 +120,7 @@ def create(
         prefix=f".{directory.name}-", dir=directory.parent
     ) as temporary:
         new = Path(temporary, "machine")
+        new.mkdir(mode=0o700)
         for name in _DIRECTORIES:
             (new / node.ROOT / name).mkdir(parents=True)
         (new / "usr").mkdir()
