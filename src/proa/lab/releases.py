@@ -16,6 +16,7 @@ from pathlib import Path
 
 from proa.factory import cache
 from proa.factory.debian import archive, snapshot
+from proa.factory.recipe import DEFAULT
 from proa.factory.signing import secureboot
 from proa.lab import process, up
 from proa.lab.process import Process
@@ -60,7 +61,7 @@ def _ensure(
     report(f"preparing {version}")
     with cache.locked(site.cache / "releases" / f".{key}.lock"):
         if not cached.exists():
-            options: list[str | Path] = []
+            options: list[str | Path] = ["--recipe", DEFAULT]
             if recipe:
                 file = site.home / f"recipe-{version}.toml"
                 file.write_text(recipe)

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Protocol
 
 from proa import paths
-from proa.factory import digest, system
+from proa.factory import digest, recipe, system
 from proa.factory.progress import WARNING, estimate
 from proa.factory.publish import listed
 from proa.lab import process, site
@@ -144,7 +144,7 @@ def prepare_release(home: Site, step: Step) -> Path:
     if is_built:
         return release
     with step(f"Building Proa {version}") as progress:
-        build(home, version, progress.report)
+        build(home, version, progress.report, ("--recipe", str(recipe.DEFAULT)))
     # A channel that the owner has pointed to a release of their own stays as it is.
     offered = {one.name: one.version for one in admin.list_channels(home.database)}.get(CHANNEL)
     channel = CHANNEL if offered is None or offered in built_from(home) else None
@@ -202,9 +202,7 @@ def digest_of_sources(trusted: str) -> str:
     return total.hexdigest()
 
 
-def build(
-    home: Site, version: str, report: Callable[[str], None], options: Sequence[str] = ()
-) -> Path:
+def build(home: Site, version: str, report: Callable[[str], None], options: Sequence[str]) -> Path:
     """Build ``version`` with ``proa build`` and return the release's directory."""
     out = home.release(version)
     shutil.rmtree(out, ignore_errors=True)  # of a run that was interrupted before it published
