@@ -99,18 +99,17 @@ def current(owner: Owner) -> Figures:
     owner.run("keys", "init")
     figures = {FIRST: owner.run("build", "--version", "1.0.0", "--out", "first")}
     figures |= loop(owner)
-    # `proa try` makes no full payload, and its patches must not help here.
-    owner.run("publish", "first", "--repo", "other", "--no-payloads")
-    figures[PUBLISH] = owner.run("publish", f"releases/{VERSION}", "--repo", "other")
-    return figures | sizes(owner.home / "other")
+    # `proa try` makes no full payload.
+    owner.run("build", "--version", VERSION, "--recipe", "my.toml", "--out", "my")
+    figures[PUBLISH] = owner.run("publish", "my")
+    return figures | sizes(owner.home / "repository")
 
 
 def loop(owner: Owner, *options: str) -> Figures:
     with owner.machine(*options):
-        before = set(owner.caches.glob("trees/*"))
-        total = owner.run("try", "my.toml", "--version", VERSION)
-        for added in set(owner.caches.glob("trees/*")) - before:
-            added.unlink()  # the next run has to install the package too
+        for added in sorted(owner.caches.glob("trees/*"), key=os.path.getmtime)[:-1]:
+            added.unlink()  # keep only that of `proa up`: each run has to install the package
+        total = owner.run("try", "my.toml")
         steps = {BUILD: "Building", UPDATE: "Updating", VERDICT: "Waiting"}
         return {name: owner.step(title) for name, title in steps.items()} | {LOOP: total}
 

@@ -26,16 +26,18 @@ def try_a_good_and_a_bad_recipe(installed):
     good = recipe.read_text().replace("include = []", 'include = ["strace"]')
     recipe.write_text(good + BROKEN)
     bad = json.loads(installed.run("sh", "-c", "proa try --json; test $? = 4"))
-    assert (bad["version"], bad["verdict"], bad["running"]) == ("1.0.1", "bad", "1.0.0")
+    assert (bad["version"], bad["verdict"], bad["running"]) == ("1.0.1-try.1", "bad", "1.0.0")
     assert "50-shop" in bad["reason"]
     assert "50-shop" in installed.run("proa", "machines", "--log", "proa")
 
     recipe.write_text(good)
-    assert "1.0.2 is good" in installed.run("proa", "try")
-    assert "1.0.2" in installed.run("proa", "machines")
+    assert "1.0.1-try.2 is good" in installed.run("proa", "try")
+    assert "1.0.1-try.2" in installed.run("proa", "machines")
     assert "delta from 1.0.0" in installed.run("proa", "ssh", "strace -V && proactl status")
     channels = json.loads(installed.run("proa", "channel", "list", "--json"))
     assert {one["name"]: one["version"] for one in channels}["alpha"] == "1.0.0"
+    assert "try" not in installed.run("proa", "repo", "list")
+    assert len(list(installed.home.glob("machines/proa/repository/targets/*try*/*.erofs"))) == 1
 
 
 def test_a_wheel_runs_the_same_release_as_the_checkout(tmp_path_factory):

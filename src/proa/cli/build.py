@@ -94,7 +94,7 @@ def _options(args: argparse.Namespace) -> build.BuildOptions:
         recipe=recipe_file,
         compression=args.compression,
         refresh=args.refresh,
-        extensions=_extensions(args.extensions, recipe.load(recipe_file)),
+        extensions=chosen_extensions(args.extensions, recipe.load(recipe_file)),
     )
 
 
@@ -138,7 +138,8 @@ def _warn_if_published(version: str) -> None:
         )
 
 
-def _extensions(names: Sequence[str], plan: recipe.Recipe) -> tuple[str, ...]:
+def chosen_extensions(names: Sequence[str], plan: recipe.Recipe) -> tuple[str, ...]:
+    """Return the extensions that ``--extensions`` names."""
     if names == ["all"]:
         return tuple(plan.extensions)
     for name in names:

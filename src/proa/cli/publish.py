@@ -87,8 +87,6 @@ def run(args: argparse.Namespace) -> int:
     for extension in publish.extensions(args.release):
         _publish(args, extension)
     published, origins = _publish(args)
-    if not args.dry_run:
-        publish.mark_only_tried(args.repo, published.version, False)
     if args.json:
         document = {**dataclasses.asdict(published), "dry_run": args.dry_run}
         if args.dry_run:
@@ -147,8 +145,8 @@ def _publish(args: argparse.Namespace, extension: str = "") -> tuple[Published, 
 
 
 def _missing_payloads(args: argparse.Namespace, repo_dir: Path, name: str) -> list[str]:
-    listed, tried = publish.listed(repo_dir), publish.only_tried(args.repo)
-    return publish.missing(parse(name), listed, args.deltas, not args.no_full, args.origins, tried)
+    listed = publish.listed(repo_dir)
+    return publish.missing(parse(name), listed, args.deltas, not args.no_full, args.origins)
 
 
 def _title(origin: str, version: str, extension: str = "") -> str:

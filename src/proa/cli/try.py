@@ -10,20 +10,21 @@ from pathlib import Path
 
 from proa import paths
 from proa.cli import options, progress
+from proa.cli.build import chosen_extensions
 from proa.factory import recipe
 from proa.wire.errors import UserError
-from proa.wire.version import VersionError, parse
 
 EPILOG = """\
-The test machine is that of `proa up`, and is started if necessary. Only this machine is offered
-the version. It starts the version at once, which ends your sessions on it.
+The test machine is that of `proa up`, and is started if necessary. It starts the version at once,
+which ends your sessions on it. Until `proa down`, it gets its updates only from this command.
+Tried versions are not added to your repository.
 
 If there is no machine and no KVM, root gets a machine in systemd-nspawn. It is much faster than
 an emulated one, but runs on this host's kernel: to try the kernel and the initrd too, use --qemu.
 
 examples:
   proa try                             try recipe.toml in this directory
-  proa try web.toml --version 2.0.0
+  proa try web.toml --qemu
   proa try --json | jq -r .verdict
 
 exit status:
@@ -42,7 +43,6 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "recipe", nargs="?", type=Path, help="the recipe (default: recipe.toml in this directory)"
     )
-    parser.add_argument("--version", metavar="V", help="the version (default: the next one)")
     parser.add_argument("--refresh", action="store_true", help="check for new Debian packages now")
     parser.add_argument(
         "--extensions", nargs="+", metavar="NAME", help='also build these extensions, or "all"'
@@ -57,12 +57,8 @@ def check(args: argparse.Namespace) -> None:
         if not args.recipe.exists():
             hint = f"name a recipe, or create one with `{paths.command()} init`"
             raise UserError("this directory has no recipe.toml", hint=hint, code=2)
-    recipe.load(args.recipe)
+    chosen_extensions(args.extensions or [], recipe.load(args.recipe))
     options.passphrase(args.passphrase_file)
-    try:
-        args.version = str(parse(args.version)) if args.version else ""
-    except VersionError as error:
-        raise UserError(f"--version: {error}", code=2) from None
 
 
 def run(args: argparse.Namespace) -> int:
@@ -70,14 +66,15 @@ def run(args: argparse.Namespace) -> int:
     from proa.lab.site import Site
 
     started, home = time.monotonic(), Site(paths.data_dir(), paths.cache_dir())
-    build = ["--refresh"] if args.refresh else []
+    build = [f"--recipe={args.recipe}", *(["--refresh"] if args.refresh else [])]
     build += ["--extensions", *args.extensions] if args.extensions else []
     publish = [f"--passphrase-file={args.passphrase_file}"] if args.passphrase_file else []
-    machine = up.MachineOptions(args.name, nspawn=False if args.qemu else None)
+    machine = up.MachineOptions(
+        args.name, nspawn=False if args.qemu else None, publish_options=publish
+    )
     if plan := up.forecast(home, machine):
-        progress.warn(plan)
-    request = tryout.Request(args.recipe, args.version, build, publish)
-    result = tryout.run(home, machine, request, progress.step)
+        progress.warn(f"{plan} Your recipe comes next.")
+    result = tryout.run(home, machine, build, progress.step)
     seconds, proa = time.monotonic() - started, paths.command()
     if args.json:
         print(json.dumps({**dataclasses.asdict(result), "seconds": round(seconds, 1)}, indent=1))
@@ -89,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
             print("  systemd-nspawn does not run the kernel; to try that, add --qemu --name vm")
         elif result.accelerator == "tcg" and not args.qemu:
             print(f"  this machine is emulated; one from `{proa} up --nspawn` is much faster")
-        print(f"  to ship it: {proa} publish {result.release}")
+        print(f"  to ship it: {proa} build --recipe {args.recipe} --version VERSION --out DIR")
     else:
         print(f"Machine {args.name!r} has rolled back to {result.running}.")
         print(f"  log of the failed version: {proa} machines --log {args.name}")

@@ -70,6 +70,11 @@ def run(args: argparse.Namespace) -> int:
             f"warning: ignoring {' and '.join(ignored)}: machine {args.name!r} exists already "
             f"({up.describe(record)})\n  remove it with `{proa} down{name}`, or use another --name"
         )
+    if (machine.directory / up.OWN_REPOSITORY).exists():
+        progress.warn(
+            f"Machine {args.name!r} gets its updates only from `{proa} try`.\n"
+            f"  for one that follows {up.CHANNEL}, run `{proa} down{name}` first"
+        )
     if args.json:
         names = ("name", "version", "firmware", "accelerator")
         ports = ("ssh_port", "application_port", "server_port")

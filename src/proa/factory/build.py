@@ -35,6 +35,7 @@ def stages(caches: Path) -> dict[str, float]:
         "adding packages": 6,
         "unpacking the packages": 1,
         "making /usr": 3,
+        "compressing the kernel": 0 if any(caches.glob("kernels/*")) else 2,
         "compressing /usr": 4 if any(caches.glob("compression/*/sizes")) else 20,
         "making the initrd": 1,
         "making the disk image": 1,
@@ -81,7 +82,7 @@ def build(options: BuildOptions, report: Report) -> Path:
     everything = packages
     if options.extensions:
         more = [name for key in options.extensions for name in plan.extensions[key].packages]
-        everything = tree.ensure([*plan.packages, *more], tools, options.cache, state, report)
+        everything = tree.ensure([*plan.packages, *more], tools, options.cache, state, report, base)
     return build_from(packages, state, tools, options, report, everything)
 
 

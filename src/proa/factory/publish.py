@@ -28,39 +28,21 @@ def listed(repo: Path) -> list[Listed]:
     return repository.list_versions(repo) if (repo / "metadata").is_dir() else []
 
 
-def only_tried(repo: Path) -> list[str]:
-    """Return the versions that were published only for a test machine, the oldest first."""
-    return [one.version for one in listed(repo) if (repo / "tried" / one.version).exists()]
-
-
-def mark_only_tried(repo: Path, version: str, value: bool) -> None:
-    """Record whether a version is published only for a test machine."""
-    mark = repo / "tried" / version
-    if value:
-        mark.parent.mkdir(exist_ok=True)
-        mark.touch()
-    else:
-        mark.unlink(missing_ok=True)
-
-
 def missing(
     version: Version,
     listed: Sequence[Listed],
     deltas: int,
     full: bool,
     also: Collection[str] = (),
-    tried: Collection[str] = (),
 ) -> list[str]:
     """Return the versions from which ``version`` has no delta yet, latest first.
 
-    These are the ``deltas`` latest older versions and those in ``also``. Versions that were only
-    ``tried`` do not displace those that the fleet runs; the latest one is for the test machine.
+    These are the ``deltas`` latest older versions and those in ``also``.
     With ``full``, :data:`FULL` is included if there is no full payload.
     """
     known = sorted((v.version for v in listed if not v.withdrawn), key=parse, reverse=True)
     older = [name for name in known if parse(name) < version]
-    shipped = [name for name in older if name not in tried]
-    wanted = {*shipped[:deltas], *older[: min(deltas, 1)], *also} - {str(version)}
+    wanted = {*older[:deltas], *also} - {str(version)}
     payloads = [p for entry in listed if entry.version == str(version) for p in entry.payloads]
     wanted -= {payload.origin for payload in payloads if payload.source}
     new_origins = [name for name in known if name in wanted]

@@ -97,12 +97,14 @@ class Site:
             raise UserError(f"`proa {shown}` failed with exit status {status}:\n{last}")
         return result
 
-    def serve(self, *, port: int, log: Path, die_with_parent: bool) -> Process:
+    def serve(
+        self, *, port: int, log: Path, die_with_parent: bool, repository: Path | None = None
+    ) -> Process:
         """Start the update server on the loopback interface and wait until it responds."""
         started = process.start(
             self._command(
                 *("serve", "--listen", f"127.0.0.1:{port}"),
-                *("--repo", self.repository, "--online-keys", self.keys / "online"),
+                *("--repo", repository or self.repository, "--online-keys", self.keys / "online"),
             ),
             directory=self.home,
             log=log,

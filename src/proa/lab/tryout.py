@@ -1,25 +1,26 @@
 """Try a recipe: build the next version, update a test machine to it, and return the verdict.
 
-The machine gets a group of its own. That group follows a channel with the new version until the
-verdict is known, and ``alpha`` again afterwards. So no other machine is offered the version.
+From its first try on, the machine has its own copy of the repository and its own channel. So tried
+versions never reach other machines, use up no version number, and are deleted with the machine.
 """
 
 from __future__ import annotations
 
 import contextlib
 import json
+import os
 import re
 import shutil
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 
 from proa import paths
-from proa.factory import publish, recipe
-from proa.lab import up
+from proa.factory import cache
+from proa.factory.publish import listed
+from proa.lab import process, up
 from proa.lab.machines.machine import Machine
 from proa.lab.machines.qemu import Accelerator
 from proa.lab.machines.shell import Shell, ShellError
@@ -27,25 +28,15 @@ from proa.lab.site import Report, Site
 from proa.machine.system.errors import Code
 from proa.server import admin
 from proa.wire.errors import UserError
+from proa.wire.manifest import MANIFEST
 from proa.wire.version import parse
 
-_KEEP = 3  # directories of releases that were only tried
 _TIMEOUT = 3600.0  # seconds: three emulated boots that wait for their health check
 _ASK_SECONDS = 90.0
 _NOTHING_WORSE = "nothing is worse than before"
 
 _VERSION = ". /etc/os-release; echo $IMAGE_VERSION"
 _STATE = f"{_VERSION}; sudo cat /var/lib/proa/update/state.json"
-
-
-@dataclass(frozen=True)
-class Request:
-    """What to try. Without ``version``, it is the recipe's if that is new, or else the next one."""
-
-    recipe: Path
-    version: str = ""
-    build_options: Sequence[str] = ()
-    publish_options: Sequence[str] = ()
 
 
 @dataclass(frozen=True)
@@ -60,40 +51,50 @@ class Result:
     accelerator: Accelerator
 
 
-def run(home: Site, options: up.MachineOptions, request: Request, step: up.Step) -> Result:
-    """Try a recipe on a test machine, which is started or created if necessary."""
-    name, wanted = options.name, recipe.load(request.recipe).version
-    choose_version(up.used_versions(home), request.version, wanted)
+def run(
+    home: Site, options: up.MachineOptions, build_options: Sequence[str], step: up.Step
+) -> Result:
+    """Try a build on a test machine, which is started or created if necessary."""
     guest, _ = up.up(home, options, step)
-    engine = guest.record.accelerator
+    name, engine = options.name, guest.record.accelerator
     if options.nspawn is False and engine is Accelerator.NSPAWN:
         hint = f"use another --name, or remove it: {paths.command()} down --name {name}"
         raise UserError(f"machine {name!r} runs in systemd-nspawn, not QEMU", hint=hint, code=2)
+    channel = re.sub(r"[^A-Za-z0-9._-]", "-", f"try-{name}")[:64]
+    release, repository = guest.directory / "release", guest.directory / up.OWN_REPOSITORY
     with up.locked(home.machines, name), guest.shell(home.ssh_key) as remote:
         running = guest.wait_until(
             remote, lambda shell: shell.run(_VERSION), what="answer by ssh", timeout=up.BOOT_TIMEOUT
         )
-        version = choose_version([running, *up.used_versions(home)], request.version, wanted)
-        _make(home, version, running, request, step)
-        with _offered(home, name, version) as group:
-            with step(f"Updating machine {name!r} to {version}") as progress:
-                _update(guest, remote, group, version, progress.report)
-            with step("Waiting for the verdict") as progress:
-                verdict, reason, running = _wait(
-                    home, guest, remote, group, version, progress.report
-                )
-    return Result(version, verdict, reason, running, str(home.release(version)), engine)
+        # The server also remembers the failures of an earlier machine with this name.
+        used = [one.version or "" for one in admin.list_channels(home.database)]
+        version = next_version(running, [*used, *(one.version for one in listed(repository))])
+        with step(f"Building {version}") as progress:
+            up.build(home, version, release, progress.report, build_options)
+        with step(f"Making a delta from {running}") as progress:
+            _prepare_repository(home, guest, running)
+            usable = {one.version for one in listed(repository) if not one.withdrawn}
+            home.proa(
+                *("publish", release, "--repo", repository, "--no-full", "--deltas", "0"),
+                *(("--from", running) if running in usable else ()),
+                *options.publish_options,
+                report=up.without_title(progress.report),
+            )
+        now = datetime.now(UTC)
+        admin.set_channel(home.database, repository, channel, version, now, create=True, force=True)
+        with step(f"Updating machine {name!r}") as progress:
+            _update(guest, remote, channel, version, progress.report)
+        with step("Waiting for the verdict") as progress:
+            verdict, reason, running = _wait(home, guest, remote, channel, version, progress.report)
+    return Result(version, verdict, reason, running, str(release), engine)
 
 
-def choose_version(used: Sequence[str], requested: str, in_recipe: str) -> str:
-    """Return the version to build. Machines install only newer versions."""
-    newest = max(used, key=parse, default=up.FIRST_VERSION)
-    if (wanted := requested or in_recipe) and parse(wanted) > parse(newest):
-        return wanted
-    if requested:
-        hint = "choose a higher version, or leave out --version"
-        raise UserError(f"{requested} is not newer than {newest}", hint=hint, code=2)
-    return up.next_version([newest])
+def next_version(running: str, used: Iterable[str]) -> str:
+    """Return a new pre-release that a machine with the version ``running`` would install."""
+    numbers = (re.search(r"-try\.(\d+)$", version) for version in (running, *used))
+    suffix = f"-try.{max((int(number[1]) for number in numbers if number), default=0) + 1}"
+    base = up.next_version([running])
+    return (base if parse(base + suffix) > parse(running) else up.next_version([base])) + suffix
 
 
 def verdict_in(state: Mapping[str, Any], version: str) -> tuple[str, str] | None:
@@ -107,39 +108,29 @@ def verdict_in(state: Mapping[str, Any], version: str) -> tuple[str, str] | None
     return None
 
 
-def _make(home: Site, version: str, running: str, request: Request, step: up.Step) -> None:
-    """Build a version, and publish it with the one delta that the machine needs."""
-    for old in publish.only_tried(home.repository)[: 1 - _KEEP]:
-        shutil.rmtree(home.release(old), ignore_errors=True)
-    with step(f"Building {version}") as progress:
-        options = ("--recipe", str(request.recipe), *request.build_options)
-        release = up.build(home, version, progress.report, options)
-    with step(f"Publishing {version} with a delta from {running}") as progress:
-        usable = {one.version for one in publish.listed(home.repository) if not one.withdrawn}
-        origin = ("--from", running) if running in usable else ()
-        try:
-            home.proa(
-                *("publish", release, "--no-full", "--deltas", "0", *origin),
-                *request.publish_options,
-                report=up.without_title(progress.report),
-            )
-        except BaseException:
-            shutil.rmtree(release)
-            raise
-        publish.mark_only_tried(home.repository, version, True)
+def _prepare_repository(home: Site, guest: Machine, running: str) -> None:
+    """Let the machine's update server use its own repository, without the images of old tries."""
+    repository = guest.directory / up.OWN_REPOSITORY
+    if not repository.exists():
+        if guest.record.server:
+            process.stop(guest.record.server)
+        # The machine would reject a new repository: its metadata would look like a rollback.
+        with cache.scratch(guest.directory) as work:
+            skip = shutil.ignore_patterns("patches", "*lock")
+            shutil.copytree(home.repository, work / "copy", ignore=skip, copy_function=_link)
+            (work / "copy").rename(repository)
+        up.serve(home, guest)
+    for file in repository.glob("**/targets/*-try.*/*"):
+        if file.parent.name != running and not file.name.endswith(MANIFEST):
+            file.unlink()
 
 
-@contextlib.contextmanager
-def _offered(home: Site, machine: str, version: str) -> Iterator[str]:
-    """Offer a version to the group of one machine, and yield the name of that group."""
-    name = re.sub(r"[^A-Za-z0-9._-]", "-", f"try-{machine}")[:64]
-    database, now = home.database, datetime.now(UTC)
-    admin.set_channel(database, home.repository, name, version, now, create=True, force=True)
-    admin.set_group(database, name, name, now)
+def _link(source: str, target: str) -> None:
+    """Copy a file that is never changed in place."""
     try:
-        yield name
-    finally:
-        admin.set_group(database, name, up.CHANNEL, datetime.now(UTC))
+        os.link(source, target)
+    except OSError:
+        shutil.copy2(source, target)
 
 
 def _update(guest: Machine, remote: Shell, group: str, version: str, report: Report) -> None:
@@ -164,7 +155,12 @@ def _update(guest: Machine, remote: Shell, group: str, version: str, report: Rep
         return
     if answer["code"]:
         message = f"the machine cannot install {version}: {answer['error']}"
-        raise UserError(message, hint=answer.get("hint"))
+        hint = answer.get("hint")
+        if answer["code"] == Code.WRONG_ARCHITECTURE:
+            hint = f"start again with a new machine: {paths.command()} down"
+        elif "extension" in message:
+            hint = "add --extensions with the machine's extensions"
+        raise UserError(message, hint=hint)
     if answer["version"] != version and remote.run(_VERSION) != version:
         raise UserError(
             f"the machine was not offered {version}",

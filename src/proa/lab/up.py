@@ -33,6 +33,8 @@ from proa.wire.version import parse
 
 FIRST_VERSION = "1.0.0"
 CHANNEL = "alpha"
+OWN_REPOSITORY = "repository"
+"""In the directory of a machine that ``proa try`` has updated."""
 
 # The packages whose code makes an image or is in it.
 IMAGE_PACKAGES = ("factory", "machine", "wire")
@@ -70,6 +72,7 @@ class MachineOptions:
     firmware: Firmware = Firmware.UEFI
     memory_mib: int = 512
     nspawn: bool | None = False
+    publish_options: Sequence[str] = ()
 
 
 def load(directory: Path) -> Machine | None:
@@ -116,7 +119,7 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
         if guest is not None and guest.is_running and _server_runs(guest):
             return guest, True
         if guest is None:
-            release = prepare_release(home, step)
+            release = prepare_release(home, step, options.publish_options)
             guest = _create(home, options, release, step)
             undo.callback(guest.remove)
         _start_server(home, guest, step, undo)
@@ -130,7 +133,7 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
     return guest, False
 
 
-def prepare_release(home: Site, step: Step) -> Path:
+def prepare_release(home: Site, step: Step, publish_options: Sequence[str] = ()) -> Path:
     """Return a published release that was built from this checkout. Build it if needed.
 
     Published versions never change, so a changed checkout gets a new version.
@@ -144,12 +147,12 @@ def prepare_release(home: Site, step: Step) -> Path:
     if is_built:
         return release
     with step(f"Building Proa {version}") as progress:
-        build(home, version, progress.report, ("--recipe", str(recipe.DEFAULT)))
+        build(home, version, release, progress.report, ("--recipe", str(recipe.DEFAULT)))
     # A channel that the owner has pointed to a release of their own stays as it is.
     offered = {one.name: one.version for one in admin.list_channels(home.database)}.get(CHANNEL)
     channel = CHANNEL if offered is None or offered in built_from(home) else None
     with step(f"Publishing {version}" + (f" to channel {channel}" if channel else "")) as progress:
-        publish(home, version, channel, report=progress.report)
+        publish(home, version, channel, report=progress.report, options=publish_options)
     _stamp(home, version).write_text(sources + "\n")
     return release
 
@@ -167,9 +170,8 @@ def choose_version(
         if built[version] == sources:
             return version, True
     version = next_version(versions)
-    while version in used:
-        version = next_version([version])
-    return version, False
+    # Stay below a version that the owner has published: commands use the newest by default.
+    return f"{version}-lab.{len(used)}" if version in used else version, False
 
 
 def next_version(used: Iterable[str]) -> str:
@@ -202,17 +204,17 @@ def digest_of_sources(trusted: str) -> str:
     return total.hexdigest()
 
 
-def build(home: Site, version: str, report: Callable[[str], None], options: Sequence[str]) -> Path:
-    """Build ``version`` with ``proa build`` and return the release's directory."""
-    out = home.release(version)
-    shutil.rmtree(out, ignore_errors=True)  # of a run that was interrupted before it published
+def build(
+    home: Site, version: str, out: Path, report: Callable[[str], None], options: Sequence[str]
+) -> None:
+    """Build ``version`` with ``proa build``. It replaces the directory ``out``."""
+    shutil.rmtree(out, ignore_errors=True)
     out.parent.mkdir(parents=True, exist_ok=True)
     home.proa(
         *("build", "--version", version, "--root", home.root, "--out", out),
         *options,
         report=without_title(report),
     )
-    return out
 
 
 def without_title(report: Callable[[str], None]) -> Callable[[str], None]:
@@ -239,6 +241,7 @@ def publish(
     channel: str | None = CHANNEL,
     *,
     deltas: int = 1,
+    options: Sequence[str] = (),
     report: Callable[[str], None] = lambda _: None,
 ) -> None:
     """Publish a release with deltas from the latest versions, and point ``channel`` to it.
@@ -248,6 +251,7 @@ def publish(
     payloads = ("--no-full", "--deltas", str(deltas))
     home.proa(
         *("publish", home.release(version), "--repo", home.repository, *payloads),
+        *options,
         report=without_title(report),
     )
     if channel is not None:
@@ -335,7 +339,8 @@ def _may_use_nspawn(options: MachineOptions) -> bool:
     if options.nspawn is not None:
         return options.nspawn
     can_mount = os.geteuid() == 0 and Path("/dev/loop-control").exists()
-    return can_mount and Path("/sys/fs/erofs").exists()
+    modules = Path("/lib/modules", os.uname().release, "kernel/fs")
+    return can_mount and any(Path(top, "erofs").exists() for top in ("/sys/fs", modules))
 
 
 def _create(home: Site, options: MachineOptions, release: Path, step: Step) -> Machine:
@@ -376,12 +381,21 @@ def _server_runs(guest: Machine) -> bool:
 def _start_server(home: Site, guest: Machine, step: Step, undo: contextlib.ExitStack) -> None:
     if _server_runs(guest):
         return
-    port = guest.record.server_port
-    with step(f"Starting the update server on port {port}"):
-        log = guest.directory / "server.log"
-        server = home.serve(port=port, log=log, die_with_parent=False)
-        undo.callback(process.stop, server)
-        guest.remember(server=server)
+    with step(f"Starting the update server on port {guest.record.server_port}"):
+        undo.callback(process.stop, serve(home, guest))
+
+
+def serve(home: Site, guest: Machine) -> process.Process:
+    """Start the update server of a machine."""
+    own = guest.directory / OWN_REPOSITORY
+    server = home.serve(
+        port=guest.record.server_port,
+        log=guest.directory / "server.log",
+        die_with_parent=False,
+        repository=own if own.exists() else None,
+    )
+    guest.remember(server=server)
+    return server
 
 
 def _last_console_line(guest: Machine) -> str:

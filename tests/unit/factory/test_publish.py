@@ -32,11 +32,9 @@ def test_deltas_come_from_the_latest_older_versions() -> None:
     assert publish.missing(parse("1.2.0"), existing, 3, full=False) == []
 
 
-def test_versions_that_were_only_tried_do_not_displace_those_of_the_fleet():
-    tried = ("1.1.1", "1.1.2", "1.1.3")
-    existing, new = listed("0.9.0", "1.0.0", "1.1.0", *tried), parse("1.2.0")
-    assert publish.missing(new, existing, 2, False, tried=tried) == ["1.1.3", "1.1.0", "1.0.0"]
-    assert publish.missing(new, existing, 0, False, ["1.1.1"], tried) == ["1.1.1"]
+def test_a_delta_can_come_from_a_named_version():
+    existing = listed("0.9.0", "1.0.0", "1.1.0")
+    assert publish.missing(parse("1.2.0"), existing, 1, False, ["0.9.0"]) == ["1.1.0", "0.9.0"]
 
 
 def test_no_delta_comes_from_a_withdrawn_version() -> None:

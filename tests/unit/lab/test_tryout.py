@@ -6,26 +6,20 @@ import pytest
 
 from proa.lab import tryout
 from proa.machine.update.state import Outcome, State
-from proa.wire.errors import UserError
 
 
 @pytest.mark.parametrize(
-    ("used", "requested", "in_recipe", "version"),
+    ("running", "used", "version"),
     [
-        ([], "", "", "1.0.1"),
-        (["1.0.0", "1.10.0", "1.9.0"], "", "", "1.10.1"),
-        (["1.0.0"], "", "2.0.0", "2.0.0"),
-        (["2.0.0"], "", "2.0.0", "2.0.1"),
-        (["1.0.0"], "3.0.0", "2.0.0", "3.0.0"),
+        ("1.0.0", ["", "2.0.0"], "1.0.1-try.1"),
+        ("1.0.0", ["1.0.1-try.1"], "1.0.1-try.2"),
+        ("1.0.1-try.9", [], "1.0.1-try.10"),
+        ("2.0.0-rc.1", [], "2.0.0-try.1"),
+        ("2.0.0-zeta", [], "2.0.1-try.1"),
     ],
 )
-def test_the_version_is_newer_than_all_others(used, requested, in_recipe, version):
-    assert tryout.choose_version(used, requested, in_recipe) == version
-
-
-def test_a_version_that_the_machine_would_not_install_is_rejected():
-    with pytest.raises(UserError, match=r"1\.1\.0 is not newer than 1\.2\.0"):
-        tryout.choose_version(["1.2.0"], "1.1.0", "")
+def test_the_version_is_an_unused_pre_release_above_the_running_one(running, used, version):
+    assert tryout.next_version(running, used) == version
 
 
 def test_only_the_verdict_on_this_version_counts():

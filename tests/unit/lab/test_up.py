@@ -87,9 +87,9 @@ def test_console_output_has_no_control_sequences() -> None:
     assert machine.CONTROL.sub("", printed) == "OK  ready"
 
 
-def test_a_version_that_the_owner_has_published_is_skipped():
+def test_a_new_build_stays_below_a_version_that_the_owner_has_published():
     used = ["1.0.0", "1.0.1", "2.0.0"]
-    assert up.choose_version({"1.0.0": "before"}, "now", used) == ("1.0.2", False)
+    assert up.choose_version({"1.0.0": "before"}, "now", used) == ("1.0.1-lab.3", False)
 
 
 @pytest.mark.parametrize("option", ["--memory=1024", "--bios", "--memory=512"])

@@ -109,12 +109,12 @@ def current(
                 raise
             problem = "the Debian mirror is unreachable; using the package lists of"
             return replace(cached, warning=f"{problem} {day(cached.date)}")
-        atomic.write(pointer, fetched.directory.name.encode())
-        cache.prune(caches)
-        prune_downloads(caches)
         if cached and fetched.date < cached.date:
             problem = f"the mirror's package lists went back from {day(cached.date)} to"
             return replace(fetched, warning=f"{problem} {day(fetched.date)}")
+        atomic.write(pointer, fetched.directory.name.encode())
+        cache.prune(caches)
+        prune_downloads(caches)
         return fetched
 
 
