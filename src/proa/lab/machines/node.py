@@ -103,6 +103,7 @@ _LOOP_CONFIGURE, _LOOP_CTL_GET_FREE, _AUTOCLEAR = 0x4C0A, 0x4C82, 4
 def main(arguments: Sequence[str]) -> int:
     """Boot the machine, and reboot it until it powers off."""
     base, name, sdk = Path(arguments[0]), arguments[1], Path(arguments[2])
+    os.umask(0o022)
     namespace = base / "net"
     namespace.touch()
     subprocess.run(["unshare", f"--net={namespace}", "true"], check=True)

@@ -127,6 +127,8 @@ def create(
         subprocess.run(["cp", "--sparse=always", str(disk), str(new / node.DISK)], check=True)
         _copy_boot_files(emulator, disk, new / node.BOOT)
         _write_files(new, address)
+        # The machine's services must be able to read it, whatever the user's umask is.
+        subprocess.run(["chmod", "-R", "go=rX", new / node.ROOT], check=True)
         (new / node.CLOUD_CONFIG).write_text(user_data)
         metadata = {"instance-id": record.name, "local-hostname": record.name}
         (new / node.METADATA).write_text(json.dumps({**metadata, "public-keys": list(ssh_keys)}))
