@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import fcntl
 import gc
 import os
@@ -41,9 +42,10 @@ ORDER = (
     *(f"machine/test_{n}.py" for n in ("install", "workload", "power_cuts", "health_tour")),
     *(f"machine/test_{n}.py" for n in ("quiet", "copies", "extensions", "container_faults")),
     *(f"machine/test_{n}.py" for n in ("released", "update")),
-    *(f"integration/test_{n}.py" for n in ("cluster", "tour")),
+    "integration/test_tour.py",
     "unit/test_static.py",
-    "unit/machine/update/",
+    "unit/machine/",
+    "integration/test_cluster.py",
     "unit/",
     *(f"integration/test_{n}.py" for n in ("released", "reboots", "containers")),
     "machine/",
@@ -110,6 +112,26 @@ def in_memory():
 
 
 # Fixtures import their modules only when they are used, because most tests do not need them.
+
+
+@pytest.fixture(scope="session", autouse=True)
+def prefer_qemu():
+    """Keep emulated machines from starving: their time-outs run in real time.
+
+    Linux shares the processors between sessions, and each service in systemd-nspawn is one.
+    """
+    from proa.lab.machines.machine import Machine
+
+    start = Machine.start
+
+    def start_preferred(guest, *arguments, **options):
+        start(guest, *arguments, **options)
+        with contextlib.suppress(OSError):
+            Path(f"/proc/{guest.record.qemu.pid}/autogroup").write_text("-8")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Machine, "start", start_preferred)
+        yield
 
 
 @pytest.fixture(scope="module")

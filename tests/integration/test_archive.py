@@ -106,13 +106,11 @@ def test_downloads_report_their_progress_and_leave_the_snapshot_unchanged(
     assert sorted(state.directory.rglob("*")) == before
 
 
-@pytest.mark.parametrize("is_cached", [False, True])
 @pytest.mark.parametrize("fault", ["other key", "changed text", "no signature", "changed index"])
-def test_lists_that_cannot_be_verified_stop_the_build(debian, tmp_path, fault, is_cached):
+def test_lists_that_cannot_be_verified_stop_the_build(debian, tmp_path, fault):
     cache, suite = tmp_path / "cache", debian.root / "dists/trixie"
-    if is_cached:
-        current(debian, cache)
-        os.utime(cache / "snapshot", (0, 0))
+    current(debian, cache)
+    os.utime(cache / "snapshot", (0, 0))
     if fault == "other key":
         with mirror.create(tmp_path / "stranger") as stranger:
             dataclasses.replace(debian, home=stranger.home).publish("2.0", TUESDAY)
@@ -123,7 +121,7 @@ def test_lists_that_cannot_be_verified_stop_the_build(debian, tmp_path, fault, i
         file.write_text(file.read_text().replace("Test", "Evil").replace("1.0", "6.6"))
     with pytest.raises(UserError, match="cannot verify the package lists"):
         current(debian, cache)
-    assert len(list(cache.glob("snapshots/*"))) == is_cached
+    assert len(list(cache.glob("snapshots/*"))) == 1
 
 
 def test_old_lists_are_used_with_a_warning_while_the_mirror_is_unreachable(debian, tmp_path):

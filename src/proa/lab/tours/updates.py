@@ -79,6 +79,8 @@ def idle(tour: Tour) -> list[str]:
     free = guest.wait_until(
         remote, at_rest, what="an idle system without Python processes", timeout=600
     )
+    # On a busy host, the automatic logins on the consoles can time out.
+    tour.run("sudo systemctl reset-failed 'session-*.scope'")
     state = tour.run("systemctl is-system-running", check=False)
     failed = tour.run("systemctl --failed --no-legend --plain")
     expect(state == "running" and not failed, f"the system is {state}; failed: {failed}")
