@@ -302,7 +302,11 @@ def wait_for_health_check(
         ).splitlines()
         report(f"{running_version} is running; health check: {health}")
         counts = boot != not_boot and running_version == (version or running_version)
-        return True if counts and health == "active" else None
+        if counts and health == "active":
+            return True
+        if guest.record.accelerator is Accelerator.TCG:
+            time.sleep(4)  # the questions would keep an emulated processor busy
+        return None
 
     what = f"committed {version}" if version else "good health"
     guest.wait_until(remote, passed, what=what, timeout=timeout)
