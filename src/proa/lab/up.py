@@ -302,11 +302,7 @@ def wait_for_health_check(
         ).splitlines()
         report(f"{running_version} is running; health check: {health}")
         counts = boot != not_boot and running_version == (version or running_version)
-        if counts and health == "active":
-            return True
-        if guest.record.accelerator is Accelerator.TCG:
-            time.sleep(4)  # the questions would keep an emulated processor busy
-        return None
+        return True if counts and health == "active" else None
 
     what = f"committed {version}" if version else "good health"
     guest.wait_until(remote, passed, what=what, timeout=timeout)
