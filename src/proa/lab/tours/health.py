@@ -58,8 +58,8 @@ def break_shop(tour: Tour) -> list[str]:
 
 
 def break_updater(tour: Tour) -> list[str]:
-    evidence = _reject(tour, "1.0.2", "usr/lib/python3/dist-packages/tuf", "cannot update")
-    return ["1.0.2 lacks the library that verifies releases", *evidence]
+    evidence = _reject(tour, "1.0.2", "usr/lib/python3/dist-packages/tuf/api", "cannot update")
+    return ["1.0.2 lacks part of the library that verifies releases", *evidence]
 
 
 def _reject(tour: Tour, version: str, missing: str, reason: str) -> list[str]:
