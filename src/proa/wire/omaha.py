@@ -3,10 +3,7 @@
 Messages have the attributes of update_engine and go-omaha, in the same order, so that they can be
 compared with recorded ones. Unknown elements and attributes are ignored.
 
-Proa adds five attributes to requests: ``nextversion`` and ``waitsfor`` of ``<app>`` (the staged
-version, and why the machine does not reboot yet), and ``errorversion``, ``reason`` and ``log`` of
-``<event>`` (the version that failed, why, and the end of its log). In responses, it adds
-``blocked`` of ``<app>`` (why the machine's group must not start the version of its channel).
+Proa adds attributes to ``<app>`` and ``<event>``. ``docs/reference/server.md`` lists them.
 
 Messages are untrusted input. Their size, depth and number of elements are limited, and document
 type declarations, which allow entity bombs and reading local files, are rejected.
@@ -182,6 +179,8 @@ class AppRequest:
     next_version: str = ""
     waits_for: str = ""
     """Why the machine does not reboot yet."""
+    worse: str = ""
+    """What has become worse since the running version was committed, if the server watches it."""
 
 
 @dataclass(frozen=True)
@@ -233,6 +232,11 @@ class AppResponse:
     update_check: UpdateCheck | None = None
     events: int = 0
     blocked: str = ""
+    """Why the machine's group must not start the version of its channel."""
+    watch: bool = False
+    """Whether the machine should check its health for its next update check, and send ``worse``."""
+    trust: str = ""
+    """How far the server trusts the machine's reports: ``pending``, ``unsigned`` or ``signed``."""
 
 
 @dataclass(frozen=True)
@@ -297,6 +301,7 @@ def _dump_app_request(app: AppRequest) -> str:
         delta_okay=app.delta_okay,
         nextversion=app.next_version or None,
         waitsfor=app.waits_for[:MAX_REASON] or None,
+        worse=app.worse[:MAX_REASON] or None,
     )
 
 
@@ -338,6 +343,7 @@ def _load_app_request(app: _Element) -> AppRequest:
         events=tuple(_load_event(event) for event in app.all("event")),
         next_version=app.text("nextversion"),
         waits_for=app.text("waitsfor")[:MAX_REASON],
+        worse=app.text("worse")[:MAX_REASON],
     )
 
 
@@ -369,7 +375,15 @@ def _dump_app_response(app: AppResponse) -> str:
     if app.update_check is not None:
         body += _dump_update_check(app.update_check)
     body += _xml("event", status="ok") * app.events
-    return _xml("app", body, appid=app.app_id, status=app.status, blocked=app.blocked or None)
+    return _xml(
+        "app",
+        body,
+        appid=app.app_id,
+        status=app.status,
+        blocked=app.blocked or None,
+        watch=app.watch or None,
+        trust=app.trust or None,
+    )
 
 
 def _dump_update_check(check: UpdateCheck) -> str:
@@ -416,6 +430,8 @@ def _load_app_response(app: _Element) -> AppResponse:
         update_check=None if check is None else _load_update_check(check),
         events=len(app.all("event")),
         blocked=printable(app.attributes.get("blocked", ""))[:MAX_REASON],
+        watch=app.boolean("watch"),
+        trust=printable(app.text("trust")),
     )
 
 
