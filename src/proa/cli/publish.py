@@ -33,6 +33,7 @@ examples:
   proa publish release-1.1.0
   proa publish release-1.1.0 --repo /srv/proa --keys /media/safe/keys
   proa publish release-1.1.0 --deltas 10     make deltas from the last ten versions
+  proa publish release-1.1.0 --allow-back    let `proa rollout back` undo it for 30 days
   proa publish release-1.1.0 --dry-run       check the release, the keys and the repository
 
 exit status:
@@ -43,6 +44,7 @@ exit status:
    4  the release is incomplete or was modified
    5  the version is already published with different content
    6  another command is changing the repository
+   7  --allow-back: no older version is published
    8  the repository is damaged or uses other keys
    9  a payload is damaged or belongs to another release
   11  the repository cannot be written (disk full, permissions)
@@ -73,6 +75,11 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--no-payloads", action="store_true", help="make no payloads")
     parser.add_argument(
+        "--allow-back",
+        action="store_true",
+        help="for 30 days, let machines go back from this release to the last three versions",
+    )
+    parser.add_argument(
         "--dry-run", action="store_true", help="check everything, but publish nothing"
     )
     options.add(parser, "--json")
@@ -93,6 +100,8 @@ def run(args: argparse.Namespace) -> int:
             document["to_make"] = [_title(origin, published.version) for origin in origins]
         print(json.dumps(document, indent=1))
     elif not args.dry_run:
+        if args.allow_back:
+            print(f"  {repo.describe_back(args.repo, published.version)}")
         for channel in published.channels or ("CHANNEL",):
             print(f"  next: proa channel set {channel} {published.version}")
     return 0
@@ -109,6 +118,7 @@ def _publish(args: argparse.Namespace, extension: str = "") -> tuple[Published, 
         datetime.now(UTC),
         lifetimes=repo.lifetimes(args),
         passphrase=options.passphrase(args.passphrase_file),
+        back_until=datetime.now(UTC) + repo.BACK if args.allow_back and not extension else None,
     )
     # Report errors before making payloads, which takes long, and publish everything together.
     with progress.step(f"Checking {release}") as step:

@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -55,6 +55,7 @@ from proa.factory.signing.storage import (
 from proa.factory.signing.targets import (
     Payload,
     Report,
+    allow_back,
     payload_of,
     set_withdrawn,
     unpublished_payloads,
@@ -63,7 +64,7 @@ from proa.factory.signing.targets import (
     version_of,
     withdrawn_versions,
 )
-from proa.wire import version
+from proa.wire import back, version
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES
 
 
@@ -111,6 +112,7 @@ def publish(
     lifetimes: Lifetimes = DEFAULT_LIFETIMES,
     passphrase: bytes | None = None,
     payloads: Sequence[Path] = (),
+    back_until: datetime | None = None,
     dry_run: bool = False,
     lock_seconds: float = 30,
     report: Report = lambda _: None,
@@ -120,7 +122,7 @@ def publish(
     ``payloads`` are published together with the release. With ``dry_run``, everything is checked
     and nothing is written. Raises :class:`PublishError` if the release or a payload is damaged, if
     the version has other content in the repository, or if another command holds the lock for more
-    than ``lock_seconds``.
+    than ``lock_seconds``. Until ``back_until``, machines may go back from the release.
     """
     report("verifying the release")
     contents, release_targets = verify_release(release)
@@ -146,8 +148,10 @@ def publish(
             additions = {
                 release / file: target for file, target in release_targets.items()
             } | additions
-        if additions:
+        if additions or back_until:
             targets.targets |= {target.path: target for target in additions.values()}
+            if back_until:
+                allow_back(targets, name, back_until)
             set_withdrawn(targets, {k: v for k, v in withdrawn.items() if k != name})
             metadata = sign_all(targets, state, roots, keys_dir, now, lifetimes, passphrase)
             if not dry_run:
@@ -174,16 +178,18 @@ def resign(
     lifetimes: Lifetimes = DEFAULT_LIFETIMES,
     passphrase: bytes | None = None,
     withdraw: str | None = None,
+    change: Callable[[Targets], None] = lambda _: None,
 ) -> None:
     """Renew all signatures, and add new roots to the repository.
 
     The version ``withdraw`` is removed from the signed metadata, so that machines no longer install
-    it. Its files stay on disk for downloads that are in progress.
+    it. Its files stay on disk for downloads that are in progress. ``change`` edits the metadata.
     """
     with locked(repository, must_exist=True):
         roots = keys.roots(keys_dir)
         state = current_state(repository, roots)
         targets = next_metadata(Targets, state)
+        change(targets)
         if withdraw is not None:
             if f"{withdraw}/{MANIFEST}" not in targets.targets:
                 raise _unknown_version(withdraw, targets, repository)
@@ -256,6 +262,11 @@ def list_versions(repository: Path) -> list[Listed]:
         )
         listed.append(Listed(name, size, withdrawn=False, payloads=tuple(ordered)))
     return sorted(listed, key=lambda each: version.parse(each.version))
+
+
+def ways_back(repository: Path) -> dict[str, back.WayBack]:
+    """Return the permissions to go back, by the version that machines may leave."""
+    return back.load(current_state(repository).targets.unrecognized_fields)
 
 
 def signatures(repository: Path) -> Signatures:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from pathlib import Path
 
 from tuf.api.metadata import (
@@ -14,12 +15,19 @@ from tuf.api.metadata import (
 from proa.factory import atomic
 from proa.factory.payload import file as payload_file
 from proa.factory.payload.file import PayloadFile
-from proa.factory.signing.errors import PAYLOAD_EXIT, RELEASE_EXIT, PublishError, damaged
+from proa.factory.signing.errors import (
+    PAYLOAD_EXIT,
+    RELEASE_EXIT,
+    UNKNOWN_EXIT,
+    PublishError,
+    damaged,
+)
 from proa.factory.signing.storage import target_path
-from proa.wire import manifest, version
+from proa.wire import back, manifest, version
 from proa.wire.manifest import BOOT, MANIFEST, PAYLOAD_FILES, Manifest, ManifestError
 
 WITHDRAWN = "x-proa-withdrawn"
+_WAYS_BACK = 3  # how many older versions a permission names by default
 
 Report = Callable[[str], None]
 
@@ -91,6 +99,34 @@ def set_withdrawn(targets: Targets, withdrawn: Mapping[str, str]) -> None:
     targets.unrecognized_fields.pop(WITHDRAWN, None)
     if withdrawn:
         targets.unrecognized_fields[WITHDRAWN] = withdrawn
+
+
+def allow_back(targets: Targets, name: str, until: datetime, to: Sequence[str] = ()) -> None:
+    """Let machines that run the version ``name`` go back ``to`` older ones, by default the last."""
+    published = {version_of(path) for path in targets.targets}
+    listed = "`proa repo list` shows the published versions."
+    if name not in published and name not in withdrawn_versions(targets):
+        raise PublishError(f"{name} is not published", hint=listed, code=UNKNOWN_EXIT)
+    ordered = sorted(published, key=version.parse, reverse=True)
+    older = [other for other in ordered if version.parse(other) < version.parse(name)]
+    for other in to:
+        if other not in older:
+            why = "not older" if other in published else "not published, or withdrawn"
+            message = f"cannot allow going back from {name} to {other}: it is {why}"
+            raise PublishError(message, hint=listed, code=UNKNOWN_EXIT)
+    if not older:
+        message = f"cannot allow going back from {name}: no older version is published"
+        raise PublishError(message, hint=listed, code=UNKNOWN_EXIT)
+    chosen = [other for other in older if other in to] or older[:_WAYS_BACK]
+    ways = targets.unrecognized_fields.setdefault(back.FIELD, {})
+    ways[name] = back.WayBack(tuple(chosen), until).dump()
+
+
+def revoke_back(targets: Targets, name: str) -> None:
+    """Remove the permission to go back from the version ``name``."""
+    if targets.unrecognized_fields.get(back.FIELD, {}).pop(name, None) is None:
+        hint = "`proa repo list` shows the permissions."
+        raise PublishError(f"going back from {name} is not allowed", hint=hint, code=UNKNOWN_EXIT)
 
 
 def _target(release: version.Version, name: str, digest: atomic.Digest) -> TargetFile:
