@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import Path
 
-from proa.machine.boot import pe
 from proa.machine.boot.entry import TRIES, Entry
 from proa.machine.system.disk import CHUNK
 from proa.machine.system.machine import System
+from proa.wire import pe
 
 _HEADER = "# GRUB Environment Block\n"
 _SIZE = 1024

@@ -12,10 +12,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.machine.boot import pe
 from proa.machine.boot.entry import TRIES, Entry
 from proa.machine.system.assignments import assignments
 from proa.machine.system.machine import System
+from proa.wire import pe
 
 _NAME = re.compile(r"proa-(?P<slot>[ab])(?:\+(?P<left>[0-9]{1,3})(?:-(?P<done>[0-9]{1,3}))?)?\.efi")
 _VERSION_PART = re.compile(r"[0-9]+|[A-Za-z]+|[~^.-]")

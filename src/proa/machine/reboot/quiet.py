@@ -12,7 +12,6 @@ program of the units around it:
 from __future__ import annotations
 
 import contextlib
-import hashlib
 import json
 import shutil
 import sys
@@ -20,12 +19,12 @@ import uuid
 from collections.abc import Iterator
 from pathlib import Path
 
-from proa.machine.boot import Loaders, pe, slot, verity
+from proa.machine.boot import Loaders, slot, verity
 from proa.machine.reboot import containers, logs
 from proa.machine.system.assignments import assignments
-from proa.machine.system.disk import CHUNK
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import STARTED, System, running, system_from_environment
+from proa.wire import pe
 
 _STATE = "/run/proa-quiet"
 _DEVICE = f"{_STATE}/device"
@@ -46,24 +45,10 @@ def obstacle(system: System) -> str:
     loaders = Loaders(system)
     images = [loaders.image(name) for name in slot.SLOTS]
     try:
-        kernels = {_kernel(image) for image in images if image is not None}
+        kernels = {pe.kernel(image) for image in images if image is not None}
     except (OSError, KeyError, pe.PeError) as error:
         return f"a boot image cannot be read: {error}"
     return "" if len(kernels) == 1 else "the other version has a different kernel"
-
-
-def _kernel(image: Path) -> str:
-    """Return a digest of the kernel, the initrd, and the command line without ``usrhash=``."""
-    digest, sections = hashlib.sha256(), pe.sections(image)
-    with image.open("rb") as file:
-        for name in (".linux", ".initrd"):
-            file.seek(sections[name].offset)
-            for offset in range(0, sections[name].size, CHUNK):
-                digest.update(file.read(min(CHUNK, sections[name].size - offset)))
-    options = pe.read_text(image, ".cmdline").split()
-    kept = [option for option in options if not option.startswith("usrhash=")]
-    digest.update(" ".join(kept).encode())
-    return digest.hexdigest()
 
 
 def main() -> int:

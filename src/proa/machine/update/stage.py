@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from uuid import UUID
 
-from proa.machine.boot import Loaders, pe, secure, slot
+from proa.machine.boot import Loaders, secure, slot
 from proa.machine.system import downloads, http
 from proa.machine.system.disk import CHUNK, Target
 from proa.machine.system.errors import Code, MachineError
@@ -32,7 +32,7 @@ from proa.machine.system.machine import UNCONFINED, System, running
 from proa.machine.update import payload
 from proa.machine.update.payload import Signed, Unusable
 from proa.machine.update.state import MAX_REASON, Attempt, Candidate, Download, Store, Transfer
-from proa.wire import manifest
+from proa.wire import manifest, pe
 from proa.wire.manifest import Manifest
 from proa.wire.payload import verity
 from proa.wire.payload.format import Image

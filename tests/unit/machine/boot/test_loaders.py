@@ -11,8 +11,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proa.machine.boot import grub, pe
+from proa.machine.boot import grub
 from proa.machine.boot.systemd_boot import file_name, sort_key
+from proa.wire import pe
 from support.machine import make_pe, make_release, make_uki
 
 # The examples of UAPI.10, "Version Format Specification".

@@ -6,12 +6,14 @@ Microsoft's PE/COFF specification the headers.
 
 from __future__ import annotations
 
+import hashlib
 import struct
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 _MAX_SECTIONS = 96  # as the Windows loader
+_CHUNK = 1 << 20
 
 
 class PeError(ValueError):
@@ -24,6 +26,19 @@ class Section:
 
     offset: int
     size: int
+
+
+@dataclass(frozen=True)
+class Kernel:
+    """What only a reboot can replace. An update can be quiet if this does not change.
+
+    ``linux`` and ``initrd`` are sha256 digests. ``options`` is the command line without
+    ``usrhash=``.
+    """
+
+    linux: str
+    initrd: str
+    options: tuple[str, ...]
 
 
 def sections(path: Path) -> Mapping[str, Section]:
@@ -67,3 +82,23 @@ def read_text(path: Path, name: str, limit: int = 64 << 10) -> str:
     with path.open("rb") as file:
         file.seek(section.offset)
         return file.read(section.size).rstrip(b"\0\n ").decode("utf-8", "replace")
+
+
+def kernel(path: Path) -> Kernel:
+    """Return the kernel of an image. Raise ``KeyError`` if a section is missing."""
+    found = sections(path)
+    options = read_text(path, ".cmdline").split()
+    return Kernel(
+        _digest(path, found[".linux"]),
+        _digest(path, found[".initrd"]),
+        tuple(option for option in options if not option.startswith("usrhash=")),
+    )
+
+
+def _digest(path: Path, section: Section) -> str:
+    digest = hashlib.sha256()
+    with path.open("rb") as file:
+        file.seek(section.offset)
+        for offset in range(0, section.size, _CHUNK):
+            digest.update(file.read(min(_CHUNK, section.size - offset)))
+    return digest.hexdigest()
