@@ -17,7 +17,7 @@ from proa.factory.signing import keys, repository
 from proa.machine.commands import proactl
 from proa.server import admin
 from proa.server.run import Settings
-from proa.wire import manifest
+from proa.wire import manifest, report
 from support.machine import Machine, Release, make_release
 from support.server import running
 
@@ -67,7 +67,7 @@ class _Proxy(BaseHTTPRequestHandler):
             data = self._with_mirrors(data)
             answer.headers.replace_header("Content-Length", str(len(data)))
         self.send_response(answer.status)
-        for name in ("Content-Type", "Content-Length", "Content-Range"):
+        for name in ("Content-Type", "Content-Length", "Content-Range", report.LAST_NUMBER):
             if answer.headers.get(name):
                 self.send_header(name, answer.headers[name])
         self.end_headers()

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import re
 import os
 import time
 from collections.abc import Iterator, Mapping
@@ -199,7 +200,8 @@ def _lines(old: Version, new: Version) -> Iterator[str]:
 
     names = (f"version {old.number}", f"version {new.number}")
     documents = (old.document.splitlines(), new.document.splitlines())
-    return difflib.unified_diff(*documents, *names, lineterm="")
+    for line in difflib.unified_diff(*documents, *names, lineterm=""):
+        yield re.sub(r"(enrol[_-]token\W+[0-9a-f]{8}\.)[\w-]+", r"\1(hidden)", line)
 
 
 def _day(version: Version) -> str:

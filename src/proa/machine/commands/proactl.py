@@ -220,8 +220,8 @@ def _slots(system: System, options: argparse.Namespace) -> int:
 
 def _update(system: System, options: argparse.Namespace) -> int:
     from proa.machine.reboot import manager
+    from proa.machine.update import pace, settings
     from proa.machine.update import run as update
-    from proa.machine.update import settings
     from proa.machine.update.state import Store
 
     chosen = update.Options(
@@ -229,19 +229,28 @@ def _update(system: System, options: argparse.Namespace) -> int:
         force=options.force,
         allow_downgrade=options.allow_downgrade,
         scheduled=options.scheduled,
+        paced=options.scheduled and pace.started_this_check(),
         ask_cluster=partial(manager.ask_cluster, system, settings.read(system)),
     )
-    outcome = update.update(system, chosen, log, ProgressLine())
+    # Frequent checks log a result only if it is new.
+    known = last.result if chosen.paced and (last := Store(system).load().check) else None
+    try:
+        outcome = update.update(system, chosen, log, ProgressLine())
+    except MachineError as error:
+        if error.message != known:
+            raise
+        return error.code
     when = ""
     if outcome.staged and not options.check:
-        when = manager.schedule(system, settings.read(system))
+        when = manager.schedule(system, settings.read(system), paced=chosen.paced)
     elif not options.check and Store(system).load().blocked:
         manager.watch(system, settings.read(system))
     text = outcome.message + (f"; {when}" if when else "")
     document = {"code": 0, **dataclasses.asdict(outcome), "reboot": when, "words": outcome.message}
     if outcome.cost:
         document["cost"]["refused"] = outcome.cost.skipped
-    _print(options, document, text)
+    if outcome.message != known:
+        _print(options, document, text)
     return 0
 
 

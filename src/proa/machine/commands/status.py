@@ -15,7 +15,7 @@ from proa.machine.identity import doubt
 from proa.machine.reboot import gates, manager, windows
 from proa.machine.system import PROXY_CONF, proxy
 from proa.machine.system.machine import System, running, size_words
-from proa.machine.update import conf, judging, progress, settings, trial
+from proa.machine.update import conf, judging, progress, settings, signing, trial
 from proa.machine.update.state import (
     MAX_ATTEMPTS,
     Avoided,
@@ -59,6 +59,9 @@ class Status:
     outdated_containers: tuple[str, ...]
     group: str
     server: str
+    name: str
+    trust: str
+    key: str
     proxy: Mapping[str, str]
     reboot_strategy: str
     last_check: Check | None
@@ -99,6 +102,9 @@ def gather(system: System) -> Status:
         outdated_containers=_outdated_containers(system),
         group=config.group,
         server=config.server,
+        name=config.machine_alias or system.text("/etc/machine-id"),
+        trust=state.trust,
+        key=signing.public_key(system),
         proxy=_proxies(system),
         reboot_strategy=config.reboot_strategy,
         last_check=state.check,
@@ -224,6 +230,8 @@ def as_text(status: Status) -> str:
         lines.append(("Outdated", f"container runtime of {containers}; restart them to update it"))
     lines += [("Group", status.group), ("Server", _without_login(status.server))]
     lines += [("Proxy", url) for url in dict.fromkeys(status.proxy.values())]
+    if status.trust:
+        lines += [("Trust", _trust(status)), ("Key", status.key)]
     checked = "never"
     if (check := status.last_check) is not None:
         checked = f"{_ago(now - check.time)}: {check.result}"
@@ -258,6 +266,15 @@ def as_text(status: Status) -> str:
         lines.append(("Unsent", f"{status.messages_waiting} messages to the update server"))
     lines += [("Warning", warning) for warning in status.warnings]
     return "\n".join(f"{label:<9} {words}" for label, words in lines)
+
+
+def _trust(status: Status) -> str:
+    approve = f"on the server, run `proa machines approve {status.name}`"
+    return {
+        "pending": f"pending: waits for approval; {approve}",
+        "unsigned": f"unsigned: the machine is approved, but its key is not; {approve}",
+        "signed": "signed: the server accepts only reports with this machine's key",
+    }.get(status.trust, status.trust)
 
 
 def _transfer(last: Transfer) -> str:

@@ -8,6 +8,7 @@ from pathlib import Path
 from proa.machine.identity import neighbours
 from proa.machine.system import etcd_settings
 from proa.machine.system.machine import System
+from proa.machine.update import REPORT_KEY
 
 _CLUSTER = "/var/lib/proa/cluster"
 _REBOOT_PERMISSION = "/var/lib/proa/reboot.json"
@@ -24,7 +25,7 @@ _DOCKER_SETTINGS = (
 def paths(system: System) -> list[Path]:
     """Return what a copy must not use, except SSH host keys. Some of it may not exist."""
     return [
-        *map(system.path, (_CLUSTER, _REBOOT_PERMISSION, neighbours.ADDRESSES)),
+        *map(system.path, (_CLUSTER, _REBOOT_PERMISSION, REPORT_KEY, neighbours.ADDRESSES)),
         *_etcd(system),
         *(root / name for root in _docker_roots(system) for name in ("engine-id", "swarm")),
     ]

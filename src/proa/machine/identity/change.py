@@ -54,7 +54,8 @@ def _become(system: System, record: Record, machine_id: str) -> None:
         for path in (*belongings.paths(system), *keys):
             if path.exists() and not _aside(path, record.previous).exists():
                 system.files.move(path, _aside(path, record.previous))
-        Store(system).update(events=(), outcome=None)  # the original sends these reports
+        # The original sends these reports.
+        Store(system).update(events=(), outcome=None, trust="")
         system.files.replace(system.path(MACHINE_ID), f"{record.becoming}\n".encode(), 0o444)
     _keep_credentials(system, record.becoming)
     for path in set_aside(system, record.becoming):

@@ -11,11 +11,18 @@ UNIT = "proa-reboot.service"
 QUIET_UNIT = "proa-quiet.service"
 PERMISSION = "/var/lib/proa/reboot.json"
 """Exists from when this machine asks others for permission until it has returned that."""
+_CANCELLED_SECONDS = 45 * 60
 
 
-def schedule(system: System, config: Config) -> str:
-    """Let the machine reboot into a staged version if the settings allow it; say when it does."""
+def schedule(system: System, config: Config, *, paced: bool = False) -> str:
+    """Let the machine reboot into a staged version if the settings allow it; say when it does.
+
+    The frequent checks that are ``paced`` by the server do not undo a recent cancellation.
+    """
     if gates.read(system, gates.REQUEST).get("cancelled"):
+        age = system.now() - system.path(gates.REQUEST).stat().st_mtime
+        if paced and abs(age) < _CANCELLED_SECONDS:
+            return pending(system, config)
         system.path(gates.REQUEST).unlink()
     if config.reboots:
         _systemctl(system, "start")

@@ -132,6 +132,7 @@ class Service:
         # Otherwise, a newer version could need a second reboot soon.
         if not pending.by and await self._check_again(pending, _CHECK_SECONDS):
             return Wait("checking for a newer version", 0)
+        await asyncio.to_thread(progress.wait_for_check, system)
         if progress.read(system).operation != "idle":
             await self._leave(config)
             return Wait("an update is being installed")
@@ -175,6 +176,8 @@ class Service:
         system = self._system
         try:
             with progress.lock(system):  # so that no update begins now
+                if gates.find(system, settings.read(system)) != pending:
+                    return "an update check has changed the version to start"
                 try:
                     if pending.next != pending.running:
                         check = Store(system).load().check

@@ -19,6 +19,7 @@ class FetchError(Exception):
     ``status`` is the HTTP status, or None without an answer. ``temporary``: the same request may
     succeed later, after ``retry_after`` seconds if the server asked for a pause. ``offline``: this
     machine has no network yet, and nothing was sent. ``hint`` is what to do, if that is known.
+    ``headers`` are those of the answer, with names in lower case.
     """
 
     def __init__(
@@ -31,10 +32,12 @@ class FetchError(Exception):
         offline: bool = False,
         retry_after: float = 0.0,
         hint: str = "",
+        headers: dict[str, str] | None = None,
     ) -> None:
         super().__init__(f"{place}: {reason}" if place else reason)
         self.reason = reason
         self.hint = hint
+        self.headers = headers or {}
         self.status = status
         self.temporary = temporary
         self.offline = offline

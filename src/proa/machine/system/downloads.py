@@ -44,9 +44,8 @@ class WrongSize(FetchError):
     """The file on the server is not as long as the signed one."""
 
 
-def post(url: str, body: bytes, content_type: str, limit: int, patience: Patience) -> bytes:
+def post(url: str, body: bytes, headers: dict[str, str], limit: int, patience: Patience) -> bytes:
     """POST ``body`` and return the answer of at most ``limit`` bytes, or raise FetchError."""
-    headers = {"Content-Type": content_type}
     with request("POST", url, headers, body, idle=patience.connect) as response:
         return b"".join(_paced(response, patience, limit))
 

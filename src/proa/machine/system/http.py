@@ -204,6 +204,7 @@ def _refusal(response: Response) -> FetchError:
         hint=hint,
         place=response.place,
         status=status,
+        headers=response.headers,
         temporary=status >= 500 or status in _TEMPORARY,
         retry_after=float(retry_after)
         if retry_after.isascii() and retry_after.isdigit() and len(retry_after) < 10

@@ -4,3 +4,6 @@ EXTENSIONS = "/etc/proa/extensions"
 """Directory of lists with the names of enabled extensions, one list for each cloud-config."""
 EXTENSIONS_SERVICE = "proa-extension-download.service"
 """Downloads those that the running version lacks."""
+
+ENROL_TOKEN = "/etc/proa/enrol-token"  # noqa: S105 (a path)
+REPORT_KEY = "/var/lib/proa/update/report.key"

@@ -16,7 +16,7 @@ WITHOUT_V2 = (3, 6)
 
 def check(system: System, manifest: Manifest) -> None:
     """Raise :class:`MachineError` if this machine has to prepare etcd's data for a release."""
-    new = _minor(next((one.version for one in manifest.packages if one.name == "etcd-server"), ""))
+    new = _of_release(manifest)
     if new < WITHOUT_V2 or not etcd_settings.is_member(system):
         return
     old, obstacles = installed(system), []
@@ -30,6 +30,22 @@ def check(system: System, manifest: Manifest) -> None:
         message = f"{manifest.version} has etcd {new[0]}.{new[1]}: {'; '.join(obstacles)}"
         hint = 'see "Prepare for etcd 3.6" in Proa\'s docs/guides/clusters.md'
         raise MachineError(Code.UNEXPECTED, message, hint)
+
+
+def check_older(system: System, manifest: Manifest) -> None:
+    """Raise :class:`MachineError` if an older release has an etcd that cannot read today's data."""
+    old = _of_release(manifest)
+    if etcd_settings.is_member(system) and (0, 0) < old < (now := installed(system)):
+        raise MachineError(
+            Code.OLDER_VERSION,
+            f"{manifest.version} has etcd {old[0]}.{old[1]}, which cannot read this member's data "
+            f"from etcd {now[0]}.{now[1]}",
+            "ship a newer release that solves the problem",
+        )
+
+
+def _of_release(manifest: Manifest) -> tuple[int, int]:
+    return _minor(next((one.version for one in manifest.packages if one.name == "etcd-server"), ""))
 
 
 def installed(system: System) -> tuple[int, int]:

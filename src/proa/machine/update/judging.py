@@ -9,8 +9,8 @@ from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES
 from proa.machine.health import checks, observe
 from proa.machine.system.machine import System, running
-from proa.machine.update import settings
-from proa.machine.update.state import Health, Store
+from proa.machine.update import pace, settings
+from proa.machine.update.state import Baseline, Health, Store
 from proa.machine.update.trial import Phase, Report, Trial, Trigger, expect_reboot
 from proa.wire import health
 from proa.wire.health import Condition, Judgement
@@ -59,6 +59,8 @@ def _check(system: System, trial: Trial, report: Report, seconds: float) -> Resu
     outcome = Store(system).load().outcome
     if outcome and not outcome.shared and not result.reboot:
         system.run(["systemctl", "start", "--no-block", "proa-reboot.service"], 60)  # reports it
+    if result.committed or result.phase is Phase.ROLLED_BACK:
+        pace.follow(system, pace.SHORTEST, once=True)  # the server may want frequent checks now
     return result
 
 
@@ -81,6 +83,9 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
         waited = any(part in (before or {}) for part in judged.worse)
         last = waited and (not seconds or system.uptime - started >= _RETRY_SECONDS)
         return _fail(system, trial, tuple(judged.worse.values()), report, last=last)
+    if not (state.candidate and state.candidate.passed_in):
+        baseline = Baseline(trial.version, health.dump(after))
+        trial.record(lambda state: dataclasses.replace(state, baseline=baseline))
     # If the disk is full, only the boot loaders can record the result.
     if system.updated_quietly and trial.advance(Trigger.HEALTHY_QUIETLY, judged=judged):
         expect_reboot(system)

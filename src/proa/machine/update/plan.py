@@ -29,7 +29,6 @@ class Situation:
     on_trial: bool = False
     avoided: Mapping[str, str] = field(default_factory=dict)
     force: bool = False
-    allow_downgrade: bool = False
     blocked: str = ""
     doubt: Doubt | None = None
     due: bool = True
@@ -44,7 +43,10 @@ class Nothing:
 
 
 def decide(situation: Situation) -> Nothing | None:
-    """Return None if the offered version should be installed, or raise why it is rejected."""
+    """Return None if the offered version should be installed, or raise why it is rejected.
+
+    An older version also needs the permission that ``back`` checks.
+    """
     s = situation
     offered = str(s.offered)
     if s.offered == s.running:
@@ -55,12 +57,6 @@ def decide(situation: Situation) -> Nothing | None:
             Code.ON_TRIAL,
             f"{offered} is available, but {s.running} is still on trial",
             "wait until it is committed; `proactl status` shows how long its trial lasts",
-        )
-    if s.offered < s.running and not s.allow_downgrade:
-        raise MachineError(
-            Code.OLDER_VERSION,
-            f"the server offers {offered}, which is older than the running {s.running}",
-            "to install it anyway, run `proactl update --allow-downgrade`",
         )
     if offered in s.avoided and not s.force:
         raise MachineError(

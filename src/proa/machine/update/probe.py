@@ -14,7 +14,7 @@ from urllib.parse import urljoin
 from proa.machine.system import downloads
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running
-from proa.machine.update import settings
+from proa.machine.update import pace, settings
 from proa.machine.update.server import Postponed, Server
 from proa.machine.update.state import Store
 from proa.wire import health
@@ -23,7 +23,6 @@ from proa.wire.health import Condition, Finding, State
 PART = "updater"
 UNIT = "proa-update.service"
 PATIENCE = downloads.Patience(connect=10, slow_for=10, retries=0)
-_TIMER = "proa-update.timer"
 _QUESTION, _ANSWER = "/run/proa/probe", "/run/proa/probe.json"
 # All other errors may end without a change on this machine.
 _FINAL = (Code.SWITCHED_OFF, Code.METADATA_UNTRUSTED)
@@ -36,12 +35,12 @@ def finding(state: State, reason: str) -> Finding:
 
 def prerequisites(system: System) -> Condition:
     """Return the findings for what an update needs, but an update check does not."""
-    enabled = system.run(["systemctl", "is-enabled", "--quiet", _TIMER], 60).code == 0
+    enabled = system.run(["systemctl", "is-enabled", "--quiet", pace.TIMER], 60).code == 0
     verifies = system.path("/usr/sbin/veritysetup").exists()
     return {
         f"{PART} {name}": Finding(State.HEALTHY) if works else finding(State.FAILED, reason)
         for name, works, reason in (
-            ("timer", enabled, f"{_TIMER} is not enabled"),
+            ("timer", enabled, f"{pace.TIMER} is not enabled"),
             ("tools", verifies, "veritysetup is missing"),
         )
     }

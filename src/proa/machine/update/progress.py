@@ -30,6 +30,7 @@ class Progress:
 
 REBOOT = "/run/proa/reboot.json"
 """What the pending reboot waits for. The reboot manager writes it."""
+_CHECK_SECONDS = 20
 
 
 def reboot_waits_for(system: System) -> str:
@@ -47,6 +48,7 @@ def lock(system: System, seconds: int = 0) -> Iterator[None]:
     path.parent.mkdir(parents=True, exist_ok=True)
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
     try:
+        wait_for_check(system)
         while not _take(fd):
             if seconds <= 0:
                 pid = os.pread(fd, 20, 0).decode("ascii", "replace").strip()
@@ -65,6 +67,14 @@ def lock(system: System, seconds: int = 0) -> Iterator[None]:
             (system.run_dir / "progress.json").unlink(missing_ok=True)
     finally:
         os.close(fd)
+
+
+def wait_for_check(system: System) -> None:
+    """Wait briefly while an updater only checks for a version, which it may do every minute."""
+    for _ in range(_CHECK_SECONDS * 2):
+        if read(system).operation != "checking":
+            return
+        system.sleep(0.5)
 
 
 def _take(fd: int) -> bool:

@@ -17,8 +17,11 @@ from proa.machine.system import downloads
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, System, running, size_words
 from proa.machine.update import (
+    back,
+    backoff,
     etcd,
     extensions,
+    pace,
     payload,
     plan,
     probe,
@@ -29,20 +32,25 @@ from proa.machine.update import (
 )
 from proa.machine.update.server import Offer, Postponed, Server
 from proa.machine.update.settings import Config
-from proa.machine.update.state import Check, State, Store, Transfer
+from proa.machine.update.state import MAX_ATTEMPTS, Check, State, Store, Transfer
 from proa.machine.update.trial import Phase, Trial, expect_reboot
 from proa.wire.event import Event
-from proa.wire.omaha import ErrorCode, EventResult, EventType
+from proa.wire.omaha import AppResponse, ErrorCode, EventResult, EventType
+from proa.wire.version import Version
 
 
 @dataclass(frozen=True)
 class Options:
-    """What the caller wants. ``check_only`` changes nothing on the machine."""
+    """What the caller wants. ``check_only`` changes nothing on the machine.
+
+    A check that is ``paced`` by the server is one of many, so it does not repeat expensive work.
+    """
 
     check_only: bool = False
     force: bool = False
     allow_downgrade: bool = False
     scheduled: bool = False
+    paced: bool = False
     ask_cluster: start.AskCluster = lambda version: None
 
 
@@ -84,6 +92,10 @@ _REPORTED = {
     Code.DOWNLOAD_FAILED: ErrorCode.DOWNLOAD_TRANSFER,
 }
 
+_NO_ANSWER = (Code.SERVER_UNREACHABLE, Code.BAD_ANSWER, Code.CLOCK_NOT_SET, Code.UNEXPECTED)
+_HEALTH_SECONDS = 600
+"""For so long, paced checks use the result of the last health check."""
+
 Report = Callable[[str], None]
 
 
@@ -97,9 +109,10 @@ def update(
     if probe.answer(system) and options.scheduled:
         return Outcome("checked whether this version can update")
     config = settings.read(system)
-    for warning in config.warnings:
+    for warning in () if options.paced else config.warnings:
         report(f"warning: {warning}")
     if config.server == settings.DISABLED:
+        pace.follow(system, None)
         raise MachineError(
             Code.SWITCHED_OFF,
             "updates are disabled (SERVER=disabled)",
@@ -119,6 +132,8 @@ def update(
         except KeyboardInterrupt:
             updater.record(Code.DOWNLOAD_FAILED, "interrupted; the next check continues it")
             raise
+        finally:
+            updater.schedule_next()
 
 
 def check_clock(system: System, built: int) -> None:
@@ -150,7 +165,10 @@ class _Updater:
         self._patience = downloads.Patience(rate=config.download_rate)
         self._server = Server(system, config, self._running, self._patience, options.scheduled)
         self._store = Store(system)
+        self._last_check = self._store.load().check
+        self._answer: AppResponse | None = None
         self._offered = ""
+        self._backs_off = False
 
     @functools.cached_property
     def _disk(self) -> slot.Disk:
@@ -167,7 +185,8 @@ class _Updater:
         last_trial = Trial(self._system, self._report)
         last_trial.settle()
         try:
-            offer = self._server.check(self._store)
+            self._answer = self._server.answer(self._store)
+            offer = self._server.offer_in(self._answer)
         except Postponed as postponed:
             staged = last_trial.phase is Phase.STAGED
             if staged:
@@ -192,16 +211,33 @@ class _Updater:
             if nothing.staged:
                 expect_reboot(self._system)
             return Outcome(nothing.reason, self._offered, nothing.staged)
+        if self._options.paced and (earlier := backoff.pending(self._system, self._offered)):
+            self._backs_off = True
+            raise earlier
+        try:
+            return self._install(offer, blocked)
+        except (MachineError, OSError) as error:
+            failure = error if isinstance(error, MachineError) else stage.write_error(error)
+            with contextlib.suppress(OSError):
+                backoff.note(self._system, self._offered, failure)
+            raise failure from None
+
+    def _install(self, offer: Offer, blocked: str) -> Outcome:
         release = self._check_signatures(offer)
+        step = self._check_way_back(release)
         choice = self._choose_download(release)
         cost = self._cost(release, choice)
         download = _describe(choice, cost)
         if self._options.check_only:
             return Outcome(f"{offer.version} is available: {download}", self._offered, cost=cost)
+        if step:
+            self._store.change(lambda state: state.allowing(self._offered))
+            back.record(self._system, step)
         extensions.fetch(self._system, offer, self._patience, self._report)
         self._report(f"downloading {download}")
         self._store.update(repositories=offer.bases, blocked=None)
         self._stage(dataclasses.replace(release, payloads=choice.payloads, forced=bool(blocked)))
+        backoff.clear(self._system)
         extensions.clean(self._system, (self._offered, str(self._running.version)))
         return Outcome(f"{offer.version} is staged", self._offered, staged=True)
 
@@ -223,16 +259,23 @@ class _Updater:
 
     def _broken(self) -> tuple[str, ...]:
         """Return the parts of this machine that do not work now."""
-        self._system.run([*UNCONFINED, "--", "/usr/bin/proactl", "health"], 900)
         checked = self._store.load().health
+        is_recent = checked and abs(self._system.now() - checked.time) < _HEALTH_SECONDS
+        if not (self._options.paced and is_recent):
+            self._system.run([*UNCONFINED, "--", "/usr/bin/proactl", "health"], 900)
+            checked = self._store.load().health
         return checked.parts if checked else ()
 
     def _situation(self, offer: Offer, phase: Phase, blocked: str) -> plan.Situation:
         state, due = self._store.load(), True
-        if (doubt := state.inconclusive.get(self._offered)) and self._options.scheduled:
+        doubt = state.inconclusive.get(self._offered)
+        if doubt and doubt.attempts < MAX_ATTEMPTS and self._options.scheduled:
             due = plan.is_due(doubt, self._broken(), self._system.now())
         avoided = {v: f"it failed on this machine: {a.reason}" for v, a in state.failed.items()}
-        avoided |= {v: a.reason for v, a in state.held.items()}
+        # A permission to go back overrules a hold, unless the owner has undone this very step.
+        is_undone = back.last_step(self._system) == back.Step(self._running.version, offer.version)
+        if not self._needs_permission(offer.version) or is_undone:
+            avoided |= {v: a.reason for v, a in state.held.items()}
         staged = state.candidate if phase is Phase.STAGED else None
         return plan.Situation(
             running=self._running.version,
@@ -241,7 +284,6 @@ class _Updater:
             on_trial=phase.uncommitted,
             avoided=avoided,
             force=self._options.force,
-            allow_downgrade=self._options.allow_downgrade,
             blocked=blocked,
             doubt=doubt,
             due=due,
@@ -267,6 +309,20 @@ class _Updater:
             )
         etcd.check(self._system, release.manifest)
         return release
+
+    def _needs_permission(self, version: Version) -> bool:
+        return version < self._running.version and not self._options.allow_downgrade
+
+    def _check_way_back(self, release: stage.Release) -> back.Step | None:
+        """Reject an older version that the owner has not allowed; return the step to record."""
+        system, step = self._system, back.Step(self._running.version, release.manifest.version)
+        if not self._needs_permission(step.to):
+            return None
+        signed = release.ways_back.get(str(step.left))
+        allowed = back.allow(step, signed, back.last_step(system), system.now())
+        etcd.check_older(system, release.manifest)
+        self._report(f"the owner has signed a permission to go back from {step.left} to {step.to}")
+        return allowed
 
     def _choose_download(self, release: stage.Release) -> plan.Choice:
         self._system.state_dir.mkdir(parents=True, exist_ok=True)
@@ -352,13 +408,25 @@ class _Updater:
 
     def record(self, code: Code, message: str) -> None:
         """Record the result of this run for `proactl status`."""
-        self._store.update(check=Check(self._system.now(), int(code), message, self._offered))
+        self._store.record_check(Check(self._system.now(), int(code), message, self._offered))
+
+    def schedule_next(self) -> None:
+        """Schedule the next check as the server has asked. Without an answer, retry once."""
+        if self._options.check_only:
+            return
+        if self._answer:
+            check = self._answer.update_check
+            interval = check.poll_interval if check else None
+            pace.follow(self._system, interval, once=not self._options.scheduled)
+        elif self._options.paced:
+            again = self._last_check is not None and self._last_check.code in _NO_ANSWER
+            pace.follow(self._system, None if again else pace.RETRY_SECONDS, once=True)
 
     def record_failure(self, error: MachineError) -> None:
         """Record why this run failed, and tell the server if it should know."""
         code = Code(error.code)
         self.record(code, error.message)
-        if code in _REPORTED and self._offered:
+        if code in _REPORTED and self._offered and not self._backs_off:
             self._tell_server(
                 Event(
                     EventType.UPDATE_COMPLETE,

@@ -7,19 +7,22 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import functools
 from dataclasses import dataclass
 
 from proa.machine.system import downloads, http
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import Running, System
-from proa.machine.update import progress
+from proa.machine.update import progress, signing
 from proa.machine.update.settings import Config
 from proa.machine.update.state import State, Store
-from proa.wire import omaha
+from proa.wire import health, omaha
 from proa.wire.version import Version, VersionError, parse
 
 _OUR_APP = omaha.bare_app_id(omaha.DEFAULT_APP_ID)
+SIGNED = "signed"
+"""The trust of a server that knows this machine's key."""
 
 
 class Postponed(MachineError):
@@ -48,7 +51,14 @@ class Server:
 
     def check(self, store: Store) -> Offer | None:
         """Ask for an update and deliver queued events; return None if there is no update."""
-        answer = self._ask(store, check=True)
+        return self.offer_in(self.answer(store))
+
+    def answer(self, store: Store) -> omaha.AppResponse:
+        """Send an update check, with what has become worse if the server has asked for that."""
+        return self._ask(store, check=True, worse=self._worse(store.load()))
+
+    def offer_in(self, answer: omaha.AppResponse) -> Offer | None:
+        """Return the offer in the answer to an update check, or None if there is no update."""
         if answer.status == omaha.UNKNOWN_GROUP:
             raise MachineError(
                 Code.BAD_ANSWER,
@@ -76,7 +86,17 @@ class Server:
         except MachineError:
             return None
 
-    def _ask(self, store: Store, *, check: bool) -> omaha.AppResponse:
+    def _worse(self, state: State) -> str:
+        version, new = str(self.running.version), state.candidate
+        on_trial = new is not None and new.version == version and not new.passed_in
+        if not state.watch or on_trial or not state.baseline or state.baseline.version != version:
+            return ""
+        from proa.machine.update import watch  # only during a rollout
+
+        good = health.load(state.baseline.condition)
+        return "" if good is None else watch.sentence(self.system, good)
+
+    def _ask(self, store: Store, *, check: bool, worse: str = "") -> omaha.AppResponse:
         url = self.config.server
         if self.system.identity_is_held:
             message = "this machine may be a copy, so it does not contact the update server"
@@ -87,12 +107,21 @@ class Server:
                 "SERVER is not an http or https URL",
                 "set SERVER in /etc/proa/update.conf, such as http://updates.example/v1/update/",
             )
-        state = store.load()
-        body = omaha.dump_request(self._request(state, check=check))
+        with signing.turn(self.system):
+            state = store.load()
+            enrol = state.trust != SIGNED
+            answer = self._exchange(self._request(state, check, worse), enrol=enrol)
+            if not enrol and answer.trust not in (SIGNED, ""):
+                # The server has lost this machine's key. It may have ignored the events, too.
+                answer = self._exchange(self._request(state, check, worse), enrol=True)
+            with contextlib.suppress(OSError):  # the disk is full, so the events are sent again
+                store.change(lambda now: _answered(now, state.events, answer))
+        return answer
+
+    def _exchange(self, request: omaha.Request, *, enrol: bool) -> omaha.AppResponse:
+        url = self.config.server
         try:
-            data = downloads.post(
-                url, body, omaha.CONTENT_TYPE, limit=omaha.MAX_BYTES, patience=self.patience
-            )
+            data = self._post(omaha.dump_request(request), enrol=enrol)
         except http.FetchError as error:
             code, problem = Code.SERVER_UNREACHABLE, "cannot reach the update server"
             if error.status is not None:
@@ -108,18 +137,26 @@ class Server:
             raise _unusable(url, "it does not mention this system")
         if ours[0].status not in ("ok", omaha.UNKNOWN_GROUP, *omaha.NOT_NOW):
             raise _unusable(url, f"its status is {ours[0].status!r}")
-        # More events may have been queued since: drop only those that were sent.
-        sent = state.events
-
-        def drop(now: State) -> State:
-            unsent = now.events[len(sent) :] if now.events[: len(sent)] == sent else now.events
-            return dataclasses.replace(now, events=unsent)
-
-        with contextlib.suppress(OSError):  # the disk is full, so they are sent again
-            store.change(drop)
         return ours[0]
 
-    def _request(self, state: State, *, check: bool) -> omaha.Request:
+    def _post(self, body: bytes, *, enrol: bool) -> bytes:
+        """Sign and send a request. If the server has seen its number, continue above that."""
+
+        def send(conflict: dict[str, str]) -> bytes:
+            sign = functools.partial(
+                signing.headers, self.system, body, enrol=enrol, conflict=conflict
+            )
+            headers = {"Content-Type": omaha.CONTENT_TYPE, **self.system.apart(sign)}
+            return downloads.post(self.config.server, body, headers, omaha.MAX_BYTES, self.patience)
+
+        try:
+            return send({})
+        except http.FetchError as error:
+            if error.status != 409:
+                raise
+            return send(error.headers)
+
+    def _request(self, state: State, check: bool, worse: str) -> omaha.Request:
         system, version = self.system, str(self.running.version)
         staged, waits_for = "", state.blocked.reason if state.blocked else ""
         if (new := state.candidate) and new.version == version:
@@ -127,6 +164,8 @@ class Server:
         elif new:
             staged, waits_for = new.version, progress.reboot_waits_for(system)
             waits_for = "rolled back, and the verdict follows" if state.after else waits_for
+        elif state.check and state.check.code == Code.OLDER_VERSION:
+            waits_for = state.check.result
         if system.now() < self.running.built:
             waits_for = omaha.WRONG_CLOCK
         oem = assignments(
@@ -148,12 +187,19 @@ class Server:
             events=state.events,
             next_version=staged,
             waits_for=waits_for,
+            worse=worse,
         )
         return omaha.Request(
             apps=(app,),
             os_sp=f"{version}_{system.hardware}",
             install_source="scheduler" if self.scheduled else "ondemandupdate",
         )
+
+
+def _answered(state: State, sent: tuple[omaha.Event, ...], answer: omaha.AppResponse) -> State:
+    # More events may have been queued since: drop only those that were sent.
+    unsent = state.events[len(sent) :] if state.events[: len(sent)] == sent else state.events
+    return dataclasses.replace(state, events=unsent, trust=answer.trust, watch=answer.watch)
 
 
 def _offer(server: str, app: omaha.AppResponse) -> Offer | None:

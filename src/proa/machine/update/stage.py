@@ -21,7 +21,7 @@ import dataclasses
 import errno
 import hashlib
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from uuid import UUID
 
 from proa.machine.boot import Loaders, secure, slot
@@ -33,6 +33,7 @@ from proa.machine.update import payload
 from proa.machine.update.payload import Signed, Unusable
 from proa.machine.update.state import MAX_REASON, Attempt, Candidate, Download, Store, Transfer
 from proa.wire import manifest, pe
+from proa.wire.back import WayBack
 from proa.wire.manifest import Manifest
 from proa.wire.payload import verity
 from proa.wire.payload.format import Image
@@ -50,13 +51,15 @@ Progress = Callable[[int, int], None]
 class Release:
     """A release whose signatures were checked. ``payloads`` are tried in order, then ``urls``.
 
-    It is ``forced`` if the owner installs it although it has failed in the group.
+    It is ``forced`` if the owner installs it although it has failed in the group. ``ways_back``
+    are the signed permissions of its repository.
     """
 
     manifest: Manifest
     urls: Mapping[str, Sequence[str]]
     payloads: Sequence[Signed] = ()
     forced: bool = False
+    ways_back: Mapping[str, WayBack] = field(default_factory=dict)
 
     @property
     def size(self) -> int:

@@ -20,6 +20,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from proa.machine.system.disk import Files
 from proa.machine.system.machine import System
 from proa.wire.event import Event
 
@@ -31,6 +32,7 @@ MAX_DEATHS = 2
 # How often a version is tried while its verdict is inconclusive.
 MAX_ATTEMPTS = 3
 _RESERVE = 1 << 20
+_CHECK_SAVED_SECONDS = 3600
 
 
 @dataclass(frozen=True)
@@ -218,11 +220,20 @@ class Health:
 
 
 @dataclass(frozen=True)
+class Baseline:
+    """The ``condition`` in which a version was judged good, as JSON."""
+
+    version: str
+    condition: str
+
+
+@dataclass(frozen=True)
 class State:
     """The whole state. ``aleph_version`` is the version that was first installed.
 
     ``before`` is the machine's condition before the candidate started, and ``after`` that of its
-    last failed boot, both as JSON. The last download came from ``repositories``.
+    last failed boot, both as JSON. The last download came from ``repositories``. ``trust`` and
+    ``watch`` are from the server's last answer.
     """
 
     aleph_version: str = ""
@@ -241,6 +252,9 @@ class State:
     inconclusive: Mapping[str, Doubt] = field(default_factory=dict)
     blocked: Blocked | None = None
     repositories: tuple[str, ...] = ()
+    baseline: Baseline | None = None
+    trust: str = ""
+    watch: bool = False
 
     def with_candidate(self, candidate: Candidate | None) -> State:
         """Begin or end a trial, without the conditions of an earlier one."""
@@ -266,6 +280,7 @@ class Store:
     def __init__(self, system: System) -> None:
         self._files = system.files
         self._lock = system.run_dir / "state.lock"
+        self._checked = system.run_dir / "checked"
         self._reserve = system.state_dir / "reserve"
         self.path = system.state_dir / "state.json"
 
@@ -276,13 +291,32 @@ class Store:
         """
         try:
             state: State = decode(json.loads(self.path.read_text()))
-            return state
+            return self._with_repeated_check(state)
         except OSError:
             return State()
         except (ValueError, TypeError):
             with contextlib.suppress(OSError):
                 self._files.move(self.path, self.path.with_suffix(".unreadable"))
             return State()
+
+    def _with_repeated_check(self, state: State) -> State:
+        with contextlib.suppress(OSError, ValueError):
+            _, time = map(float, self._checked.read_text().split())
+            if state.check and time > state.check.time:
+                return dataclasses.replace(state, check=dataclasses.replace(state.check, time=time))
+        return state
+
+    def record_check(self, check: Check) -> None:
+        """Record an update check. The same result is written to the disk only once an hour."""
+        last, saved = self.load().check, 0.0
+        with contextlib.suppress(OSError, ValueError):
+            saved, _ = map(float, self._checked.read_text().split())
+        is_same = last is not None and dataclasses.replace(last, time=check.time) == check
+        if not (is_same and 0 <= check.time - saved < _CHECK_SAVED_SECONDS):
+            self._checked.unlink(missing_ok=True)
+            self.update(check=check)
+            saved = check.time
+        Files().replace(self._checked, f"{saved} {check.time}")
 
     def change(self, change: Callable[[State], State]) -> State:
         """Apply a change to the state on disk; return the new state."""

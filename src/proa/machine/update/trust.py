@@ -25,7 +25,7 @@ from proa.machine.system.machine import System
 from proa.machine.update.payload import Signed
 from proa.machine.update.server import Offer
 from proa.machine.update.stage import Release
-from proa.wire import manifest
+from proa.wire import back, manifest
 
 _ANCHOR = "/usr/share/proa/root.json"
 # The largest metadata file, targets.json, has about 100 kB.
@@ -111,7 +111,8 @@ def _look(system: System, offer: Offer, running: str, repository: Repository) ->
         urls[name] = [f"{base}{_path(target)}" for base in bases]
     names = (f"from-{running[:16]}.payload", "full.payload")
     payloads = (repository.payload(version, name, bases) for name in names)
-    return Release(content, urls, [payload for payload in payloads if payload is not None])
+    usable = [payload for payload in payloads if payload is not None]
+    return Release(content, urls, usable, ways_back=repository.ways_back())
 
 
 def _is_cloud_kernel(release: str) -> bool:
@@ -159,6 +160,11 @@ class Repository:
                 Code.METADATA_UNTRUSTED, f"{self.name}: {path} is signed without its sha256"
             )
         return info
+
+    def ways_back(self) -> dict[str, back.WayBack]:
+        """Return the owner's permissions to go back, from the verified targets metadata."""
+        # python-tuf has no public way to this object, and its copy on disk would be unverified.
+        return back.load(self._updater._trusted_set.targets.unrecognized_fields)
 
     def payload(self, version: str, name: str, bases: Sequence[str]) -> Signed | None:
         """Return a payload of a version, or None if there is none in a known format."""

@@ -72,6 +72,7 @@ class Proa:
     containers: tuple[Container, ...] = ()
     update: Variables = ()
     """Settings of update.conf."""
+    enrol_token: str = field(default="", repr=False)
     reboot_window: Variables = ()
     services: tuple[Service, ...] = ()
     extensions: tuple[str, ...] = ()
@@ -91,6 +92,8 @@ _WINDOWS = matching(
 )
 _RATE = matching("[0-9]{1,12}[KMG]?", "a number of bytes per second such as 500K or 2M")
 _NAME = matching("[A-Za-z0-9][A-Za-z0-9._-]{0,63}", "a name of letters, digits and ._-")
+ENROL_TOKEN = r"([0-9a-f]{8})\.([A-Za-z0-9_-]{22,64})"  # noqa: S105 (a pattern)
+"""As in ``wire.report``, which is too slow to import at boot."""
 _REBOOTS = "../guides/reboots.md"
 
 
@@ -135,6 +138,11 @@ class UpdateKeys(Section):
         f"URL of a [FleetLock server]({_REBOOTS}#machines-without-a-cluster)",
     )
     machine_alias = Key(_NAME, None, "name on the update server; by default, the hostname")
+    enrol_token = Key(
+        matching(ENROL_TOKEN, "a token from `proa token create NAME --scope enrol`", secret=True),
+        None,
+        "token with which the machine [enrols](updates.md#signed-reports) on the update server",
+    )
 
 
 class WindowKeys(Section):
@@ -261,4 +269,10 @@ class ProaKeys(Section):
     proxy = Key(table(ProxyKeys, _variables), (), "the proxy for all programs")
 
 
-PROA = table(ProaKeys, lambda keys: Proa(**keys.values()))
+def _proa(keys: ProaKeys) -> Proa:
+    update = dict(keys.update)
+    token = update.pop("ENROL_TOKEN", "")  # every user can read update.conf
+    return Proa(**{**keys.values(), "update": tuple(update.items())}, enrol_token=token)
+
+
+PROA = table(ProaKeys, _proa)

@@ -92,6 +92,7 @@ def plan_for(given: Given) -> Plan:
         *(system.settings if system else ()),
         *network,
         *coreos.unit_changes(config),
+        *workload.enrolment(config, applied),
         *workload.cluster(config, applied),
         *workload.declare_containers(config, given.document, applied),
         *workload.extensions(

@@ -45,6 +45,15 @@ def cluster(config: Config, applied: Collection[str]) -> Iterator[Change]:
         yield CommandUnit(CLUSTER_SERVICE, "start", files=(CLUSTER_CONF,))
 
 
+def enrolment(config: Config, applied: Collection[str]) -> Iterator[Change]:
+    """Save the token with which the machine enrols on the update server."""
+    path, token = update.ENROL_TOKEN, config.proa.enrol_token
+    if token:
+        yield WriteFile(path, f"{token}\n".encode(), 0o600)
+    elif f"file:{path}" in applied and not any(file.path == path for file in config.write_files):
+        yield RemoveFile(path)
+
+
 def declare_containers(config: Config, document: str, applied: Collection[str]) -> Iterator[Change]:
     """Declare the containers. Their service starts, changes and stops them."""
     path = f"{containers.DECLARED}/{document}.json"

@@ -1,0 +1,57 @@
+"""Check for updates as often as the server asks, with timers next to ``proa-update.timer``.
+
+They run only while that timer does, and only if the owner has not changed its schedule.
+"""
+
+from __future__ import annotations
+
+import os
+
+from proa.machine.system.machine import System
+
+TIMER = "proa-update.timer"
+SHORTEST, LONGEST = 5, 45 * 60
+RETRY_SECONDS = 120
+_EVERY, _ONCE = "proa-update-every@", "proa-update-in@"
+
+
+def started_this_check() -> bool:
+    """Return whether one of these timers has started the running program."""
+    return os.environ.get("TRIGGER_UNIT", "").startswith((_EVERY, _ONCE))
+
+
+def delays(interval: int) -> range:
+    """Return the seconds that may pass until the next check: up to 10 % more than ``interval``."""
+    seconds = min(max(interval, SHORTEST), LONGEST)
+    return range(seconds, seconds + seconds // 10 + 1)
+
+
+def follow(system: System, interval: int | None, *, once: bool = False) -> None:
+    """Check every ``interval`` seconds, or ``once`` after that time. None ends these checks."""
+    is_default, active = _timers(system)
+    names = []
+    if is_default and interval is not None:
+        names = [f"{_ONCE if once else _EVERY}{seconds}.timer" for seconds in delays(interval)]
+    if not once and len(active) == 1 and active[0] in names:
+        return
+    if active:
+        system.run(["systemctl", "stop", *active], 60)
+    if names:
+        system.run(["systemctl", "start", names[int.from_bytes(os.urandom(4)) % len(names)]], 60)
+
+
+def _timers(system: System) -> tuple[bool, list[str]]:
+    """Return whether the main timer runs with the release's schedule, and the other active ones."""
+    show = ["systemctl", "show", "--property=Id,ActiveState,FragmentPath,DropInPaths"]
+    shown = system.run([*show, TIMER, f"{_EVERY}*.timer", f"{_ONCE}*.timer"], 60).output
+    units = (dict(_properties(block)) for block in shown.split("\n\n"))
+    active = {unit.get("Id", ""): unit for unit in units if unit.get("ActiveState") == "active"}
+    main = active.get(TIMER, {})
+    # A drop-in for CoreOS's update-engine.service ends up here too, and may only set a proxy.
+    changed = any("[Timer]" in system.text(path) for path in main.get("DropInPaths", "").split())
+    is_default = main.get("FragmentPath", "").startswith("/usr/lib/") and not changed
+    return is_default, [name for name in active if name.startswith((_EVERY, _ONCE))]
+
+
+def _properties(block: str) -> list[tuple[str, str]]:
+    return [line.partition("=")[::2] for line in block.splitlines()]
