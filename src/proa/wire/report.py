@@ -4,6 +4,8 @@ One header has the machine's Ed25519 key, a number that grows with each request,
 of that number and the body. It may also prove that the machine has an enrolment token or is part of
 a cluster. Neither proof reveals a secret, and each is valid for one key and one machine ID only.
 Servers that do not know the header ignore it.
+
+Machines do not have ``cryptography``: they sign :func:`message` with openssl.
 """
 
 from __future__ import annotations
@@ -11,11 +13,12 @@ from __future__ import annotations
 import base64
 import re
 from dataclasses import dataclass
-
-from cryptography.exceptions import InvalidSignature
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
+from typing import TYPE_CHECKING
 
 from proa.wire import join
+
+if TYPE_CHECKING:
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 HEADER = "X-Proa-Report"
 LAST_NUMBER = "X-Proa-Last-Number"
@@ -68,25 +71,35 @@ def sign(
     private: Ed25519PrivateKey, number: int, body: bytes, *, token: str = "", cluster: str = ""
 ) -> str:
     """Return the header for a request. ``token`` and ``cluster`` are as in :class:`Signed`."""
-    signature = base64.b64encode(private.sign(_message(number, body))).decode()
-    header = f"key={public_key(private)}; number={number}; signature={signature}"
-    proofs = {"token": token, "cluster": cluster}
+    signed = Signed(public_key(private), number, token, cluster)
+    return dump(signed, private.sign(message(number, body)))
+
+
+def dump(signed: Signed, signature: bytes) -> str:
+    """Return the header with the signature of :func:`message`."""
+    encoded = base64.b64encode(signature).decode()
+    header = f"key={signed.key}; number={signed.number}; signature={encoded}"
+    proofs = {"token": signed.token, "cluster": signed.cluster}
     return header + "".join(f"; {name}={proof}" for name, proof in proofs.items() if proof)
 
 
 def verify(header: str, body: bytes) -> Signed:
     """Check the signature of a request, or raise :class:`ForgedError`."""
+    from cryptography.exceptions import InvalidSignature
+    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
+
     match = _HEADER.fullmatch(header)
     if match is None:
         raise ForgedError(f"the header {HEADER} is invalid")
     key, number, signature, token, cluster = match.groups("")
     try:
         public = Ed25519PublicKey.from_public_bytes(base64.b64decode(key))
-        public.verify(base64.b64decode(signature), _message(int(number), body))
+        public.verify(base64.b64decode(signature), message(int(number), body))
     except (ValueError, InvalidSignature):
         raise ForgedError("the signature does not match the request") from None
     return Signed(key, int(number), token, cluster)
 
 
-def _message(number: int, body: bytes) -> bytes:
+def message(number: int, body: bytes) -> bytes:
+    """Return the bytes that a machine signs."""
     return b"proa-report/1\n%d\n%b" % (number, body)

@@ -13,11 +13,12 @@ from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import urlsplit
 
-from proa.machine.system import FetchError, http, programs
+from proa.machine.system import FetchError, http
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import Code, MachineError, raise_if_sudo_helps
 from proa.machine.system.etcd_settings import AUTHORITY, CERTIFICATE, KEY
 from proa.machine.system.machine import System
+from proa.machine.system.openssl import openssl
 from proa.machine.system.tls import client_context
 from proa.wire import join
 from proa.wire.join import Answer, JoinError, Request
@@ -193,14 +194,6 @@ def verify(system: System, signed: str) -> Any:
     # The certificate was valid when it was used, and may have expired since.
     options = ("-verify", "-binary", "-inform", "PEM", "-purpose", "any", "-no_check_time")
     return json.loads(openssl("cms", *options, *authority, stdin=signed.encode()))
-
-
-def openssl(*arguments: str, stdin: bytes = b"") -> bytes:
-    """Run openssl and return its output, or raise :class:`MachineError`."""
-    code, output = programs.run(["openssl", *arguments], stdin, output="stdout", timeout=60)
-    if code != 0:
-        raise MachineError(Code.UNEXPECTED, f"openssl {arguments[0]} failed ({code})")
-    return output
 
 
 def _address_towards(host: str | None) -> str:

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import argparse
 import json
-import re
 import os
+import re
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import functools
 from dataclasses import dataclass
 
 from proa.machine.system import downloads, http
@@ -17,7 +16,7 @@ from proa.machine.system.machine import Running, System
 from proa.machine.update import progress, signing
 from proa.machine.update.settings import Config
 from proa.machine.update.state import State, Store
-from proa.wire import health, omaha
+from proa.wire import health, omaha, report
 from proa.wire.version import Version, VersionError, parse
 
 _OUR_APP = omaha.bare_app_id(omaha.DEFAULT_APP_ID)
@@ -142,19 +141,17 @@ class Server:
     def _post(self, body: bytes, *, enrol: bool) -> bytes:
         """Sign and send a request. If the server has seen its number, continue above that."""
 
-        def send(conflict: dict[str, str]) -> bytes:
-            sign = functools.partial(
-                signing.headers, self.system, body, enrol=enrol, conflict=conflict
-            )
-            headers = {"Content-Type": omaha.CONTENT_TYPE, **self.system.apart(sign)}
+        def send(seen: str) -> bytes:
+            signed = signing.header(self.system, body, enrol=enrol, seen=seen)
+            headers = {"Content-Type": omaha.CONTENT_TYPE, report.HEADER: signed}
             return downloads.post(self.config.server, body, headers, omaha.MAX_BYTES, self.patience)
 
         try:
-            return send({})
+            return send("")
         except http.FetchError as error:
-            if error.status != 409:
+            if error.status != 409 or report.LAST_NUMBER.lower() not in error.headers:
                 raise
-            return send(error.headers)
+            return send(error.headers[report.LAST_NUMBER.lower()])
 
     def _request(self, state: State, check: bool, worse: str) -> omaha.Request:
         system, version = self.system, str(self.running.version)

@@ -1,21 +1,25 @@
 """Sign requests to the update server with this machine's key. ``wire.report`` has the format.
 
-Only :func:`headers` loads ``cryptography``, which is large: call it in a child process.
+The first line of the key's PEM file has the public key, and the ID of the machine that owns it.
 """
 
 from __future__ import annotations
 
+import base64
 import contextlib
 import fcntl
-import json
 import time
-from collections.abc import Iterator, Mapping
-from dataclasses import asdict, dataclass, field
+from collections.abc import Iterator
 
+from proa.machine.system import CommandFailed, etcd_settings
 from proa.machine.system.disk import Files
+from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.machine.system.openssl import openssl
 from proa.machine.update import ENROL_TOKEN, REPORT_KEY
+from proa.wire import report
 
+_MACHINE_ID = "/etc/machine-id"
 _UNSAVED_KEY = "/run/proa/report.key"
 # The last number is in memory. The disk has a higher one, with which the next boot continues.
 _LAST, _RESERVED = "/run/proa/report.number", "/var/lib/proa/update/report.number"
@@ -25,17 +29,9 @@ _LONGEST_JUMP = 10**9
 _TURN_SECONDS = 10
 
 
-@dataclass(frozen=True)
-class _Key:
-    machine_id: str
-    public: str
-    private: str = field(repr=False)
-
-
 def public_key(system: System) -> str:
     """Return this machine's public key, or "" before its first request."""
-    key = _load(system, REPORT_KEY) or _load(system, _UNSAVED_KEY)
-    return key.public if key else ""
+    return _public(system, REPORT_KEY) or _public(system, _UNSAVED_KEY)
 
 
 @contextlib.contextmanager
@@ -51,55 +47,43 @@ def turn(system: System) -> Iterator[None]:
         yield
 
 
-def headers(
-    system: System, body: bytes, *, enrol: bool, conflict: Mapping[str, str]
-) -> dict[str, str]:
-    """Return the headers that sign a request. With ``enrol``, they have the machine's proofs.
+def header(system: System, body: bytes, *, enrol: bool, seen: str = "") -> str:
+    """Return the header that signs a request. With ``enrol``, it has the machine's proofs.
 
-    ``conflict`` has the headers with which the server has rejected the last number.
+    ``seen`` is the last number that the server has accepted, if it has rejected a request.
     """
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-
-    from proa.wire import report
-
     system.run_dir.mkdir(parents=True, exist_ok=True)
-    with (system.run_dir / "report.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        key = _load(system, REPORT_KEY) or _create(system)
-        number = _next_number(system, _number(conflict.get(report.LAST_NUMBER.lower(), "")))
-    token, cluster = "", ""
-    if enrol:
-        if report.TOKEN.fullmatch(secret := system.text(ENROL_TOKEN).strip()):
-            token = report.token_proof(secret, key.machine_id, key.public)
-        cluster = _cluster_proof(system, report.claim(key.machine_id, key.public))
-    private = Ed25519PrivateKey.from_private_bytes(bytes.fromhex(key.private))
-    return {report.HEADER: report.sign(private, number, body, token=token, cluster=cluster)}
-
-
-def _load(system: System, path: str) -> _Key | None:
-    """Return a key, unless it is damaged or belongs to the machine that this one is a copy of."""
     try:
-        key = _Key(**json.loads(system.text(path)))
-        is_valid = len(bytes.fromhex(key.private)) == 32
-    except (ValueError, TypeError):
-        return None
-    return key if is_valid and key.machine_id == system.text("/etc/machine-id") else None
+        with (system.run_dir / "report.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            path = REPORT_KEY if _public(system, REPORT_KEY) else _create(system)
+            key, number = _public(system, path), _next_number(system, _number(seen))
+            options = ("-rawin", "-in", "/dev/stdin", "-inkey", str(system.path(path)))
+            signature = openssl("pkeyutl", "-sign", *options, stdin=report.message(number, body))
+    except (MachineError, CommandFailed) as error:
+        hint = f"if {REPORT_KEY} is damaged, delete it; the machine must then enrol again"
+        raise MachineError(Code.UNEXPECTED, f"cannot sign the request: {error}", hint) from None
+    proofs = (_token_proof(system, key), _cluster_proof(system, key)) if enrol else ()
+    return report.dump(report.Signed(key, number, *proofs), signature)
 
 
-def _create(system: System) -> _Key:
-    """Make a key and save it. While the disk is full, it stays in memory."""
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+def _public(system: System, path: str) -> str:
+    """Return the public key in a file, unless it belongs to the original of a copied disk."""
+    key, _, owner = system.text(path).partition("\n")[0].partition(" ")
+    return key if len(key) == 44 and owner == system.text(_MACHINE_ID) else ""
 
-    from proa.wire import report
 
-    private, machine_id = Ed25519PrivateKey.generate(), system.text("/etc/machine-id")
-    new = _Key(machine_id, report.public_key(private), private.private_bytes_raw().hex())
-    key = _load(system, _UNSAVED_KEY) or new
-    if _save(system, REPORT_KEY, json.dumps(asdict(key))):
-        system.path(_UNSAVED_KEY).unlink(missing_ok=True)
-    else:
-        Files().replace(system.path(_UNSAVED_KEY), json.dumps(asdict(key)), 0o600)
-    return key
+def _create(system: System) -> str:
+    """Make a key and return its path. While the disk is full, it stays in memory."""
+    if not _public(system, _UNSAVED_KEY):
+        private = openssl("genpkey", "-algorithm", "ed25519")
+        public = openssl("pkey", "-pubout", "-outform", "DER", stdin=private)[-32:]
+        first = f"{base64.b64encode(public).decode()} {system.text(_MACHINE_ID)}\n"
+        Files().replace(system.path(_UNSAVED_KEY), first + private.decode(), 0o600)
+    if not _save(system, REPORT_KEY, system.path(_UNSAVED_KEY).read_text()):
+        return _UNSAVED_KEY
+    system.path(_UNSAVED_KEY).unlink()
+    return REPORT_KEY
 
 
 def _next_number(system: System, seen: int) -> int:
@@ -127,18 +111,16 @@ def _save(system: System, path: str, text: str) -> bool:
     return True
 
 
-def _cluster_proof(system: System, claim: bytes) -> str:
+def _token_proof(system: System, key: str) -> str:
+    token = system.text(ENROL_TOKEN).strip()
+    is_valid = report.TOKEN.fullmatch(token)
+    return report.token_proof(token, system.text(_MACHINE_ID), key) if is_valid else ""
+
+
+def _cluster_proof(system: System, key: str) -> str:
     """Return the signature of the key with which this machine has joined a cluster, or ""."""
-    from proa.machine.system.etcd_settings import KEY
-
-    pem = system.text(KEY)
-    if not pem:
-        return ""
-    from cryptography.hazmat.primitives import hashes, serialization
-    from cryptography.hazmat.primitives.asymmetric import ec
-
-    with contextlib.suppress(ValueError, TypeError):
-        key = serialization.load_pem_private_key(pem.encode(), None)
-        if isinstance(key, ec.EllipticCurvePrivateKey):
-            return key.sign(claim, ec.ECDSA(hashes.SHA256())).hex()
+    path, claim = system.path(etcd_settings.KEY), report.claim(system.text(_MACHINE_ID), key)
+    with contextlib.suppress(MachineError, OSError):
+        if path.exists():
+            return openssl("dgst", "-sha256", "-sign", str(path), stdin=claim).hex()
     return ""

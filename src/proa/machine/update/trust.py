@@ -3,8 +3,8 @@
 The ``tuf`` library checks the repository's metadata: root → timestamp → snapshot → targets. The
 first root is in the image, under dm-verity (``/usr/share/proa/root.json``).
 
-This module is slow to import on a small machine, because ``tuf`` imports ``requests`` and
-``cryptography``. Import it only when there is something to install.
+This module is slow to import on a small machine, because ``tuf`` imports ``requests``.
+Import it only when there is something to install.
 """
 
 from __future__ import annotations

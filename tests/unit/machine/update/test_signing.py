@@ -35,9 +35,7 @@ def system(tmp_path: Path) -> System:
 
 
 def sign(system: System, *, enrol: bool = False, seen: str = "") -> report.Signed:
-    conflict = {report.LAST_NUMBER.lower(): seen}
-    headers = signing.headers(system, b"body", enrol=enrol, conflict=conflict)
-    return report.verify(headers[report.HEADER], b"body")
+    return report.verify(signing.header(system, b"body", enrol=enrol, seen=seen), b"body")
 
 
 def test_the_key_lasts_and_the_number_grows_after_a_reboot(system: System) -> None:
@@ -103,7 +101,7 @@ def test_only_root_can_read_the_token_of_a_cloud_config() -> None:
     assert invalid.problems and "sss" not in repr(invalid)
 
 
-def test_programs_load_cryptography_only_to_sign() -> None:
+def test_programs_do_not_need_cryptography_which_the_image_lacks() -> None:
     modules = "proa.machine.reboot.service, proa.machine.update.run, proa.machine.commands.status"
     program = f"import sys, {modules}; sys.exit('cryptography' in sys.modules)"
     source = Path(report.__file__).parents[2]
