@@ -215,7 +215,7 @@ def test_a_refused_connection_is_reported() -> None:
         unused.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unused.getsockname()[1]}/"
     with pytest.raises(FetchError, match="Connection refused"):
-        post(url, b"", "text/xml", 1000, IMPATIENT)
+        post(url, b"", {}, 1000, IMPATIENT)
 
 
 def test_small_answers_are_limited_in_size(serve: Serve) -> None:
@@ -289,7 +289,7 @@ def test_redirects_end(serve: Serve) -> None:
 def test_a_post_follows_no_redirect_that_would_make_it_a_get(serve: Serve) -> None:
     url, requests = serve(lambda handler, _: redirect(handler, "/again"))
     with pytest.raises(FetchError, match="the server answered 302") as failed:
-        post(url, b"", "text/xml", 1000, IMPATIENT)
+        post(url, b"", {}, 1000, IMPATIENT)
     assert failed.value.status == 302
     assert len(requests) == 1
 
