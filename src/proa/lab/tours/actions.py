@@ -267,4 +267,6 @@ def wait_for_commit(tour: Tour, version: str, old_boot: str) -> dict[str, Any]:
     up.wait_for_health_check(*tour.current(), tour.report, version=version, not_boot=old_boot)
     status = tour.status()
     expect(status["condition"] == "committed", f"{version} is {status['condition']}")
+    if status.get("verdict"):  # a check follows within seconds, and could overtake the next step
+        tour.run(STOP_TIMER, timeout=600)
     return status

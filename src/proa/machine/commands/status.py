@@ -274,6 +274,7 @@ def _trust(status: Status) -> str:
         "pending": f"pending: waits for approval; {approve}",
         "unsigned": f"unsigned: the machine is approved, but its key is not; {approve}",
         "signed": "signed: the server accepts only reports with this machine's key",
+        "rejected": f"rejected: the server has another key for this machine; {approve}",
     }.get(status.trust, status.trust)
 
 

@@ -111,8 +111,10 @@ class Server:
             enrol = state.trust != SIGNED
             answer = self._exchange(self._request(state, check, worse), enrol=enrol)
             if not enrol and answer.trust not in (SIGNED, ""):
-                # The server has lost this machine's key. It may have ignored the events, too.
-                answer = self._exchange(self._request(state, check, worse), enrol=True)
+                # The server has lost this machine's key, but it has the events now.
+                again = self._request(dataclasses.replace(state, events=()), check, worse)
+                with contextlib.suppress(MachineError):
+                    answer = self._exchange(again, enrol=True)
             with contextlib.suppress(OSError):  # the disk is full, so the events are sent again
                 store.change(lambda now: _answered(now, state.events, answer))
         return answer
