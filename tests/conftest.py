@@ -22,6 +22,10 @@ if TYPE_CHECKING:
 
 SEED = os.environ.get("PROA_SEED") or "0"
 
+# The tests must not reach a server or a database of the person who runs them.
+for _name in ("PROA_SERVER", "PROA_TOKEN", "PROA_DB", "PROA_WEBHOOK"):
+    os.environ.pop(_name, None)
+
 # Neither a busy host nor an earlier run may change the result.
 settings.register_profile(
     "proa",
@@ -160,6 +164,41 @@ def namespace() -> Iterator[str]:
 
     with clouds.network_namespace() as name:
         yield name
+
+
+@pytest.fixture(scope="session")
+def postgres():
+    from support import postgres
+
+    with postgres.running() as server:
+        yield server
+
+
+@pytest.fixture(scope="session")
+def small_repository(tmp_path_factory):
+    """Return a repository with small releases. Tests must not change it."""
+    from support import fleet
+
+    return fleet.make_repository(tmp_path_factory.mktemp("repository"))
+
+
+@pytest.fixture(params=["sqlite", "postgresql"])
+def database(request, in_memory):
+    """Return the location of an empty server database of each kind."""
+    if request.param == "sqlite":
+        return in_memory / "server.db"
+    if not Path("/usr/lib/postgresql").is_dir():
+        pytest.skip("needs PostgreSQL, which `proa test` installs unless it has --quick")
+    return request.getfixturevalue("postgres").new_database()
+
+
+@pytest.fixture
+def update_server(database, small_repository):
+    """Return the update server without HTTP."""
+    from support import fleet
+
+    with fleet.opened(database, small_repository) as server:
+        yield server
 
 
 @pytest.fixture(scope="session")

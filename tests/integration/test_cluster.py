@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -14,8 +13,8 @@ from proa.lab.tours import cluster
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour
 from proa.machine.system import etcd_settings
-from proa.server.cluster import authority, registry
-from proa.server.store import Store
+from proa.server.cluster import authority
+from proa.server.store import clusters
 from support import nspawn, steps
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
@@ -68,8 +67,8 @@ def test_an_expired_certificate_is_renewed(stage: Tour, machines: Cluster) -> No
     key = machines.run("web-3", f"sudo openssl x509 -in {path} -noout -pubkey")
     address = machines.run("web-3", "hostname -I").split()[0]
     month_ago = datetime.now(UTC) - timedelta(days=30)
-    with closing(Store(stage.site.home / "server.db")) as store:
-        (registered,) = registry.clusters(store)
+    with stage.site.fleet() as fleet, fleet.store.read() as db:
+        (registered,) = clusters.clusters(db)
         expired = authority.issue(registered.authority, key, "web-3", address, month_ago)
     machines.run("web-3", "sudo systemctl stop proa-cluster etcd")
     machines.shells["web-3"].run(f"sudo tee {path}", stdin=expired.encode())

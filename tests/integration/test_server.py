@@ -25,8 +25,9 @@ from proa.cli.serve import refresher
 from proa.factory.signing import keys, repository
 from proa.machine.reboot.gates import Reboot
 from proa.machine.reboot.lock import FleetLock
-from proa.server import admin, connection, run
-from proa.server.store import Store
+from proa.server import run
+from proa.server.fleet import channels, context, inventory
+from proa.server.web import connection
 from proa.wire import manifest, omaha
 from proa.wire.errors import UserError
 from proa.wire.omaha import AppRequest, Event, Request
@@ -54,9 +55,15 @@ class Site:
         repository.publish(release, self.settings.repository, self.path / "keys", NOW)
         return release
 
+    def call(self, operation, *arguments):
+        with context.opened(self.settings.database, self.settings.repository) as fleet:
+            return operation(fleet, *arguments)
+
     def point_alpha_to(self, version: str) -> None:
-        settings = self.settings
-        admin.set_channel(settings.database, settings.repository, "alpha", version, NOW)
+        self.call(channels.set_channel, "alpha", version)
+
+    def listed(self) -> list[inventory.ListedMachine]:
+        return self.call(inventory.list_machines).machines
 
 
 @pytest.fixture
@@ -124,15 +131,17 @@ def test_a_channel_can_change_while_the_server_runs(url: str, site: Site) -> Non
 def test_a_failed_update_is_listed_with_its_reason(url: str, site: Site) -> None:
     failure = Event(3, 0, 0x1000002C, error_version="1.1.0", reason="etcd did not answer")
     ask(url, replace(APP, update_check=False, events=(failure,)))
-    (report,) = admin.list_machines(site.settings.database)
-    assert report.machine.alias == "web-1"
-    assert report.status == "rolled back from 1.1.0"
-    assert report.failure is not None and report.failure.version == "1.1.0"
-    assert report.failure.reason == "etcd did not answer"
+    (report,) = site.listed()
+    assert report.alias == "web-1"
+    assert report.status_text == "rolled back from 1.1.0"
+    assert report.last_failure is not None and report.last_failure.version == "1.1.0"
+    assert report.last_failure.reason == "etcd did not answer"
     ask(url, replace(APP, update_check=False, events=(replace(failure, reason=None),)))
-    (report,) = admin.list_machines(site.settings.database)
-    assert report.failure is not None
-    assert "rolled back" in report.failure.reason, "without a reason, the error code is described"
+    (report,) = site.listed()
+    assert report.last_failure is not None
+    assert "rolled back" in report.last_failure.reason, (
+        "without a reason, the error code is described"
+    )
 
 
 @pytest.mark.parametrize(
@@ -269,13 +278,6 @@ def test_health_fails_while_the_database_cannot_be_written(url: str) -> None:
     assert httpx.get(url + "/healthz").status_code == 200
 
 
-def test_health_does_not_read_the_machines(
-    url: str, site: Site, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delattr(Store, "machines")  # A million of them take half a minute.
-    assert httpx.get(url + "/healthz").status_code == 200
-
-
 def test_signatures_are_renewed_at_half_their_lifetime(site: Site) -> None:
     settings = site.settings
     online = site.path / "online"
@@ -382,8 +384,8 @@ def test_concurrent_machines_are_all_stored(url: str, site: Site) -> None:
         thread.start()
     for thread in threads:
         thread.join()
-    reports = admin.list_machines(site.settings.database)
-    assert [report.machine.machine_id for report in reports] == [f"m{n}" for n in range(8)]
+    reports = site.listed()
+    assert [report.id for report in reports] == [f"m{n}" for n in range(8)]
 
 
 def test_machines_ask_the_server_before_they_reboot(url: str) -> None:
@@ -416,8 +418,8 @@ def test_no_machine_reboots_into_a_version_that_has_failed_on_another_one(url: s
 
 def test_the_operator_sees_what_a_reboot_waits_for(url: str, site: Site) -> None:
     ask(url, replace(APP, next_version="1.1.0", waits_for="web-2 is rebooting"))
-    (report,) = admin.list_machines(site.settings.database)
-    assert report.status == "1.1.0 staged; web-2 is rebooting"
+    (report,) = site.listed()
+    assert report.status_text == "1.1.0 staged; web-2 is rebooting"
 
 
 def test_the_operator_sees_the_log_of_a_failed_boot(
@@ -425,15 +427,16 @@ def test_the_operator_sees_the_log_of_a_failed_boot(
 ) -> None:
     log = 'Kernel panic\n\x1b[31mred <"&\n' + "x" * 40_000 + "\nthe end"
     ask(url, replace(APP, events=(Event(3, 0, 44, error_version="1.1.0", log=log),)))
-    failure, stored = admin.last_failure(site.settings.database, "web-1")
+    failure = site.call(inventory.failure_log, "web-1")
+    stored = failure.log
     assert failure.version == "1.1.0"
     assert stored.endswith("x\nthe end")
     assert len(stored) == omaha.MAX_LOG
     with pytest.raises(UserError, match="there is no machine web-9"):
-        admin.last_failure(site.settings.database, "web-9")
+        site.call(inventory.failure_log, "web-9")
     ask(url, replace(APP, events=(Event(3, 0, 44, error_version="1.2.0"),)))
     with pytest.raises(UserError, match="there is no log of a failed update from web-1"):
-        admin.last_failure(site.settings.database, "web-1")
+        site.call(inventory.failure_log, "web-1")
 
 
 @pytest.mark.parametrize(

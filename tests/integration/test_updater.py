@@ -24,7 +24,6 @@ from proa.machine.system.errors import Code
 from proa.machine.system.machine import Completed, run_command
 from proa.machine.update import progress
 from proa.machine.update.state import Store
-from proa.server import admin
 from proa.wire import manifest, omaha
 from proa.wire.event import Event
 from support.machine import FragileFiles, Nature, make_release, make_verified_release
@@ -88,8 +87,8 @@ def test_an_update_with_real_signatures_and_dm_verity_succeeds(
     assert "1.1.0 in slot b, committed" in output.readouterr().out
     assert world.proactl("update") == 0
     assert not Store(world.system).load().events
-    (report,) = admin.list_machines(world.database)
-    assert (report.machine.version, report.failure) == ("1.1.0", None)
+    (report,) = world.listed()
+    assert (report.version, report.last_failure) == ("1.1.0", None)
 
 
 def test_a_system_in_memory_reports_updates_but_installs_none(world: World, output: Output) -> None:
@@ -118,10 +117,10 @@ def test_a_failed_version_is_reported_and_not_installed_again(world: World, outp
     assert "1.1.0 is not installed again: it failed on this machine: unit web.service failed" in (
         output.readouterr().err
     )
-    (report,) = admin.list_machines(world.database)
-    assert report.failure is not None
-    assert report.failure.version == "1.1.0"
-    assert "web.service failed" in report.failure.reason
+    (report,) = world.listed()
+    assert report.last_failure is not None
+    assert report.last_failure.version == "1.1.0"
+    assert "web.service failed" in report.last_failure.reason
     assert world.proactl("status") == 0
     assert "Failed    1.1.0" in output.readouterr().out
     world.ship(make_release("1.2.0"))
@@ -152,8 +151,8 @@ def test_an_unknown_group_is_reported(world: World, output: Output) -> None:
     check_fails(
         world, Code.BAD_ANSWER, output, "no group 'staging-typo'", "GROUP in /etc/proa/update.conf"
     )
-    (report,) = admin.list_machines(world.database)
-    assert report.status == "unknown group"
+    (report,) = world.listed()
+    assert report.status_text == "unknown group"
 
 
 def test_disabled_updates_contact_no_server(world: World, output: Output) -> None:
@@ -168,7 +167,7 @@ def test_a_clock_that_is_not_set_prevents_updates(world: World, output: Output) 
     check_fails(world, Code.CLOCK_NOT_SET, output, "1970-01-01", "timedatectl")
     assert world.proactl("status") == 0
     assert "(code 19)" in output.readouterr().out
-    assert "its clock is wrong" in admin.list_machines(world.database)[0].status
+    assert "its clock is wrong" in world.listed()[0].status_text
 
 
 def test_the_status_shows_the_proxy_and_settings_that_do_not_work(world: World) -> None:
@@ -271,9 +270,9 @@ def test_metadata_with_unknown_keys_is_rejected(world: World, output: Output) ->
     check_fails(
         world, Code.METADATA_UNTRUSTED, output, "not signed by the keys that this machine trusts"
     )
-    (report,) = admin.list_machines(world.database)
-    assert report.failure is not None
-    assert "not signed" in report.failure.reason
+    (report,) = world.listed()
+    assert report.last_failure is not None
+    assert "not signed" in report.last_failure.reason
 
 
 @pytest.mark.parametrize("name", manifest.PAYLOAD_FILES)
@@ -484,9 +483,9 @@ def test_a_check_right_after_a_rollback_does_not_install_the_failed_version(
     assert "1.1.0 was rolled back to 1.0.0" in output.readouterr().err
     assert world.proactl("health", "--boot") == 0
     assert world.proactl("update") == Code.FAILED_BEFORE
-    (report,) = admin.list_machines(world.database)
-    assert report.failure is not None
-    assert report.failure.version == "1.1.0"
+    (report,) = world.listed()
+    assert report.last_failure is not None
+    assert report.last_failure.version == "1.1.0"
     assert Store(world.system).load().failed.keys() == {"1.1.0"}
 
 

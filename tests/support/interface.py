@@ -15,7 +15,6 @@ from unittest import mock
 
 import proa
 from proa.cli import main
-from proa.server import app
 
 
 def parser_of(module, arguments) -> argparse.ArgumentParser:
@@ -55,12 +54,11 @@ def lines() -> Iterator[str]:
         if program == "locksmithctl":
             yield from (f"{program} {command}" for command in module._COMMANDS)
 
-    class AnySite:
-        def __getattr__(self, name):
-            return lambda *_: None
-
-    for route in app.create(AnySite()).routes:
-        yield from (f"{method} {re.sub('{.*?}', '*', route.path)}" for method in route.methods)
+    is_old = (Path(proa.__file__).parent / "server" / "app.py").exists()
+    app = importlib.import_module("proa.server.app" if is_old else "proa.server.web.app")
+    for route in app.create(mock.MagicMock()).routes:
+        path = re.sub("{.*?}", "*", route.path)
+        yield from (f"{method} {path}" for method in getattr(route, "methods", ()))
 
 
 if __name__ == "__main__":

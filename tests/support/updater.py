@@ -15,7 +15,7 @@ from typing import cast
 
 from proa.factory.signing import keys, repository
 from proa.machine.commands import proactl
-from proa.server import admin
+from proa.server.fleet import channels, context, inventory
 from proa.server.run import Settings
 from proa.wire import manifest, report
 from support.machine import Machine, Release, make_release
@@ -140,16 +140,12 @@ class World:
         )
 
     def offer(self, version: str, *, allow_downgrade: bool = False) -> None:
-        admin.set_channel(
-            self.database,
-            self.repository,
-            "stable",
-            version,
-            self.now,
-            create=True,
-            allow_downgrade=allow_downgrade,
-        )
-        admin.set_group(self.database, "stable", "stable", self.now)
+        with context.opened(self.database, self.repository) as fleet:
+            channels.set_channel(fleet, "stable", version, allow_downgrade=allow_downgrade)
+
+    def listed(self) -> list[inventory.ListedMachine]:
+        with context.opened(self.database, self.repository) as fleet:
+            return inventory.list_machines(fleet).machines
 
     def ship(self, release: Release) -> None:
         self.publish(release)

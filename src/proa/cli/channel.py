@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import argparse
-import json
-from dataclasses import asdict
-from datetime import UTC, datetime
 
-from proa.cli import options, progress
-from proa.server import admin, catalogue
+from proa.cli import options, progress, target
+from proa.server.fleet import channels
+from proa.server.fleet.channels import ListedChannel
+from proa.server.model import State
 
 EPILOG = """\
-A channel is a named pointer to a published version. Machines that follow it and run an older
-version are offered the new one at their next check, within about 45 minutes.
-
-Channels are in the database of `proa serve`, so run this command on the host of your server.
+A channel is a named pointer to a published version. `set` offers a version to all its machines at
+once, and ends its rollout. To ship in waves that stop by themselves, use `proa rollout start`.
 
 examples:
   proa channel set alpha 1.1.0              update the machines on alpha to 1.1.0
@@ -28,6 +25,8 @@ exit status:
    8  the repository cannot be read
    9  the database cannot be used
   12  the release was not built for this channel
+  15  the token is not accepted
+  16  the server cannot be reached
 """
 
 
@@ -47,41 +46,47 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     show = actions.add_parser("list", help="list all channels")
     for action in (change, show):
-        options.add(action, "--repo", "--db", "--json")
+        target.add_options(action)
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.action == "set":
-        channel = admin.set_channel(
-            args.db,
-            args.repo,
+    with target.connect(args, reading=args.action == "list") as server:
+        if args.action == "list":
+            _show(server.call(channels.list_channels), as_json=args.json)
+            return 0
+        channel = server.call(
+            channels.set_channel,
             args.channel,
             args.version,
-            datetime.now(UTC),
             create=args.create,
             allow_downgrade=args.allow_downgrade,
             force=args.force,
         )
-        if args.json:
-            print(json.dumps(asdict(channel), indent=1))
-        else:
-            print(f"Channel {channel.name} now points to {channel.version}.")
-        options.show_database(args)
-        return 0
-    channels = admin.list_channels(args.db)
-    withdrawn = catalogue.load_or_empty(args.repo).withdrawn
-    if args.json:
-        listed = [asdict(c) | {"withdrawn": c.version in withdrawn} for c in channels]
-        print(json.dumps(listed, indent=1))
+        server.changed(channel, f"Channel {channel.name} now points to {channel.version}.")
+    if not args.json:
+        progress.warn("All its machines get it at once. `proa rollout start` ships in waves.")
+    return 0
+
+
+def _show(listed: list[ListedChannel], *, as_json: bool) -> None:
+    if as_json:
+        options.show_json(listed)
     else:
+        has_rollouts = any(map(_rollout, listed))
+        headings = ("CHANNEL", "VERSION", "DOWNGRADES", "ROLLOUT" if has_rollouts else "")
         rows = [
-            (c.name, c.version or "-", "allowed" if c.allow_downgrade else "-") for c in channels
+            (c.name, c.version or "-", "allowed" if c.allow_downgrade else "-", _rollout(c))
+            for c in listed
         ]
-        print(options.table(("CHANNEL", "VERSION", "DOWNGRADES"), rows), flush=True)
-    for channel in channels:
-        if channel.version in withdrawn:
+        print(options.table(headings, rows), flush=True)
+    for channel in listed:
+        if channel.withdrawn:
             progress.warn(
                 f"warning: {channel.version} was withdrawn, so {channel.name} offers no update\n"
                 f"  Choose another version: proa channel set {channel.name} VERSION"
             )
-    return 0
+
+
+def _rollout(channel: ListedChannel) -> str:
+    is_over = channel.rollout_state in (None, State.DONE)
+    return "" if is_over else f"{channel.rollout} {channel.rollout_state}"

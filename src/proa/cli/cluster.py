@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import json
 import re
 import sys
-from dataclasses import asdict
 from datetime import UTC, datetime
 
-from proa.cli import options, progress
+from proa.cli import options, progress, target
 from proa.server.cluster import admin
-from proa.server.cluster.admin import Invitation, Report
-from proa.server.cluster.registry import Machine
+from proa.server.cluster.admin import ListedCluster
+from proa.server.store.clusters import ClusterMachine
 
 EPILOG = """\
 `new` prints a cloud-config with a join URL. Use it unchanged on all machines. The first ones form
@@ -34,6 +32,8 @@ exit status:
    7  the cluster, the token or the machine does not exist
    9  the database cannot be used
   13  the cluster exists already
+  15  the token is not accepted
+  16  the server cannot be reached
 """
 
 _LOOPBACK = re.compile(r"https?://(localhost|127\.[0-9.]+|0\.0\.0\.0|\[::1?\])[:/]", re.IGNORECASE)
@@ -75,76 +75,58 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     delete.add_argument("name", help="the cluster")
     show = actions.add_parser("list", help="list clusters, their machines and join tokens")
     for action in (new, token, revoke, expel, delete, show):
-        options.add(action, "--db", "--json")
+        target.add_options(action, repo=False)
 
 
 def run(args: argparse.Namespace) -> int:
-    now = datetime.now(UTC)
-    if args.action == "list":
-        _show_clusters(admin.reports(args.db), now, as_json=args.json)
-    elif args.action == "revoke":
-        token = admin.revoke(args.db, args.token)
-        if args.json:
-            print(json.dumps({"id": token.id, "cluster": token.cluster, "revoked": True}))
-        else:
-            print(f"Token {token.id} of cluster {token.cluster} is revoked.")
-    elif args.action == "expel":
-        admin.expel(args.db, args.name, args.machine)
-        if args.json:
-            print(json.dumps({"expelled": args.machine}))
-        else:
-            print(f"{args.machine} gets no new certificate. Its current one expires within a week.")
-            print("Also revoke the join token in its cloud-config, or it can join again.")
-    elif args.action == "delete":
-        admin.delete(args.db, args.name)
-        if args.json:
-            print(json.dumps({"deleted": args.name}))
-        else:
-            print(f"Cluster {args.name} is deleted. Its certificates expire within seven days.")
-    else:
-        details = {"valid": args.valid, "uses": args.uses, "url": args.url}
-        if args.action == "new":
-            invitation = admin.create(args.db, args.name, args.size, now, **details)
-            _show_config(invitation, args.size, as_json=args.json)
-        else:
-            invitation = admin.invite(args.db, args.name, now, **details)
-            _show_url(invitation, as_json=args.json)
-        if not args.url and (local := _LOOPBACK.match(invitation.url)):
-            progress.warn(
-                f"warning: other machines cannot reach {local[1]}, where `proa serve` last ran\n"
-                f"  Get a join URL for them: proa cluster token {args.name} --url http://HOST:PORT"
+    with target.connect(args, reading=args.action == "list") as server:
+        if args.action == "list":
+            _show_clusters(server.call(admin.list_clusters), datetime.now(UTC), as_json=args.json)
+        elif args.action == "revoke":
+            token = server.call(admin.revoke_join_token, args.token)
+            server.changed(token, f"Token {token.id} of cluster {token.cluster} is revoked.")
+        elif args.action == "expel":
+            server.call(admin.expel, args.name, args.machine)
+            text = (
+                f"{args.machine} gets no new certificate. Its current one expires within a week.\n"
+                "Also revoke the join token in its cloud-config, or it can join again."
             )
-    if args.action != "list":
-        options.show_database(args)
+            server.changed({"expelled": args.machine}, text)
+        elif args.action == "delete":
+            server.call(admin.delete_cluster, args.name)
+            text = f"Cluster {args.name} is deleted. Its certificates expire within seven days."
+            server.changed({"deleted": args.name}, text)
+        else:
+            _invite(server, args)
     return 0
 
 
-def _show_config(invitation: Invitation, size: int, *, as_json: bool) -> None:
-    if as_json:
-        _show_url(invitation, as_json=True)
-        return
-    token = invitation.token
-    machines = "a machine" if size == 1 else f"at least {size} machines"
-    print(f"Cluster {token.cluster}: start {machines} with this cloud-config.", file=sys.stderr)
-    print(f"Machines can join until {token.expires_at}.\n", file=sys.stderr)
-    print(f"#cloud-config\nproa:\n  cluster:\n    join: {invitation.url}", flush=True)
-
-
-def _show_url(invitation: Invitation, *, as_json: bool) -> None:
-    token = invitation.token
-    if as_json:
-        document = {"cluster": token.cluster, "token": token.id, "expires_at": token.expires_at}
-        print(json.dumps({**document, "join": invitation.url}, indent=1))
+def _invite(server: target.Target, args: argparse.Namespace) -> None:
+    details = {"valid_seconds": int(args.valid.total_seconds()), "uses": args.uses, "url": args.url}
+    if args.action == "new":
+        invitation = server.call(admin.create_cluster, args.name, args.size, **details)
+        if not args.json:
+            machines = "a machine" if args.size == 1 else f"at least {args.size} machines"
+            print(f"Cluster {args.name}: start {machines} with this cloud-config.", file=sys.stderr)
+            print(f"Machines can join until {invitation.expires_at}.\n", file=sys.stderr)
+        text = f"#cloud-config\nproa:\n  cluster:\n    join: {invitation.join}"
     else:
-        print(invitation.url)
+        invitation = server.call(admin.invite, args.name, **details)
+        text = invitation.join
+    server.changed(invitation, text)
+    if not args.url and (local := _LOOPBACK.match(invitation.join)):
+        progress.warn(
+            f"warning: other machines cannot reach {local[1]}, where `proa serve` last ran\n"
+            f"  Get a join URL for them: proa cluster token {args.name} --url http://HOST:PORT"
+        )
 
 
-def _show_clusters(reports: list[Report], now: datetime, *, as_json: bool) -> None:
+def _show_clusters(reports: list[ListedCluster], now: datetime, *, as_json: bool) -> None:
     if as_json:
-        print(json.dumps([_document(report) for report in reports], indent=1))
+        options.show_json(reports)
         return
     rows = [
-        (report.cluster.name, one.name, one.address, _role(one))
+        (report.name, one.name, one.address, _role(one))
         for report in reports
         for one in report.machines
     ]
@@ -159,7 +141,7 @@ def _show_clusters(reports: list[Report], now: datetime, *, as_json: bool) -> No
     print("\n" + options.table(("TOKEN", "CLUSTER", "VALID UNTIL", "USES LEFT"), valid))
 
 
-def _role(machine: Machine) -> str:
+def _role(machine: ClusterMachine) -> str:
     if machine.expelled:
         return "expelled"
     return "member" if machine.member else "client"
@@ -167,14 +149,3 @@ def _role(machine: Machine) -> str:
 
 def _uses(left: int | None) -> str:
     return "no limit" if left is None else str(left)
-
-
-def _document(report: Report) -> dict[str, object]:
-    """Return a cluster without its secrets."""
-    machines = [asdict(machine) for machine in report.machines]
-    tokens = [
-        {name: value for name, value in asdict(token).items() if name != "secret"}
-        for token in report.tokens
-    ]
-    cluster = report.cluster
-    return {"name": cluster.name, "size": cluster.size, "machines": machines, "tokens": tokens}

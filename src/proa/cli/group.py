@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import argparse
-import json
-from dataclasses import asdict
-from datetime import UTC, datetime
 
-from proa.cli import options
-from proa.server import admin
+from proa.cli import options, target
+from proa.server.fleet import channels
 
 EPILOG = """\
 Put a machine into a group with GROUP=web in its /etc/proa/update.conf. GROUP can also name a
@@ -19,10 +16,12 @@ examples:
   proa group list                      show the channel and number of machines of each group
 
 exit status:
-  0  success
-  2  invalid arguments
-  7  the channel does not exist
-  9  the database cannot be used
+   0  success
+   2  invalid arguments
+   7  the channel does not exist
+   9  the database cannot be used
+  15  the token is not accepted
+  16  the server cannot be reached
 """
 
 
@@ -33,22 +32,19 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     change.add_argument("--channel", required=True, help="the channel to follow")
     show = actions.add_parser("list", help="list all groups")
     for action in (change, show):
-        options.add(action, "--db", "--json")
+        target.add_options(action, repo=False)
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.action == "set":
-        group = admin.set_group(args.db, args.group, args.channel, datetime.now(UTC))
-        if args.json:
-            print(json.dumps(asdict(group), indent=1))
-        else:
-            print(f"Group {group.name} now follows channel {group.channel}.")
-        options.show_database(args)
-        return 0
-    groups = admin.list_groups(args.db)
+    with target.connect(args, reading=args.action == "list") as server:
+        if args.action == "set":
+            group = server.call(channels.set_group, args.group, args.channel)
+            server.changed(group, f"Group {group.name} now follows channel {group.channel}.")
+            return 0
+        groups = server.call(channels.list_groups)
     if args.json:
-        print(json.dumps([{**asdict(group), "machines": n} for group, n in groups], indent=1))
+        options.show_json(groups)
     else:
-        rows = [(group.name, group.channel, str(n)) for group, n in groups]
+        rows = [(group.name, group.channel, str(group.machines)) for group in groups]
         print(options.table(("GROUP", "CHANNEL", "MACHINES"), rows))
     return 0

@@ -1,91 +1,227 @@
-"""List the machines that have contacted this server, with their verdicts, or remove one."""
+"""List the update server's machines with their verdicts. Approve, pin, label or remove them."""
 
 from __future__ import annotations
 
 import argparse
 import json
-from dataclasses import asdict
-from datetime import UTC, datetime
-from typing import Any
+import sys
+import textwrap
+from collections.abc import Iterator, Sequence
 
-from proa.cli import options
-from proa.server import admin
-from proa.server.admin import MachineReport
-from proa.server.policy import Status
-from proa.server.store import Failure
+from proa.cli import options, target
+from proa.server.fleet import inventory, machines
+from proa.server.fleet.inventory import ListedMachine, MachinePage
+from proa.server.fleet.words import count
+from proa.server.model import Failure, Stage, Status, Trust
+from proa.wire.errors import UserError
 from proa.wire.health import Verdict
 from proa.wire.omaha import WRONG_CLOCK
 from proa.wire.text import printable
 
 EPILOG = """\
+A terminal shows the first 100 machines. Pipes and --json get all of them, unless you set --limit.
+
 examples:
   proa machines
-  proa machines --log web-1     show the log of the last failed update of web-1
-  proa machines remove web-1    forget a machine that no longer exists, and its failures
+  proa machines --group web --status rolled-back
+  proa machines --search 10.0.3.          by name, ID, address, version, label or error
+  proa machines --log web-1               show the log of the last failed update of web-1
+  proa machines approve --all             let the reports of all known machines count
+  proa machines pin db-1                  keep db-1 at its version
+  proa machines label db-1 rack=a4 old-   set the label rack, and remove the label old
+  proa machines remove web-1              forget a machine that no longer exists
   proa machines --json | jq '.[] | select(.last_failure) | {alias, last_failure}'
 
 exit status:
-  0  success
-  2  invalid arguments, or several machines have this name
-  7  unknown machine, or no log
-  9  the server's database is missing or cannot be used
+   0  success
+   2  invalid arguments, or several machines have this name
+   7  unknown machine or version, or no log
+   9  the server's database is missing or cannot be used
+  15  the token is not accepted
+  16  the server cannot be reached
 """
+
+_SCREEN = 100
+_ACTIONS = {
+    "approve": "let the reports of machines count in rollouts",
+    "revoke": "forget the keys and approvals of machines, so that they can enrol again",
+    "pin": "keep machines at a version, whatever their channel has",
+    "unpin": "let machines follow their channels again",
+    "label": "set or remove labels of a machine",
+    "remove": "forget machines and their failures; one that still runs appears again",
+}
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    options.add(parser, "--db", "--json")
+    target.add_options(parser)
     parser.add_argument("--log", metavar="MACHINE", help="show the log of its last failed update")
-    actions = parser.add_subparsers(metavar="ACTION", dest="action")
-    remove = actions.add_parser(
-        "remove",
-        help="forget machines and their failures",
-        description="Forget machines and their failures, which then no longer block their group. "
-        "A machine that still runs appears again with its next update check.",
+    _filter_arguments(parser.add_argument_group("filters and pages"))
+    subparsers = parser.add_subparsers(metavar="ACTION", dest="action")
+    actions = {
+        name: subparsers.add_parser(name, help=text, description=f"{text.capitalize()}.")
+        for name, text in _ACTIONS.items()
+    }
+    for name, action in actions.items():
+        number = {"approve": "*", "label": 1}.get(name, "+")
+        action.add_argument("machines", nargs=number, metavar="MACHINE", help="its name or ID")  # type: ignore[arg-type]
+        target.add_options(action, inherited=True)
+    actions["approve"].add_argument("--all", action="store_true", help="all known machines")
+    actions["approve"].add_argument(
+        "--group", default=argparse.SUPPRESS, help="all known machines of this group"
     )
-    remove.add_argument("machines", nargs="+", metavar="MACHINE", help="its name or ID")
-    options.add(remove, "--db", "--json", inherited=True)
+    actions["pin"].add_argument(
+        "--version", default=argparse.SUPPRESS, help="the version (default: the one that each runs)"
+    )
+    actions["label"].add_argument(
+        "labels", nargs="+", metavar="NAME=VALUE", help="a label; NAME- removes it"
+    )
+
+
+def _filter_arguments(group: argparse._ArgumentGroup) -> None:
+    group.add_argument("--search", default="", metavar="TEXT", help="see the examples")
+    group.add_argument("--group", default="", help="in this group")
+    group.add_argument("--version", default="", help="that run this version")
+    for flag, kind in (("--status", Status), ("--trust", Trust), ("--stage", Stage)):
+        values = [one.value for one in kind if one]
+        group.add_argument(flag, choices=values, metavar=flag[2:].upper(), help=", ".join(values))
+    group.add_argument("--wave", type=int, metavar="N", help="in this wave of their rollout")
+    group.add_argument(
+        "--label", action="append", default=[], metavar="NAME=VALUE", help="with this label"
+    )
+    either = argparse.BooleanOptionalAction
+    group.add_argument("--missing", action=either, help="that have stopped reporting")
+    group.add_argument("--pinned", action=either, help="that are pinned")
+    group.add_argument("--limit", type=int, metavar="N", help="show at most N machines")
+    group.add_argument("--after", default="", metavar="POSITION", help="continue after a page")
+
+
+def check(args: argparse.Namespace) -> None:
+    if args.action == "approve" and bool(args.machines) == bool(args.all or args.group):
+        args.parser.error("approve needs either machines, or --all or --group")
+    if args.limit is not None and args.limit < 1:
+        args.parser.error("--limit must be at least 1")
+    # `proa machines --trust unsigned approve --all` must not look as if it used the filter.
+    filters = (args.search, args.status, args.trust, args.stage, args.label, args.after, args.log)
+    flags = (args.wave, args.missing, args.pinned, args.limit)
+    foreign = (args.group and args.action != "approve", args.version and args.action != "pin")
+    if args.action and (any((*filters, *foreign)) or any(one is not None for one in flags)):
+        args.parser.error(f"filters are only for listing, not for {args.action}")
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.action == "remove":
-        removed = admin.remove_machines(args.db, args.machines, datetime.now(UTC))
-        if args.json:
-            print(json.dumps([{"id": one.machine_id, "alias": one.alias} for one in removed]))
+    with target.connect(args, create=False, reading=not args.action) as server:
+        if args.action:
+            _change(server, args)
+        elif args.log:
+            found = server.call(inventory.failure_log, args.log)
+            lines = map(printable, [_failed(found), "", *found.log.splitlines()])
+            print(json.dumps(vars(found)) if args.json else "\n".join(lines))
         else:
-            print(
-                printable(f"Removed {', '.join(one.alias or one.machine_id for one in removed)}.")
-            )
-        options.show_database(args)
-        return 0
-    if args.log:
-        last, log = admin.last_failure(args.db, args.log)
-        if args.json:
-            print(json.dumps({**asdict(last), "log": log}))
-        else:
-            lines = [_failed(last), "", *log.splitlines()]
-            print(*map(printable, lines), sep="\n")
-        return 0
-    reports = admin.list_machines(args.db)
-    if args.json:
-        print(json.dumps([_document(report) for report in reports], indent=1))
-    elif not reports:
-        print("No machine has contacted this server yet.")
-    else:
-        headings = ("MACHINE", "VERSION", "GROUP", "STATUS", "LAST SEEN")
-        print(options.table(headings, [_row(report) for report in reports]))
-        for report in reports:
-            if note := _note(report):
-                print(printable(f"{_name(report)}: {note}"))
-        waiting = (one.machine for one in reports if one.machine.status is Status.OFFERED)
-        blocked = (m for m in waiting if m.waits_for not in ("", WRONG_CLOCK))
-        for group, reason in {m.group_name: m.waits_for for m in blocked}.items():
-            print(printable(f"group {group} waits: {reason}"))
+            _list(server, args)
     return 0
 
 
-def _note(report: MachineReport) -> str:
+def _change(server: target.Target, args: argparse.Namespace) -> None:
+    names = ", ".join(args.machines)
+    if args.action == "remove":
+        removed = server.call(machines.remove_machines, args.machines)
+        server.changed(removed, f"Removed {', '.join(one.alias or one.id for one in removed)}.")
+    elif args.action == "approve" and not args.machines:
+        approved = server.call(machines.approve_all, args.group)
+        server.changed(approved, f"Approved {count(approved.approved)}.")
+    elif args.action == "approve":
+        found = server.call(machines.approve_machines, args.machines)
+        keys = (f"with the key {m.public_key}" if m.public_key else "without a key" for m in found)
+        lines = (f"Approved {_name(m)}, {key}." for m, key in zip(found, keys, strict=True))
+        server.changed(found, "\n".join(map(printable, lines)))
+    elif args.action == "revoke":
+        text = f"The reports of {names} no longer count."
+        server.changed(server.call(machines.revoke_machines, args.machines), text)
+    elif args.action == "pin":
+        found = server.call(machines.pin_machines, args.machines, args.version)
+        lines = (printable(f"{_name(one)} is pinned to {one.pin}.") for one in found)
+        server.changed(found, "\n".join(lines))
+    elif args.action == "unpin":
+        server.changed(server.call(machines.unpin_machines, args.machines), f"Unpinned {names}.")
+    else:
+        one = server.call(machines.label_machine, args.machines[0], dict(map(_label, args.labels)))
+        labels = " ".join(f"{name}={value}" for name, value in one.labels.items())
+        server.changed(one, f"Labels of {names}: {labels or 'none'}")
+
+
+def _label(text: str) -> tuple[str, str | None]:
+    name, has_value, value = text.partition("=")
+    if not has_value and not text.endswith("-"):
+        message = f"{text!r} is not a label"
+        raise UserError(message, hint="Write NAME=VALUE, or NAME- to remove it.", code=2)
+    return (name, value) if has_value else (text[:-1], None)
+
+
+def _list(server: target.Target, args: argparse.Namespace) -> None:
+    limit = args.limit or (_SCREEN if sys.stdout.isatty() and not args.json else None)
+    shown, page = 0, MachinePage([], 0, True, None)
+    for page in _pages(server, args, limit):
+        if args.json:
+            for one in page.machines:
+                document = textwrap.indent(json.dumps(vars(one), indent=1, default=vars), " ")
+                print("," if shown else "[", document, sep="\n", end="")
+                shown += 1
+        elif page.machines:
+            _show(page.machines, headings=not shown)
+            shown += len(page.machines)
+    if args.json:
+        print("\n]" if shown else "[]")
+    elif not shown:
+        is_empty = not server.call(inventory.list_machines, limit=1).total
+        print("No machine has contacted this server yet." if is_empty else "No machine matches.")
+    sys.stdout.flush()
+    if page.next:
+        total = f"{'' if page.exact else 'at least '}{count(page.total)}"
+        print(f"{shown:,} of {total}. For more, add --after {page.next}", file=sys.stderr)
+    elif not page.exact:
+        print("There may be more. Use a longer --search.", file=sys.stderr)
+
+
+def _pages(
+    server: target.Target, args: argparse.Namespace, limit: int | None
+) -> Iterator[MachinePage]:
+    after, left = args.after, limit or sys.maxsize
+    while after is not None and left:
+        page = server.call(
+            inventory.list_machines,
+            query=args.search,
+            group=args.group,
+            version=args.version,
+            status=args.status and Status(args.status),
+            trust=args.trust and Trust(args.trust),
+            stage=args.stage and Stage(args.stage),
+            missing=args.missing,
+            pinned=args.pinned,
+            wave=args.wave,
+            label=args.label,
+            after=after,
+            limit=min(left, inventory.MAX_PAGE),
+        )
+        yield page
+        after, left = page.next, left - len(page.machines)
+
+
+def _show(listed: Sequence[ListedMachine], *, headings: bool) -> None:
+    columns = ("MACHINE", "VERSION", "GROUP", "STATUS", "LAST SEEN", "TRUST")
+    table = options.table(columns, [_row(one) for one in listed])
+    print(table if headings else table.partition("\n")[2])
+    for one in listed:
+        if note := _note(one):
+            print(printable(f"{_name(one)}: {note}"))
+    waiting = (one for one in listed if one.status is Status.OFFERED)
+    blocked = (one for one in waiting if one.waits_for not in ("", WRONG_CLOCK))
+    for group, reason in {one.group: one.waits_for for one in blocked}.items():
+        print(printable(f"group {group} waits: {reason}"))
+
+
+def _note(machine: ListedMachine) -> str:
     """Say what was wrong in the machine's last update, or return ""."""
-    failure, last = report.failure, report.outcome
+    failure, last = machine.last_failure, machine.verdict
     if last is None or last.verdict is Verdict.BAD or (failure and failure.at > last.at):
         return _failed(failure) if failure else ""
     return f"{last.version} is {last.verdict}: {last.sentence}" if last.sentence else ""
@@ -96,34 +232,11 @@ def _failed(failure: Failure) -> str:
     return f"{update} failed at {failure.at}: {failure.reason}"
 
 
-def _name(report: MachineReport) -> str:
-    return report.machine.alias or report.machine.machine_id
+def _name(machine: ListedMachine) -> str:
+    return machine.alias or machine.id
 
 
-def _row(report: MachineReport) -> tuple[str, ...]:
-    machine = report.machine
-    cells = (_name(report), machine.version, machine.group_name, report.status, machine.last_seen)
-    return tuple(printable(cell) for cell in cells)
-
-
-def _document(report: MachineReport) -> dict[str, Any]:
-    machine = report.machine
-    return {
-        "id": machine.machine_id,
-        "alias": machine.alias,
-        "version": machine.version,
-        "next_version": machine.next_version,
-        "group": machine.group_name,
-        "board": machine.board,
-        "ip": machine.ip,
-        "boot_id": machine.boot_id,
-        "status": machine.status.value,
-        "status_version": machine.status_version,
-        "status_text": report.status,
-        "status_since": machine.status_since,
-        "waits_for": machine.waits_for,
-        "first_seen": machine.first_seen,
-        "last_seen": machine.last_seen,
-        "last_failure": asdict(report.failure) if report.failure else None,
-        "verdict": asdict(report.outcome) if report.outcome else None,
-    }
+def _row(one: ListedMachine) -> tuple[str, ...]:
+    status = f"missing; {one.status_text}" if one.missing else one.status_text
+    cells = (_name(one), one.version, one.group, status, one.last_seen, one.trust)
+    return tuple(map(printable, cells))

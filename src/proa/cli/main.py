@@ -42,11 +42,17 @@ COMMANDS = {
     "publish": "sign a release and add it to the repository",
     "repo": "list, sign and withdraw published releases",
     "serve": "run the update server",
+    "login": "let the commands on this computer use an update server",
+    "logout": "use the database on this computer again",
+    "rollout": "ship a release in waves; watch it, stop it, or take it back",
+    "why": "explain why a machine runs its version, and what happens next",
     "channel": "set the version that machines are updated to",
     "group": "set the channel that a group of machines follows",
     "cluster": "create clusters, and let machines join them",
     "reboots": "show which machines reboot, and limit how many do",
-    "machines": "list machines with their versions and failed updates",
+    "machines": "list, approve, pin and label machines",
+    "token": "create and revoke tokens for the API and for enrolling machines",
+    "activity": "show who changed what on the update server",
     "completion": "set up the Tab key for bash, zsh or fish",
 }
 
@@ -59,7 +65,7 @@ examples:
   proa try my-os/recipe.toml                        try it on the machine
   proa build --version 1.1.0 --out release-1.1.0    build a release
   proa publish release-1.1.0                        sign and publish it
-  proa channel set alpha 1.1.0                      offer it to machines
+  proa rollout start stable 1.1.0                   ship it to machines in waves
 
 files:
   ~/.local/share/proa    keys, releases, repository and machines (or $PROA_HOME)

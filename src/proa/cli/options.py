@@ -3,16 +3,21 @@
 from __future__ import annotations
 
 import argparse
+import json
 import os
 import re
+import shutil
 import sys
+import textwrap
 from collections.abc import Iterable, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
 from proa import paths
+from proa.server.fleet import words
 from proa.wire.errors import UserError
+from proa.wire.text import printable
 
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
@@ -34,10 +39,14 @@ def add(parser: argparse.ArgumentParser, *names: str, inherited: bool = False) -
             "help": "the repository of published releases (default: $PROA_HOME/repository)",
         },
         "--db": {
-            "type": Path,
-            "default": home / "server.db",
             "metavar": "FILE",
-            "help": "the server's database (default: $PROA_HOME/server.db)",
+            "help": "the server's database: a file or a postgresql:// URL "
+            "(default: $PROA_DB, or $PROA_HOME/server.db)",
+        },
+        "--server": {
+            "metavar": "URL",
+            "help": "the server to ask, or `local` for the database on this host "
+            "(default: $PROA_SERVER, or that of `proa login`)",
         },
         "--keys": {
             "type": Path,
@@ -88,14 +97,6 @@ def output_directory(path: Path) -> None:
         raise UserError(f"cannot replace {path}: it is a link or a mount point", hint=hint)
 
 
-def show_database(args: argparse.Namespace) -> None:
-    """Print which database was changed: that of a workstation has no effect on a server."""
-    if not args.json:
-        sys.stdout.flush()
-        where = f"{args.db.absolute()} on {os.uname().nodename}"
-        print(f"Changed the database {where}.", file=sys.stderr)
-
-
 def passphrase(file: Path | None) -> bytes | None:
     """Return the first line of a passphrase file. Error messages never contain it."""
     if file is None:
@@ -126,6 +127,18 @@ def count(text: str) -> int:
     return int(text)
 
 
+def percent(text: str) -> float:
+    """Parse ``2%`` or ``0.5``, which are both percentages."""
+    if not re.fullmatch(r"[0-9]{1,3}(\.[0-9]{1,6})? ?%?", text) or float(text.rstrip("%")) > 100:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a percentage; write it like 2%")
+    return float(text.rstrip("%"))
+
+
+def show_json(value: object) -> None:
+    """Print records as JSON."""
+    print(json.dumps(value, indent=1, default=vars))
+
+
 def size(count: int) -> str:
     """Format a number of bytes, like ``812 B``, ``131 kB`` or ``42.7 MB``."""
     if count < 1000:
@@ -149,3 +162,31 @@ def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     with console.capture() as captured:
         console.print(grid)
     return "\n".join(line.rstrip() for line in captured.get().splitlines())
+
+
+def wrapped(text: str, indent: int = 0) -> str:
+    """Return untrusted text in lines that fit a terminal. All but the first are indented."""
+    if not sys.stdout.isatty():
+        return printable(text)
+    width = max(shutil.get_terminal_size().columns - indent, 30)
+    lines = textwrap.wrap(printable(text), width, break_long_words=False, break_on_hyphens=False)
+    return f"\n{' ' * indent}".join(lines)
+
+
+def facts(lines: Sequence[tuple[str, str]]) -> str:
+    """Return sentences, each after its label."""
+    width = max((len(label) for label, _ in lines), default=0) + 2
+    return "\n".join(f"{label:{width}}{wrapped(text, width)}" for label, text in lines)
+
+
+def relative(stamp: str) -> str:
+    """Return a time of the server like ``3 minutes ago``."""
+    return (
+        f"{words.duration((datetime.now(UTC) - datetime.fromisoformat(stamp)).total_seconds())} ago"
+    )
+
+
+def estimate(stamp: str) -> str:
+    """Return an expected time of the server, with how long it is until then."""
+    seconds = (datetime.fromisoformat(stamp) - datetime.now(UTC)).total_seconds()
+    return f"in about {words.duration(seconds)} ({stamp})" if seconds > 1 else "any moment now"

@@ -3,15 +3,10 @@
 from __future__ import annotations
 
 import argparse
-import json
-from contextlib import closing
-from dataclasses import asdict
-from datetime import UTC, datetime
 
-from proa.cli import options
-from proa.server import blocks, reboots
-from proa.server.store import Store
-from proa.wire.errors import UserError
+from proa.cli import options, target
+from proa.server.fleet import reboots
+from proa.wire.text import printable
 
 EPILOG = """\
 This is for machines that ask the update server before they reboot, with the FleetLock protocol:
@@ -26,15 +21,17 @@ examples:
   proa reboots resume web       let the group "web" start a version that has failed in it
 
 exit status:
-  0  success
-  2  invalid arguments
-  7  no such machine reboots, or there is no such group
-  9  the database cannot be used
+   0  success
+   2  invalid arguments
+   7  no such machine reboots, or there is no such group
+   9  the database cannot be used
+  15  the token is not accepted
+  16  the server cannot be reached
 """
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    options.add(parser, "--db", "--json")
+    target.add_options(parser, repo=False)
     actions = parser.add_subparsers(metavar="ACTION", dest="action")
     limit = actions.add_parser("limit", help="set how many machines of a group may reboot")
     limit.add_argument("group", help="the group, as in GROUP= on the machines")
@@ -44,36 +41,25 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     resume = actions.add_parser("resume", help="let a group start a version that has failed in it")
     resume.add_argument("group", help="the group, as in GROUP= on the machines")
     for action in (limit, unlock, resume):
-        options.add(action, "--db", "--json", inherited=True)
+        target.add_options(action, repo=False, inherited=True)
 
 
 def run(args: argparse.Namespace) -> int:
-    with closing(Store(args.db, create=args.action == "limit", reading=not args.action)) as store:
+    with target.connect(args, create=args.action == "limit", reading=not args.action) as server:
         if args.action == "limit":
-            if args.number < 0:
-                raise UserError("the limit cannot be negative", code=2)
-            reboots.set_limit(store, args.group, args.number)
-            document: object = {"group": args.group, "limit": args.number}
-            text = f"{args.number} machines of {args.group} may reboot at a time."
+            limit = server.call(reboots.set_limit, args.group, args.number)
+            server.changed(limit, f"{args.number} machines of {args.group} may reboot at a time.")
         elif args.action == "resume":
-            if store.channel_of(args.group) is None:
-                hint = "`proa group list` lists them."
-                raise UserError(
-                    f"there is no group {args.group}", hint=hint, code=reboots.UNKNOWN_EXIT
-                )
-            blocks.resume(store, args.group, datetime.now(UTC))
-            document = {"resumed": args.group}
             text = f"Earlier failures no longer block the machines of {args.group}."
+            server.changed(server.call(reboots.resume, args.group), text)
         elif args.action == "unlock":
-            document = [asdict(one) for one in reboots.unlock(store, args.machine)]
             text = f"Other machines no longer wait for {args.machine}."
+            server.changed(server.call(reboots.unlock, args.machine), text)
+        elif args.json:
+            options.show_json(server.call(reboots.list_reboots))
         else:
-            found = reboots.listed(store)
-            document = [asdict(one) for one in found]
-            rows = [(one.name, one.group, one.since) for one in found]
-            text = options.table(("MACHINE", "GROUP", "SINCE"), rows)
-            text = text if rows else "No machines are rebooting."
-    print(json.dumps(document, indent=1) if args.json else text)
-    if args.action:
-        options.show_database(args)
+            found = server.call(reboots.list_reboots)
+            rows = [(printable(one.name), one.group, one.since) for one in found]
+            table = options.table(("MACHINE", "GROUP", "SINCE"), rows)
+            print(table if rows else "No machines are rebooting.")
     return 0

@@ -4,29 +4,33 @@ from __future__ import annotations
 
 import argparse
 import logging
+import os
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 
-from proa.cli import options, progress
+from proa.cli import options, progress, target
 from proa.factory.signing import repository
 from proa.factory.signing.keys import KeysError
 from proa.factory.signing.signer import DEFAULT_LIFETIMES
 from proa.server import catalogue
 from proa.server import run as server
+from proa.server.fleet import webhook
+from proa.server.fleet.pace import Load
 from proa.wire.errors import UserError
 
 EPILOG = """\
 Point machines to the server with SERVER=URL/v1/update/ in /etc/proa/update.conf. They download
 releases from URL/repository/.
 
-The server prints "listening on http://HOST:PORT" when it is up, and logs update checks to stderr.
+The server prints "listening on http://HOST:PORT" when it is up, and logs what changes to stderr.
 Stop it with Ctrl-C or SIGTERM; open requests are completed first.
 
 examples:
   proa serve
   proa serve --listen 0.0.0.0:8080 --public-url https://updates.example.org
   proa serve --repo /srv/proa --db /var/lib/proa/server.db --online-keys /etc/proa/online
+  proa serve --db postgresql://proa@db.example.org/proa
 
 exit status:
    0  stopped by SIGINT or SIGTERM
@@ -56,12 +60,40 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         metavar="DIR",
         help="renew the repository's signatures with snapshot.pem and timestamp.pem in DIR",
     )
+    parser.add_argument(
+        "--webhook",
+        default=os.environ.get("PROA_WEBHOOK", ""),
+        metavar="URL",
+        help="send a message there when a rollout stops, pauses or needs an approval "
+        "(default: $PROA_WEBHOOK)",
+    )
+    parser.add_argument(
+        "--check-interval",
+        type=options.duration,
+        default="5m",
+        metavar="TIME",
+        help="how often machines check for updates, from 1s to 45m (default: %(default)s)",
+    )
+    parser.add_argument(
+        "--checks-per-second",
+        type=float,
+        default=800,
+        metavar="N",
+        help="lengthen that interval to stay below this load (default: %(default)s)",
+    )
 
 
 def run(args: argparse.Namespace) -> int:
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
+    logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs the URL of the webhook
+    logging.getLogger("alembic").setLevel(logging.WARNING)
     host, port = server.parse_listen(args.listen)
+    load = Load(int(args.check_interval.total_seconds()), args.checks_per_second)
+    if not (load.interval > 0 and load.checks_per_second >= 1):
+        raise UserError("--check-interval and --checks-per-second must be at least 1", code=2)
+    if args.webhook:
+        webhook.check_url(args.webhook)
     if args.online_keys and not args.online_keys.is_dir():
         raise KeysError(
             f"cannot read the online keys: {args.online_keys} is not a directory",
@@ -74,11 +106,13 @@ def run(args: argparse.Namespace) -> int:
         progress.warn(f"warning: {error.message}\n  {hint}")
     settings = server.Settings(
         repository=args.repo,
-        database=args.db,
+        database=target.database(args),
         host=host,
         port=port,
         public_url=args.public_url,
         refresh=refresher(args.repo, args.online_keys) if args.online_keys else None,
+        load=load,
+        webhook=args.webhook,
     )
     server.serve(settings, lambda url: print(f"listening on {url}", flush=True))
     return 0

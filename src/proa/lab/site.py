@@ -14,8 +14,10 @@ import time
 import urllib.error
 import urllib.request
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from proa import paths
 from proa.factory.progress import WARNING
@@ -23,6 +25,9 @@ from proa.lab import process
 from proa.lab.machines.machine import free_port, port_in_use
 from proa.lab.process import Process
 from proa.wire.errors import UserError
+
+if TYPE_CHECKING:
+    from proa.server.fleet.context import Fleet
 
 Report = Callable[[str], None]
 
@@ -61,6 +66,12 @@ class Site:
 
     def release(self, version: str) -> Path:
         return self.home / "releases" / version
+
+    def fleet(self, repository: Path | None = None) -> AbstractContextManager[Fleet]:
+        """Open the database of the update server, for its operations."""
+        from proa.server.fleet import context  # SQLAlchemy would slow down `proa ssh`
+
+        return context.opened(self.database, repository or self.repository)
 
     # --- commands ---
 
@@ -128,6 +139,10 @@ class Site:
             **os.environ,
             "PROA_HOME": str(self.home),
             "PROA_CACHE": str(self.cache),
+            # Test releases must never reach the server that the user is logged in to.
+            "PROA_SERVER": "local",
+            "PROA_DB": "",
+            "PROA_WEBHOOK": "",
             "PYTHONIOENCODING": "utf-8",
             # A relative PYTHONPATH would not work in the server's directory.
             "PYTHONPATH": str(paths.PACKAGE.parent),

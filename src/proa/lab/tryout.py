@@ -14,7 +14,6 @@ import shutil
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from datetime import UTC, datetime
 from typing import Any
 
 from proa import paths
@@ -26,7 +25,7 @@ from proa.lab.machines.qemu import Accelerator
 from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.site import Report, Site
 from proa.machine.system.errors import Code
-from proa.server import admin
+from proa.server.fleet import channels, inventory
 from proa.wire.errors import UserError
 from proa.wire.manifest import MANIFEST
 from proa.wire.version import parse
@@ -67,7 +66,8 @@ def run(
             remote, lambda shell: shell.run(_VERSION), what="answer by ssh", timeout=up.BOOT_TIMEOUT
         )
         # The server also remembers the failures of an earlier machine with this name.
-        used = [one.version or "" for one in admin.list_channels(home.database)]
+        with home.fleet() as fleet:
+            used = [one.version or "" for one in channels.list_channels(fleet)]
         version = next_version(running, [*used, *(one.version for one in listed(repository))])
         with step(f"Building {version}") as progress:
             up.build(home, version, release, progress.report, build_options)
@@ -80,8 +80,8 @@ def run(
                 *options.publish_options,
                 report=up.without_title(progress.report),
             )
-        now = datetime.now(UTC)
-        admin.set_channel(home.database, repository, channel, version, now, create=True, force=True)
+        with home.fleet(repository) as fleet:
+            channels.set_channel(fleet, channel, version, create=True, force=True)
         with step(f"Updating machine {name!r}") as progress:
             _update(guest, remote, channel, version, progress.report)
         with step("Waiting for the verdict") as progress:
@@ -181,9 +181,10 @@ def _wait(
     def look(shell: Shell) -> tuple[str, str, str] | None:
         nonlocal asked
         # SSH takes seconds of an emulated processor, so prefer what the machine has reported.
-        known = [m for m in admin.list_machines(home.database) if m.machine.group_name == group]
-        if last := max(known, key=lambda one: one.machine.last_seen, default=None):
-            running, outcome = last.machine.version, last.outcome
+        with home.fleet() as fleet:
+            known = inventory.list_machines(fleet, group=group).machines
+        if last := max(known, key=lambda one: one.last_seen, default=None):
+            running, outcome = last.version, last.verdict
             if outcome and outcome.version == version:
                 return outcome.verdict, outcome.sentence or _NOTHING_WORSE, running
             report(f"{version} is on trial" if running == version else f"starting {version}")

@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import fcntl
 import hashlib
+import json
 import os
 import shutil
 import time
@@ -27,7 +28,6 @@ from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.machines.shell import Shell
 from proa.lab.site import Site
-from proa.server import admin
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
@@ -149,7 +149,8 @@ def prepare_release(home: Site, step: Step, publish_options: Sequence[str] = ())
     with step(f"Building Proa {version}") as progress:
         build(home, version, release, progress.report, ("--recipe", str(recipe.DEFAULT)))
     # A channel that the owner has pointed to a release of their own stays as it is.
-    offered = {one.name: one.version for one in admin.list_channels(home.database)}.get(CHANNEL)
+    listed = json.loads(home.proa("channel", "list", "--json"))
+    offered = {one["name"]: one["version"] for one in listed}.get(CHANNEL)
     channel = CHANNEL if offered is None or offered in built_from(home) else None
     with step(f"Publishing {version}" + (f" to channel {channel}" if channel else "")) as progress:
         publish(home, version, channel, report=progress.report, options=publish_options)

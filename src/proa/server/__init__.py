@@ -1,6 +1,6 @@
 """The update server: it decides which release to offer to each machine, and when.
 
-``service`` answers Omaha requests. It uses ``policy`` (pure decisions), ``store`` (channels, groups
-and machines in SQLite) and ``catalogue`` (the published releases). ``app`` has the HTTP routes,
-``connection`` guards the connections, ``run`` starts the server, and ``admin`` is for commands.
+``run`` starts it. The routes in ``web`` call ``fleet`` and ``cluster``, which use ``store``.
+``operations`` lists what commands and the API can do, ``model`` has the records that all of them
+share, and ``catalogue`` reads the published releases.
 """

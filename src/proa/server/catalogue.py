@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from proa.wire import manifest
+from proa.wire import back, manifest
+from proa.wire.back import WayBack
 from proa.wire.errors import UserError
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, ManifestError
 
@@ -45,29 +46,30 @@ class Release:
 
 @dataclass(frozen=True)
 class Catalogue:
-    """The published releases by version, and the withdrawn versions."""
+    """The published releases by version, the withdrawn versions, and the signed ways back."""
 
     releases: Mapping[str, Release] = field(default_factory=dict)
     withdrawn: frozenset[str] = frozenset()
+    ways_back: Mapping[str, WayBack] = field(default_factory=dict)
 
 
 class Reader:
     """Caches the catalogue of ``repository`` until its ``timestamp.json`` changes."""
 
     def __init__(self, repository: Path) -> None:
-        self._repository = repository
+        self.repository = repository
         self._seen: tuple[int, int, int] | None = None
         self._catalogue = Catalogue()
 
     def read(self) -> Catalogue:
         """Return the current catalogue. It is empty before the first release is published."""
         try:
-            info = (self._repository / "metadata" / "timestamp.json").stat()
+            info = (self.repository / "metadata" / "timestamp.json").stat()
         except (FileNotFoundError, NotADirectoryError):
             return Catalogue()
         seen = (info.st_ino, info.st_mtime_ns, info.st_size)
         if seen != self._seen:
-            self._catalogue = load(self._repository)
+            self._catalogue = load(self.repository)
             self._seen = seen
         return self._catalogue
 
@@ -83,7 +85,8 @@ def load(repository: Path) -> Catalogue:
         targets = _signed(folder / f"{number}.targets.json")
         names = {path.partition("/")[0] for path in targets["targets"]}
         releases = {name: _release(repository, name, targets["targets"]) for name in names}
-        return Catalogue(releases, frozenset(targets.get("x-proa-withdrawn", {})))
+        withdrawn = frozenset(targets.get("x-proa-withdrawn", {}))
+        return Catalogue(releases, withdrawn, back.load(targets))
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         why = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else repr(error)
         raise UserError(

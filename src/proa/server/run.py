@@ -4,36 +4,34 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import logging
 import re
 import resource
 import signal
 import socket
 import threading
-from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
 import uvicorn
-from starlette.concurrency import run_in_threadpool
 
-from proa.server import app
+from proa.server import tasks
 from proa.server.catalogue import Reader
-from proa.server.connection import Connection, State
-from proa.server.store import URL, Store
+from proa.server.fleet.pace import Load
+from proa.server.store import settings as stored
+from proa.server.store.database import Location, Store
+from proa.server.web import app
+from proa.server.web.connection import Connection, State
+from proa.server.web.site import Site
 from proa.wire.errors import UserError
 
 LISTEN_EXIT = 10
 MAX_CONNECTIONS = 4096
 STALLED_SECONDS = 120
-_RETRY_SECONDS = 60
 _ANY = ("0.0.0.0", "::")  # noqa: S104 - only compared
-_log = logging.getLogger("proa.server")
 
-# Renews the repository's signatures if needed, and returns when to call it again. The caller passes
-# it in, because signing is part of the factory, which the server may not import.
-Refresh = Callable[[datetime], datetime]
+_Job = tuple[tasks.Task, str, float]
 
 
 @dataclass(frozen=True)
@@ -41,11 +39,14 @@ class Settings:
     """The server's paths and addresses. Port 0 picks a free port."""
 
     repository: Path
-    database: Path
+    database: Location
     host: str = "127.0.0.1"
     port: int = 8080
     public_url: str | None = None
-    refresh: Refresh | None = None
+    refresh: tasks.Refresh | None = None
+    load: Load = field(default_factory=Load)
+    webhook: str = field(default="", repr=False)
+    clock: Callable[[], datetime] = lambda: datetime.now(UTC)
 
 
 def parse_listen(text: str) -> tuple[str, int]:
@@ -75,15 +76,12 @@ def create(
         contextlib.closing(_listen(settings.host, settings.port)) as listener,
         contextlib.closing(Store(settings.database)) as store,
     ):
-        site = app.Site(
-            settings.repository,
-            store,
-            Reader(settings.repository),
-            settings.public_url.rstrip("/") if settings.public_url else None,
-        )
+        public_url = settings.public_url.rstrip("/") if settings.public_url else None
+        site = Site(store, Reader(settings.repository), settings.clock, public_url)
         url = _url(settings.host, listener)
         if site.public_url or settings.host not in _ANY:
-            store.save_setting(URL, site.public_url or url)
+            with store.write() as db:
+                stored.save(db, stored.URL, site.public_url or url)
         limit = _connection_limit()
         config = uvicorn.Config(
             app.create(site),
@@ -99,24 +97,35 @@ def create(
             backlog=max(128, limit // 4),
             ws="none",
         )
-        yield _Server(config, settings.refresh, lambda: ready(url)), listener
+        yield _Server(config, _tasks(site, settings), lambda: ready(url)), listener
+
+
+def _tasks(site: Site, settings: Settings) -> list[_Job]:
+    supervise = tasks.supervise(site, settings.load)
+    supervise()  # so that the first machines get the right pace
+    jobs = [(supervise, "supervise rollouts", 2.0)]
+    if settings.refresh:
+        refresh = tasks.keep_fresh(site, settings.refresh)
+        jobs.append((refresh, "renew the repository's signatures", 60))
+    if settings.webhook:
+        jobs.append((tasks.notify(site, settings.webhook), "send an alert", 5))
+    return jobs
 
 
 class _Server(uvicorn.Server):
     """Uvicorn with a callback when it is up, and exit status 0 after SIGINT and SIGTERM."""
 
     def __init__(
-        self, config: uvicorn.Config, refresh: Refresh | None, ready: Callable[[], None]
+        self, config: uvicorn.Config, jobs: Sequence[_Job], ready: Callable[[], None]
     ) -> None:
         super().__init__(config)
         self.server_state = State()
-        self._refresh, self._ready = refresh, ready
+        self._jobs, self._ready = jobs, ready
 
     async def startup(self, sockets: list[socket.socket] | None = None) -> None:
         await super().startup(sockets)
-        if self._refresh:
-            # The end of the event loop cancels the task.
-            self._refreshing = asyncio.create_task(_keep_fresh(self._refresh))
+        # The end of the event loop cancels them.
+        self._tasks = [asyncio.create_task(tasks.repeat(*job)) for job in self._jobs]
         self._ready()
 
     @contextlib.contextmanager
@@ -170,20 +179,3 @@ def _listen(host: str, port: int) -> socket.socket:
 def _url(host: str, listener: socket.socket) -> str:
     port = listener.getsockname()[1]
     return f"http://[{host}]:{port}" if ":" in host else f"http://{host}:{port}"
-
-
-async def _keep_fresh(refresh: Refresh) -> None:
-    """Renew the repository's signatures in time. Log a repeated failure only once."""
-    logged = ""
-    while True:
-        now = datetime.now(UTC)
-        try:
-            pause = (await run_in_threadpool(refresh, now) - now).total_seconds()
-            logged = ""
-        except (UserError, OSError) as error:
-            pause = _RETRY_SECONDS
-            if str(error) != logged:
-                logged = str(error)
-                _log.warning("cannot renew the repository's signatures: %s", logged)
-        # Check the clock often: timers do not advance while the host is suspended.
-        await asyncio.sleep(min(max(pause, 1), _RETRY_SECONDS))

@@ -93,6 +93,10 @@ def load_request(data: bytes) -> Request:
     request = Request(**_texts(document, Request), number=number, members=tuple(members))
     if not NAME.fullmatch(request.name):
         raise JoinError("name is not a hostname")
+    if not (request.machine_id.isprintable() and len(request.machine_id) <= 128):
+        raise JoinError("machine_id is not an ID")
+    if not request.public_key.isascii() or "\0" in request.public_key:
+        raise JoinError("public_key is not in PEM format")
     _check_address(request.address, "address")
     return request
 

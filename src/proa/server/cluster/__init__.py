@@ -1,2 +1,2 @@
-"""Clusters: ``registry`` stores them, ``joining`` lets machines join, ``authority`` signs
-certificates, and ``admin`` is for commands."""
+"""Clusters: ``joining`` lets machines join, ``authority`` signs their certificates, and ``admin``
+has the operations of commands and the API."""

@@ -1,56 +1,70 @@
-"""Create clusters and join tokens, and list them. Safe to use while the server runs."""
+"""Operations on clusters and their join tokens."""
 
 from __future__ import annotations
 
-import contextlib
 import secrets
-from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
-from pathlib import Path
+from datetime import timedelta
 
-from proa.server.admin import UNKNOWN_EXIT
-from proa.server.cluster import authority, registry
-from proa.server.cluster.registry import Cluster, Machine, Token
-from proa.server.store import URL, Store, stamp
+from sqlalchemy import Connection
+
+from proa.server.cluster import authority
+from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet
+from proa.server.model import stamp
+from proa.server.store import clusters, settings
+from proa.server.store.clusters import Cluster, ClusterMachine, JoinToken
 from proa.wire import join
 from proa.wire.errors import UserError
+from proa.wire.text import printable
 
 EXISTS_EXIT = 13
+_WEEK = 7 * 86400
 
 
 @dataclass(frozen=True)
 class Invitation:
-    """A token with the URL that machines join with."""
+    """The ID of a token, and the URL that machines `join` with. The URL has the secret."""
 
-    token: Token
-    url: str
+    cluster: str
+    token: str
+    expires_at: str
+    join: str
 
 
 @dataclass(frozen=True)
-class Report:
+class ListedJoinToken:
+    """A join token without its secret."""
+
+    id: str
+    cluster: str
+    uses_left: int | None
+    expires_at: str
+    revoked: bool
+
+
+@dataclass(frozen=True)
+class ListedCluster:
     """A cluster with its machines and tokens."""
 
-    cluster: Cluster
-    machines: Sequence[Machine]
-    tokens: Sequence[Token]
+    name: str
+    size: int
+    machines: list[ClusterMachine]
+    tokens: list[ListedJoinToken]
 
 
-def create(
-    database: Path,
+def create_cluster(
+    fleet: Fleet,
     name: str,
-    size: int,
-    now: datetime,
+    size: int = 3,
     *,
-    valid: timedelta,
+    valid_seconds: int = _WEEK,
     uses: int | None = None,
     url: str | None = None,
 ) -> Invitation:
-    """Create a cluster whose first ``size`` machines become its members, and a join token."""
+    """Create a cluster whose first `size` machines become its members, and a join token."""
     if not join.NAME.fullmatch(name):
-        raise UserError(
-            f"{name!r} is not a valid cluster name", hint="Use letters, digits and dashes."
-        )
+        hint = "Use letters, digits and dashes."
+        raise UserError(f"{name!r} is not a valid cluster name", hint=hint)
     if size == 2:
         raise UserError(
             "two members are less reliable than one: if either fails, the cluster stops",
@@ -61,109 +75,112 @@ def create(
             f"a cluster cannot have {size} members",
             hint="Use --size 3, or 5 if two may fail. Any number of other machines can join.",
         )
-    with _open(database) as store, store.transaction():
-        if any(cluster.name == name for cluster in registry.clusters(store)):
+    with fleet.store.write() as db:
+        if any(cluster.name == name for cluster in clusters.clusters(db)):
             raise UserError(
                 f"there is already a cluster {name}",
                 hint=f"Choose another name, or run `proa cluster token {name}`.",
                 code=EXISTS_EXIT,
             )
-        registry.save_cluster(store, Cluster(name, size, authority.create(name, now)), now)
-        return _invite(store, name, now, valid, uses, url)
+        clusters.save_cluster(db, Cluster(name, size, authority.create(name, fleet.now)), fleet.now)
+        fleet.log(db, "cluster", name, "created")
+        return _invite(db, fleet, name, valid_seconds, uses, url)
 
 
 def invite(
-    database: Path,
-    name: str,
-    now: datetime,
+    fleet: Fleet,
+    cluster: str,
     *,
-    valid: timedelta,
+    valid_seconds: int = _WEEK,
     uses: int | None = None,
     url: str | None = None,
 ) -> Invitation:
     """Create another join token for a cluster."""
-    with _open(database) as store, store.transaction():
-        _check_exists(store, name)
-        return _invite(store, name, now, valid, uses, url)
+    with fleet.store.write() as db:
+        _check_exists(db, cluster)
+        return _invite(db, fleet, cluster, valid_seconds, uses, url)
 
 
-def revoke(database: Path, token_id: str) -> Token:
+def revoke_join_token(fleet: Fleet, token: str) -> ListedJoinToken:
     """Revoke a join token. Machines that have joined with it are not affected."""
-    with _open(database) as store, store.transaction():
-        for token in registry.tokens(store):
-            if token.id == token_id:
-                revoked = replace(token, revoked=True)
-                registry.save_token(store, revoked)
-                return revoked
-    raise UserError(
-        f"there is no join token {token_id}",
-        hint="`proa cluster list` shows all tokens.",
-        code=UNKNOWN_EXIT,
-    )
+    with fleet.store.write() as db:
+        for one in clusters.tokens(db):
+            if one.id == token:
+                clusters.save_token(db, replace(one, revoked=True))
+                fleet.log(db, "cluster", one.cluster, f"join token {one.id} was revoked")
+                return _listed(replace(one, revoked=True))
+    hint = "`proa cluster list` shows all tokens."
+    raise UserError(f"there is no join token {printable(token)}", hint=hint, code=UNKNOWN_EXIT)
 
 
-def expel(database: Path, cluster: str, name: str) -> None:
+def expel(fleet: Fleet, cluster: str, machine: str) -> None:
     """Renew the certificate of a machine no more. It expires within seven days."""
-    with _open(database) as store, store.transaction():
-        _check_exists(store, cluster)
-        for machine in registry.machines(store, cluster):
-            if machine.name == name:
-                registry.save_machine(store, replace(machine, expelled=True))
+    with fleet.store.write() as db:
+        _check_exists(db, cluster)
+        for one in clusters.machines(db, cluster):
+            if one.name == machine:
+                clusters.save_machine(db, replace(one, expelled=True))
+                fleet.log(db, "cluster", cluster, f"{machine} was expelled")
                 return
     raise UserError(
-        f"there is no machine {name} in cluster {cluster}",
+        f"there is no machine {printable(machine)} in cluster {cluster}",
         hint="`proa cluster list` shows all machines.",
         code=UNKNOWN_EXIT,
     )
 
 
-def delete(database: Path, name: str) -> None:
+def delete_cluster(fleet: Fleet, cluster: str) -> None:
     """Delete a cluster. Its machines keep working until their certificates expire."""
-    with _open(database) as store, store.transaction():
-        _check_exists(store, name)
-        registry.delete_cluster(store, name)
+    with fleet.store.write() as db:
+        _check_exists(db, cluster)
+        clusters.delete_cluster(db, cluster)
+        fleet.log(db, "cluster", cluster, "deleted")
 
 
-def reports(database: Path) -> list[Report]:
-    """Return all clusters."""
-    with contextlib.closing(Store(database, reading=True)) as store:
-        tokens = registry.tokens(store)
+def list_clusters(fleet: Fleet) -> list[ListedCluster]:
+    """List all clusters."""
+    with fleet.store.read() as db:
+        tokens = [_listed(token) for token in clusters.tokens(db)]
         return [
-            Report(
-                cluster,
-                registry.machines(store, cluster.name),
+            ListedCluster(
+                cluster.name,
+                cluster.size,
+                clusters.machines(db, cluster.name),
                 [token for token in tokens if token.cluster == cluster.name],
             )
-            for cluster in registry.clusters(store)
+            for cluster in clusters.clusters(db)
         ]
 
 
-@contextlib.contextmanager
-def _open(database: Path) -> Iterator[Store]:
-    with contextlib.closing(Store(database)) as store:
-        yield store
+def _listed(token: JoinToken) -> ListedJoinToken:
+    return ListedJoinToken(
+        token.id, token.cluster, token.uses_left, token.expires_at, token.revoked
+    )
 
 
-def _check_exists(store: Store, name: str) -> None:
-    names = [cluster.name for cluster in registry.clusters(store)]
+def _check_exists(db: Connection, name: str) -> None:
+    names = [cluster.name for cluster in clusters.clusters(db)]
     if name not in names:
         raise UserError(
-            f"there is no cluster {name}",
+            f"there is no cluster {printable(name)}",
             hint=f"Clusters: {', '.join(names) or 'none'}.",
             code=UNKNOWN_EXIT,
         )
 
 
 def _invite(
-    store: Store, name: str, now: datetime, valid: timedelta, uses: int | None, url: str | None
+    db: Connection, fleet: Fleet, name: str, seconds: int, uses: int | None, url: str | None
 ) -> Invitation:
-    base = url or store.setting(URL)
+    if not (0 <= seconds <= 10**11 and 0 <= (uses or 0) <= 10**9):
+        raise UserError("the lifetime or the uses of the token are out of range", code=USAGE_EXIT)
+    base = url or settings.get(db, settings.URL)
     if base is None:
         raise UserError(
             "the URL at which machines reach the update server is unknown",
             hint="Pass it with --url, or start `proa serve` with --public-url.",
         )
-    secret = secrets.token_urlsafe(16)
-    token = Token(secrets.token_hex(4), name, secret, uses, stamp(now + valid))
-    registry.save_token(store, token)
-    return Invitation(token, f"{base.rstrip('/')}/join/{token.id}#{secret}")
+    secret, ends = secrets.token_urlsafe(16), stamp(fleet.now + timedelta(seconds=seconds))
+    token = JoinToken(secrets.token_hex(4), name, secret, uses, ends)
+    clusters.save_token(db, token)
+    fleet.log(db, "cluster", name, f"join token {token.id} was created")
+    return Invitation(name, token.id, ends, f"{base.rstrip('/')}/join/{token.id}#{secret}")

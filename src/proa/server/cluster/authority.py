@@ -5,7 +5,6 @@ Each cluster has its own. Its certificates are for the members and clients of et
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from ipaddress import ip_address
 
@@ -14,6 +13,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
+
+from proa.server.model import Authority
 
 # Machines renew their certificate every day, so a cluster survives six days without this server.
 LIFETIME = timedelta(days=7)
@@ -25,14 +26,6 @@ _USES = (
     *("digital_signature", "content_commitment", "key_encipherment", "data_encipherment"),
     *("key_agreement", "key_cert_sign", "crl_sign", "encipher_only", "decipher_only"),
 )
-
-
-@dataclass(frozen=True)
-class Authority:
-    """A certificate and its private key, in PEM format."""
-
-    certificate: str
-    key: str = field(repr=False)
 
 
 def create(cluster: str, now: datetime) -> Authority:

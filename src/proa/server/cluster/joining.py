@@ -7,9 +7,13 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from datetime import datetime, timedelta
 
-from proa.server.cluster import authority, registry
-from proa.server.cluster.registry import Cluster, Machine, Token
-from proa.server.store import Store, stamp
+from sqlalchemy import Connection
+
+from proa.server.cluster import authority
+from proa.server.model import stamp
+from proa.server.store import clusters
+from proa.server.store.clusters import Cluster, ClusterMachine, JoinToken
+from proa.server.store.database import Store
 from proa.wire import join
 from proa.wire.join import Answer, JoinError, Request
 
@@ -30,8 +34,8 @@ def answer(
 ) -> tuple[bytes, str]:
     """Return the answer to a machine's request and its signature, or raise :class:`Refused`."""
     signature = headers.get(join.SIGNATURE, "")
-    with store.transaction():
-        token = next((token for token in registry.tokens(store) if token.id == token_id), None)
+    with store.write() as db:
+        token = next((token for token in clusters.tokens(db) if token.id == token_id), None)
         if token is None:
             raise Refused(404, "unknown join token")
         if not join.is_signed(signature, token.secret, body):
@@ -42,14 +46,14 @@ def answer(
             raise Refused(400, str(error)) from None
         if not authority.is_signed(request.public_key, headers.get(join.KEY_SIGNATURE, ""), body):
             raise Refused(400, "the signature of the machine's key is wrong")
-        content = join.dump(_join(store, token, request, now))
+        content = join.dump(_join(db, token, request, now))
     return content, join.sign(token.secret, signature.encode(), content)
 
 
-def _join(store: Store, token: Token, request: Request, now: datetime) -> Answer:
-    (cluster,) = (one for one in registry.clusters(store) if one.name == token.cluster)
-    machine = _register(store, cluster, token, request, now)
-    members, missing = _members(store, cluster, request, now)
+def _join(db: Connection, token: JoinToken, request: Request, now: datetime) -> Answer:
+    (cluster,) = (one for one in clusters.clusters(db) if one.name == token.cluster)
+    machine = _register(db, cluster, token, request, now)
+    members, missing = _members(db, cluster, request, now)
     certificate = authority.issue(
         cluster.authority, request.public_key, machine.name, machine.address, now
     )
@@ -66,13 +70,13 @@ def _join(store: Store, token: Token, request: Request, now: datetime) -> Answer
 
 
 def _register(
-    store: Store, cluster: Cluster, token: Token, request: Request, now: datetime
-) -> Machine:
+    db: Connection, cluster: Cluster, token: JoinToken, request: Request, now: datetime
+) -> ClusterMachine:
     """Return the machine with this key, with its current address. Add it if it is new."""
-    known = registry.machines(store, cluster.name)
+    known = clusters.machines(db, cluster.name)
     machine = next((one for one in known if one.public_key == request.public_key), None)
     if machine is None:
-        _use(store, token, now)
+        _use(db, token, now)
         machine = _new_machine(cluster, request, known, now)
     elif machine.expelled:
         raise Refused(423, "this machine was expelled")
@@ -81,23 +85,23 @@ def _register(
     machine = replace(
         machine, address=request.address, requests=request.number, last_seen=stamp(now)
     )
-    registry.save_machine(store, machine)
+    clusters.save_machine(db, machine)
     return machine
 
 
 def _members(
-    store: Store, cluster: Cluster, request: Request, now: datetime
-) -> tuple[Sequence[Machine], int]:
+    db: Connection, cluster: Cluster, request: Request, now: datetime
+) -> tuple[Sequence[ClusterMachine], int]:
     """Return the members of the cluster, or how many machines are missing to form it."""
-    machines = registry.machines(store, cluster.name)
+    machines = clusters.machines(db, cluster.name)
     if request.members and not cluster.formed:  # this database is older than the cluster
         cluster = replace(cluster, formed=True)
-        registry.save_cluster(store, cluster, now)
+        clusters.save_cluster(db, cluster, now)
     if cluster.formed:
         if request.members:
             machines = [replace(one, member=one.name in request.members) for one in machines]
             for one in machines:
-                registry.save_machine(store, one)
+                clusters.save_machine(db, one)
         members = [one for one in machines if one.member]
         return members, 0 if members else 1
     present = [one for one in machines if one.last_seen >= stamp(now - PRESENT)]
@@ -105,12 +109,12 @@ def _members(
         return (), cluster.size - len(present)
     members = [replace(one, member=True) for one in present[: cluster.size]]
     for one in members:
-        registry.save_machine(store, one)
-    registry.save_cluster(store, replace(cluster, formed=True), now)
+        clusters.save_machine(db, one)
+    clusters.save_cluster(db, replace(cluster, formed=True), now)
     return members, 0
 
 
-def _use(store: Store, token: Token, now: datetime) -> None:
+def _use(db: Connection, token: JoinToken, now: datetime) -> None:
     """Count a use of the token, or raise :class:`Refused`."""
     if token.revoked or token.expires_at < stamp(now):
         state = "was revoked" if token.revoked else "has expired"
@@ -118,16 +122,16 @@ def _use(store: Store, token: Token, now: datetime) -> None:
     if token.uses_left is not None:
         if token.uses_left < 1:
             raise Refused(409, "the join token has no uses left")
-        registry.save_token(store, replace(token, uses_left=token.uses_left - 1))
+        clusters.save_token(db, replace(token, uses_left=token.uses_left - 1))
 
 
 def _new_machine(
-    cluster: Cluster, request: Request, known: Sequence[Machine], now: datetime
-) -> Machine:
+    cluster: Cluster, request: Request, known: Sequence[ClusterMachine], now: datetime
+) -> ClusterMachine:
     name = request.name
     if any(one.name == name for one in known):
         name = f"{name[:50]}-{hashlib.sha256(request.public_key.encode()).hexdigest()[:6]}"
-    return Machine(
+    return ClusterMachine(
         cluster=cluster.name,
         name=name,
         machine_id=request.machine_id,

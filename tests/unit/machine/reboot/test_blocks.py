@@ -1,32 +1,33 @@
 """A cluster and the update server block a version by the same rules."""
 
 import json
-from datetime import UTC, datetime
 
 import pytest
 
 from proa.machine.cluster.etcd import Entry
 from proa.machine.reboot import blocks, turns
 from proa.machine.update.state import Outcome
-from proa.server import admin, service
-from proa.server import blocks as server_blocks
-from proa.server.catalogue import Catalogue
-from proa.server.store import Store
+from proa.server.fleet import blocks as server_blocks
+from proa.server.fleet import machines, reboots
 from proa.wire import omaha
 from proa.wire.errors import UserError
+from support import fleet
 
-NOW = datetime(2027, 1, 1, tzinfo=UTC)
 VERDICTS = {"+": "good", "-": "bad", "?": "inconclusive"}
 
 
 @pytest.fixture
-def store(tmp_path):
-    opened = Store(tmp_path / "server.db")
-    yield opened
-    opened.close()
+def server(small_repository, in_memory):
+    with fleet.opened(in_memory / "server.db", small_repository) as opened:
+        yield opened
 
 
-def tell_server(store, word, alias=""):
+def reason(server, *arguments):
+    with server.store.read() as db:
+        return server_blocks.reason(db, *arguments)
+
+
+def tell_server(server, word, alias=""):
     """Report a verdict such as "a?2": the second attempt of machine a was inconclusive."""
     result, code = {"+": (2, None), "-": (0, 44), "?": (9, 40)}[word[1]]
     event = omaha.Event(3, result, code, "1.0.0", word, "1.1.0" if code else None)
@@ -34,7 +35,7 @@ def tell_server(store, word, alias=""):
     app = omaha.AppRequest(
         omaha.DEFAULT_APP_ID, version, "stable", "", word[0], alias, events=(event,)
     )
-    service.answer(omaha.Request((app,)), store, Catalogue(), base="", ip="", now=NOW)
+    server.ask(app)
 
 
 def changed(entries, changes):
@@ -66,15 +67,15 @@ def tell_cluster(entries, word):
         ("a?1 b?1 a-", "bc"),
     ],
 )
-def test_which_machines_wait_after_these_verdicts(store, history, waiting):
+def test_which_machines_wait_after_these_verdicts(server, history, waiting):
     entries = {}
     for word in history.split():
-        tell_server(store, word)
+        tell_server(server, word)
         entries = tell_cluster(entries, word)
     assert "".join(m for m in "abc" if turns.failure(entries, "stable", "1.1.0", m)) == waiting
-    assert "".join(m for m in "abc" if server_blocks.reason(store, "stable", "1.1.0", m)) == waiting
-    assert not server_blocks.reason(store, "stable", "1.2.0")
-    assert not server_blocks.reason(store, "beta", "1.1.0")
+    assert "".join(m for m in "abc" if reason(server, "stable", "1.1.0", m)) == waiting
+    assert not reason(server, "stable", "1.2.0")
+    assert not reason(server, "beta", "1.1.0")
 
 
 def test_a_failure_is_not_shown_while_a_newer_version_is_offered():
@@ -85,25 +86,34 @@ def test_a_failure_is_not_shown_while_a_newer_version_is_offered():
     assert "`proactl reboot resume --group stable`" in turns.notices(entries)[0]
 
 
-def test_commands_end_a_block_and_later_failures_count_again(store, tmp_path):
-    tell_server(store, "a-")
-    assert "`proa reboots resume stable`" in server_blocks.reason(store, "stable", "1.1.0")
-    server_blocks.resume(store, "stable", NOW)
-    assert not server_blocks.reason(store, "stable", "1.1.0")
-    admin.remove_machines(tmp_path / "server.db", ["a"], NOW)
-    tell_server(store, "b-")
-    assert server_blocks.reason(store, "stable", "1.1.0")
-    admin.remove_machines(tmp_path / "server.db", ["b"], NOW)
-    assert not server_blocks.reason(store, "stable", "1.1.0")
-    assert store.machines() == []
+def test_commands_end_a_block_and_later_failures_count_again(server):
+    tell_server(server, "a-")
+    assert "`proa reboots resume stable`" in reason(server, "stable", "1.1.0")
+    reboots.resume(server.fleet, "stable")
+    assert not reason(server, "stable", "1.1.0")
+    machines.remove_machines(server.fleet, ["a"])
+    tell_server(server, "b-")
+    assert reason(server, "stable", "1.1.0")
+    machines.remove_machines(server.fleet, ["b"])
+    assert not reason(server, "stable", "1.1.0")
+    assert server.listed() == []
 
 
 @pytest.mark.parametrize(
     ("names", "message"), [(["web"], "2 machines have"), (["a", "z"], "no machine z")]
 )
-def test_no_machine_is_removed_if_a_name_is_unclear(store, tmp_path, names, message):
-    tell_server(store, "a-", "web")
-    tell_server(store, "b+", "web")
+def test_no_machine_is_removed_if_a_name_is_unclear(server, names, message):
+    tell_server(server, "a-", "web")
+    tell_server(server, "b+", "web")
     with pytest.raises(UserError, match=message):
-        admin.remove_machines(tmp_path / "server.db", names, NOW)
-    assert len(store.machines()) == 2
+        machines.remove_machines(server.fleet, names)
+    assert len(server.listed()) == 2
+
+
+def test_invented_machines_cannot_block_a_group_with_approved_ones(server):
+    tell_server(server, "a+")
+    machines.approve_all(server.fleet)
+    tell_server(server, "b-")
+    assert not reason(server, "stable", "1.1.0")
+    tell_server(server, "a-")
+    assert "has failed on a" in reason(server, "stable", "1.1.0")

@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Callable, Iterator
-from contextlib import closing
+from collections.abc import Callable
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -19,7 +18,7 @@ from cryptography.x509.verification import Store as Trusted
 from proa.server.cluster import admin, joining
 from proa.server.cluster.admin import Invitation
 from proa.server.cluster.joining import Refused
-from proa.server.store import Store
+from proa.server.fleet.context import Fleet
 from proa.wire import join
 from proa.wire.errors import UserError
 from proa.wire.join import Answer, Request
@@ -38,55 +37,52 @@ def public(key: ec.EllipticCurvePrivateKey) -> str:
 
 
 @pytest.fixture
-def database(tmp_path: Path) -> Path:
-    return tmp_path / "server.db"
+def fleet(update_server) -> Fleet:
+    return update_server.fleet
 
 
 @pytest.fixture
-def ask(database: Path) -> Iterator[Callable[..., Answer]]:
+def ask(fleet: Fleet) -> Callable[..., Answer]:
     """Return a function that lets machine ``number`` ask."""
-    with closing(Store(database)) as store:
-        numbers = itertools.count(1)
+    numbers = itertools.count(1)
 
-        def ask(
-            invitation: Invitation, machine: int, now: datetime = NOW, **changes: Any
-        ) -> Answer:
-            values = {
-                "name": f"web-{machine}",
-                "address": f"10.0.0.{machine}",
-                "machine_id": "m",
-                "public_key": public(KEYS[machine]),
-                "number": next(numbers),
-            }
-            body = join.dump(Request(**{**values, **changes}))
-            secret = invitation.url.partition("#")[2]
-            signature = join.sign(secret, body)
-            by_key = KEYS[machine].sign(body, ec.ECDSA(hashes.SHA256())).hex()
-            headers = {join.SIGNATURE: signature, join.KEY_SIGNATURE: by_key}
-            content, signed = joining.answer(store, invitation.token.id, body, headers, now)
-            assert join.is_signed(signed, secret, signature.encode(), content)
-            return join.load_answer(content)
+    def ask(invitation: Invitation, machine: int, now: datetime = NOW, **changes: Any) -> Answer:
+        values = {
+            "name": f"web-{machine}",
+            "address": f"10.0.0.{machine}",
+            "machine_id": "m",
+            "public_key": public(KEYS[machine]),
+            "number": next(numbers),
+        }
+        body = join.dump(Request(**{**values, **changes}))
+        secret = invitation.join.partition("#")[2]
+        signature = join.sign(secret, body)
+        by_key = KEYS[machine].sign(body, ec.ECDSA(hashes.SHA256())).hex()
+        headers = {join.SIGNATURE: signature, join.KEY_SIGNATURE: by_key}
+        content, signed = joining.answer(fleet.store, invitation.token, body, headers, now)
+        assert join.is_signed(signed, secret, signature.encode(), content)
+        return join.load_answer(content)
 
-        yield ask
+    return ask
 
 
-def invite(database: Path, size: int = 3, uses: int | None = None) -> Invitation:
-    return admin.create(database, "web", size, NOW, valid=DAY, uses=uses, url=URL)
+def invite(fleet: Fleet, size: int = 3, uses: int | None = None) -> Invitation:
+    return admin.create_cluster(fleet, "web", size, valid_seconds=86400, uses=uses, url=URL)
 
 
 def test_the_first_machines_form_the_cluster_together(
-    database: Path, ask: Callable[..., Answer]
+    fleet: Fleet, ask: Callable[..., Answer]
 ) -> None:
-    invitation = invite(database)
+    invitation = invite(fleet)
     assert [ask(invitation, number).missing for number in (1, 2)] == [2, 1]
     complete = {"web-1": "10.0.0.1", "web-2": "10.0.0.2", "web-3": "10.0.0.3"}
     assert [dict(ask(invitation, number).members) for number in (3, 1, 2, 4)] == [complete] * 4
 
 
 def test_a_machine_that_disappears_meanwhile_does_not_count(
-    database: Path, ask: Callable[..., Answer]
+    fleet: Fleet, ask: Callable[..., Answer]
 ) -> None:
-    invitation = invite(database)
+    invitation = invite(fleet)
     ask(invitation, 1)
     later = NOW + timedelta(minutes=5)
     assert [ask(invitation, number, later).missing for number in (2, 3)] == [2, 1]
@@ -94,16 +90,16 @@ def test_a_machine_that_disappears_meanwhile_does_not_count(
 
 
 def test_two_machines_with_one_hostname_get_different_names(
-    database: Path, ask: Callable[..., Answer]
+    fleet: Fleet, ask: Callable[..., Answer]
 ) -> None:
-    invitation = invite(database)
+    invitation = invite(fleet)
     names = {ask(invitation, number, name="localhost").name for number in (1, 2, 1)}
     assert len(names) == 2
     assert all(join.NAME.fullmatch(name) for name in names)
 
 
-def test_machines_learn_about_new_members(database: Path, ask: Callable[..., Answer]) -> None:
-    invitation = invite(database, size=1)
+def test_machines_learn_about_new_members(fleet: Fleet, ask: Callable[..., Answer]) -> None:
+    invitation = invite(fleet, size=1)
     ask(invitation, 1)
     ask(invitation, 2)
     assert set(ask(invitation, 2, members=("web-1", "web-2")).members) == {"web-1", "web-2"}
@@ -111,9 +107,9 @@ def test_machines_learn_about_new_members(database: Path, ask: Callable[..., Ans
 
 
 def test_the_certificate_is_valid_for_this_machine_only(
-    database: Path, ask: Callable[..., Answer]
+    fleet: Fleet, ask: Callable[..., Answer]
 ) -> None:
-    answer = ask(invite(database, size=1), 1)
+    answer = ask(invite(fleet, size=1), 1)
     authority = x509.load_pem_x509_certificate(answer.authority.encode())
     certificate = x509.load_pem_x509_certificate(answer.certificate.encode())
     early = PolicyBuilder().store(Trusted([authority])).time(NOW - DAY)  # its clock is wrong
@@ -133,13 +129,13 @@ def test_the_certificate_is_valid_for_this_machine_only(
     ("problem", "status"), [("expired", 410), ("revoked", 410), ("used up", 409)]
 )
 def test_a_token_lets_no_new_machines_join_but_renews_certificates(
-    database: Path, ask: Callable[..., Answer], problem: str, status: int
+    fleet: Fleet, ask: Callable[..., Answer], problem: str, status: int
 ) -> None:
-    invitation = invite(database, size=1, uses=1 if problem == "used up" else None)
+    invitation = invite(fleet, size=1, uses=1 if problem == "used up" else None)
     first = ask(invitation, 1)
     now = NOW + 30 * DAY if problem == "expired" else NOW
     if problem == "revoked":
-        admin.revoke(database, invitation.token.id)
+        admin.revoke_join_token(fleet, invitation.token)
     with pytest.raises(Refused) as caught:
         ask(invitation, 2, now)
     assert caught.value.status == status
@@ -148,73 +144,64 @@ def test_a_token_lets_no_new_machines_join_but_renews_certificates(
 
 
 def test_an_expelled_machine_gets_no_new_certificate(
-    database: Path, ask: Callable[..., Answer]
+    fleet: Fleet, ask: Callable[..., Answer]
 ) -> None:
-    invitation = invite(database, size=1)
+    invitation = invite(fleet, size=1)
     ask(invitation, 1)
-    admin.expel(database, "web", "web-1")
+    admin.expel(fleet, "web", "web-1")
     with pytest.raises(Refused, match="expelled"):
         ask(invitation, 1)
     assert ask(invitation, 2).name == "web-2"
 
 
 def test_a_machine_must_have_the_key_that_it_names(
-    database: Path, ask: Callable[..., Answer]
+    fleet: Fleet, ask: Callable[..., Answer]
 ) -> None:
     with pytest.raises(Refused, match="signature of the machine's key"):
-        ask(invite(database), 1, public_key=public(KEYS[2]))
+        ask(invite(fleet), 1, public_key=public(KEYS[2]))
 
 
-def test_a_recorded_request_cannot_be_sent_again(
-    database: Path, ask: Callable[..., Answer]
-) -> None:
-    invitation = invite(database)
+def test_a_recorded_request_cannot_be_sent_again(fleet: Fleet, ask: Callable[..., Answer]) -> None:
+    invitation = invite(fleet)
     ask(invitation, 1, number=7)
     with pytest.raises(Refused, match="sent before"):
         ask(invitation, 1, number=7)
 
 
 @pytest.mark.parametrize("address", ["", "web-1", "10.0.0.1\nETCD_X=1", "fe80::1%\nETCD_X=1"])
-def test_an_address_is_nothing_else(
-    database: Path, ask: Callable[..., Answer], address: str
-) -> None:
+def test_an_address_is_nothing_else(fleet: Fleet, ask: Callable[..., Answer], address: str) -> None:
     with pytest.raises(Refused, match="address is not an IP address"):
-        ask(invite(database), 1, address=address)
+        ask(invite(fleet), 1, address=address)
 
 
 def test_a_cluster_can_be_deleted_and_created_again(
-    database: Path, ask: Callable[..., Answer]
+    fleet: Fleet, ask: Callable[..., Answer]
 ) -> None:
-    invitation = invite(database, size=1)
+    invitation = invite(fleet, size=1)
     ask(invitation, 1)
-    admin.delete(database, "web")
+    admin.delete_cluster(fleet, "web")
     with pytest.raises(Refused, match="unknown join token"):
         ask(invitation, 1)
-    assert set(ask(invite(database, size=1), 2).members) == {"web-2"}
+    assert set(ask(invite(fleet, size=1), 2).members) == {"web-2"}
 
 
-def test_a_request_needs_the_secret(database: Path, ask: Callable[..., Answer]) -> None:
-    invitation = invite(database)
-    guessed = Invitation(invitation.token, invitation.url + "x")
+def test_a_request_needs_the_secret(fleet: Fleet, ask: Callable[..., Answer]) -> None:
+    invitation = invite(fleet)
+    guessed = replace(invitation, join=invitation.join + "x")
     with pytest.raises(Refused) as caught:
         ask(guessed, 1)
     assert caught.value.status == 403
 
 
 @pytest.mark.parametrize("size", [0, 2, 10])
-def test_some_sizes_are_rejected_with_advice(database: Path, size: int) -> None:
+def test_some_sizes_are_rejected_with_advice(fleet: Fleet, size: int) -> None:
     with pytest.raises(UserError) as caught:
-        invite(database, size)
+        invite(fleet, size)
     assert caught.value.hint and "--size 3" in caught.value.hint
 
 
-def test_only_the_owner_can_read_the_database(database: Path) -> None:
-    invite(database)
-    assert {path.stat().st_mode & 0o777 for path in database.parent.glob("server.db*")} == {0o600}
-
-
-def test_a_server_with_an_old_database_learns_that_the_cluster_exists(database, ask) -> None:
-    invitation = invite(database)
+def test_a_server_with_an_old_database_learns_that_the_cluster_exists(fleet, ask) -> None:
+    invitation = invite(fleet)
     assert set(ask(invitation, 1, members=("web-1", "web-2", "web-3")).members) == {"web-1"}
     for newcomer in (0, 4):  # they must not form a second cluster
         assert set(ask(invitation, newcomer).members) == {"web-1"}

@@ -8,11 +8,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proa.server import policy
 from proa.server.catalogue import Catalogue, Release
-from proa.server.policy import Channel, Decision, Progress, Status
+from proa.server.fleet import policy
+from proa.server.fleet import progress as reports
+from proa.server.fleet.policy import Decision
+from proa.server.fleet.progress import Progress
+from proa.server.model import Channel, Machine, Status
 from proa.wire.omaha import AppRequest, Event
 from proa.wire.version import VersionError, parse
+from support.fleet import START
 
 _CATALOGUE = Catalogue(
     {v: Release(v, "amd64", ()) for v in ("1.0.0", "1.1.0", "1.2.0-rc.1")}, frozenset({"0.9.0"})
@@ -21,8 +25,13 @@ _APP = AppRequest("id", "1.0.0", "alpha", "boot", "machine", update_check=True)
 _ALPHA = Channel("alpha", "1.1.0")
 
 
+def _decide(app: AppRequest, channel: Channel | None) -> Decision:
+    machine = Machine(group_name=app.track, version=app.version, board=app.board)
+    return policy.decide(machine, channel, None, _CATALOGUE, START)
+
+
 def test_a_newer_version_is_offered() -> None:
-    decision = policy.decide(_APP, _ALPHA, _CATALOGUE)
+    decision = _decide(_APP, _ALPHA)
     assert decision.release == _CATALOGUE.releases["1.1.0"]
 
 
@@ -42,20 +51,20 @@ def test_a_newer_version_is_offered() -> None:
     ],
 )
 def test_every_refusal_has_a_reason(app: AppRequest, channel: Channel | None, reason: str) -> None:
-    decision = policy.decide(app, channel, _CATALOGUE)
+    decision = _decide(app, channel)
     assert decision.release is None
     assert reason in decision.reason
 
 
 @pytest.mark.parametrize("version", ["0.0.0", "0.0.0.0"])  # noqa: S104
 def test_version_zero_is_older_than_any_release(version: str) -> None:
-    assert policy.decide(replace(_APP, version=version), _ALPHA, _CATALOGUE).release
+    assert _decide(replace(_APP, version=version), _ALPHA).release
 
 
 def test_a_channel_can_allow_downgrades() -> None:
     newer = replace(_APP, version="2.0.0")
     channel = replace(_ALPHA, allow_downgrade=True)
-    assert policy.decide(newer, channel, _CATALOGUE).release == _CATALOGUE.releases["1.1.0"]
+    assert _decide(newer, channel).release == _CATALOGUE.releases["1.1.0"]
 
 
 _versions = st.from_regex(r"[0-3]\.[0-3]\.[0-3](-rc\.[0-9])?", fullmatch=True) | st.text(max_size=9)
@@ -71,7 +80,7 @@ def test_only_the_channels_version_is_offered_and_only_if_newer(
     version: str, wanted: str | None, board: str, downgrade: bool
 ) -> None:
     app = replace(_APP, version=version, board=board)
-    decision = policy.decide(app, Channel("alpha", wanted, downgrade), _CATALOGUE)
+    decision = _decide(app, Channel("alpha", wanted, downgrade))
     assert decision.reason
     if decision.release is not None:
         assert decision.release.version == wanted != version
@@ -84,7 +93,7 @@ def test_only_the_channels_version_is_offered_and_only_if_newer(
 def _after(*events: Event, status: Progress | None = None) -> Progress:
     progress = status or Progress(Status.OFFERED, "1.1.0")
     for event in events:
-        progress = policy.after_event(progress, event)
+        progress = reports.after_event(progress, event)
     return progress
 
 
@@ -101,7 +110,7 @@ def test_routine_events_are_ignored() -> None:
     for previous in (None, "", "0.0.0.0"):  # noqa: S104
         event = Event(3, 2, previous_version=previous)
         assert _after(event) == Progress(Status.OFFERED, "1.1.0")
-        assert not policy.is_news(event)
+        assert not reports.is_news(event)
 
 
 @pytest.mark.parametrize(
@@ -122,7 +131,7 @@ def test_failures_and_deferrals_name_the_version(
     event: Event, progress: Progress, text: str
 ) -> None:
     assert _after(event) == progress
-    assert policy.describe(progress) == text
+    assert reports.describe(progress) == text
 
 
 @given(
@@ -135,8 +144,8 @@ def test_failures_and_deferrals_name_the_version(
 def test_any_event_leaves_a_status_with_a_description(
     status: Status, version: str, kind: int, result: int, code: int | None
 ) -> None:
-    after = policy.after_event(Progress(status, version), Event(kind, result, code))
-    assert policy.describe(after)
+    after = reports.after_event(Progress(status, version), Event(kind, result, code))
+    assert reports.describe(after)
 
 
 _OFFER = Decision(_CATALOGUE.releases["1.1.0"], "")
@@ -162,7 +171,7 @@ _NO_OFFER = Decision(None, "")
     ],
 )
 def test_a_check_updates_the_status(before: Progress, decision: Decision, after: Progress) -> None:
-    assert policy.after_check(before, _APP, decision) == after
+    assert reports.after_check(before, _APP, decision) == after
 
 
 @pytest.mark.parametrize(
@@ -184,12 +193,12 @@ def test_a_reported_staged_version_sets_the_status_unless_it_failed(
     before: Progress, staged: str, decision: Decision, after: Progress
 ) -> None:
     app = replace(_APP, next_version=staged)
-    assert policy.after_check(before, app, decision) == after
+    assert reports.after_check(before, app, decision) == after
 
 
 @given(st.text(max_size=12))
 def test_invalid_versions_get_no_offer(text: str) -> None:
-    decision = policy.decide(replace(_APP, version=text), _ALPHA, _CATALOGUE)
+    decision = _decide(replace(_APP, version=text), _ALPHA)
     try:
         parse(text)
     except VersionError:

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from contextlib import closing
 from datetime import UTC, datetime
-from pathlib import Path
 
 import pytest
 
-from proa.server import reboots
-from proa.server.reboots import Client, Refused
-from proa.server.store import Store
+from proa.server.fleet import reboots
+from proa.server.fleet.reboots import Client, Refused
+from proa.server.store.database import Store
 from proa.wire.errors import UserError
 
 NOW = datetime(2026, 12, 22, 6, 0, tzinfo=UTC)
@@ -21,9 +18,8 @@ A, B, C = (Client(name, "web") for name in "abc")
 
 
 @pytest.fixture
-def store(tmp_path: Path) -> Iterator[Store]:
-    with closing(Store(tmp_path / "server.db")) as store:
-        yield store
+def store(update_server) -> Store:
+    return update_server.store
 
 
 def body(**client: object) -> bytes:
@@ -44,19 +40,20 @@ def test_one_machine_of_each_group_reboots_at_a_time(store: Store) -> None:
     reboots.start(store, B, NOW)
 
 
-def test_the_operator_sets_the_limit_and_unlocks(store: Store) -> None:
-    reboots.set_limit(store, "web", 2)
+def test_the_operator_sets_the_limit_and_unlocks(store: Store, update_server) -> None:
+    fleet = update_server.fleet
+    reboots.set_limit(fleet, "web", 2)
     reboots.start(store, A, NOW)
     reboots.start(store, B, NOW)
     with pytest.raises(Refused, match="the limit is 2"):
         reboots.start(store, C, NOW)
-    assert [one.id for one in reboots.unlock(store, "a")] == ["a"]
+    assert [one.id for one in reboots.unlock(fleet, "a")] == ["a"]
     reboots.start(store, C, NOW)
-    reboots.set_limit(store, "web", 0)
+    reboots.set_limit(fleet, "web", 0)
     with pytest.raises(Refused, match="the limit is 0"):
         reboots.start(store, Client("d", "web"), NOW)
     with pytest.raises(UserError, match="x is not rebooting"):
-        reboots.unlock(store, "x")
+        reboots.unlock(fleet, "x")
 
 
 def test_a_request_names_the_machine_and_its_group() -> None:

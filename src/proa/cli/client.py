@@ -1,0 +1,124 @@
+"""Call the operations of an update server through its REST API."""
+
+from __future__ import annotations
+
+import inspect
+import ssl
+import typing
+from collections.abc import Callable
+from typing import Any, Concatenate, ParamSpec, TypeVar
+from urllib.parse import quote
+
+import httpx
+import pydantic
+import pydantic_core
+
+from proa.server import operations
+from proa.server.fleet.context import Fleet
+from proa.server.fleet.tokens import DENIED_EXIT
+from proa.wire import report
+from proa.wire.errors import UserError
+from proa.wire.text import printable
+
+UNREACHABLE_EXIT = 16
+# Starting a rollout on a million machines takes seconds.
+_TIMEOUT = 120
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Client:
+    """The API of a server. ``http`` has its base URL and the token."""
+
+    def __init__(self, url: str, token: str) -> None:
+        self.url = url
+        host = parse_url(url).host
+        if not report.TOKEN.fullmatch(token):
+            hint = "Use the whole line that `proa token create` has printed."
+            raise UserError("this is not a token", hint=hint, code=DENIED_EXIT)
+        self.http = httpx.Client(
+            base_url=url + operations.PREFIX,
+            headers={"Authorization": f"Bearer {token}"},
+            timeout=httpx.Timeout(_TIMEOUT, connect=10),
+            # Trust this computer's authorities, which may include that of a company.
+            verify=ssl.create_default_context() if url.startswith("https") else False,
+            trust_env=not is_loopback(host),
+        )
+
+    def close(self) -> None:
+        self.http.close()
+
+    def call(
+        self, operation: Callable[Concatenate[Fleet, P], R], *args: P.args, **kwargs: P.kwargs
+    ) -> R:
+        """Return the result of an operation, or raise its :class:`UserError`."""
+        route, signature = operations.ROUTES[operation], inspect.signature(operation)
+        _, *given = signature.bind(None, *args, **kwargs).arguments.items()
+        try:
+            values = pydantic_core.to_jsonable_python(dict(given))
+            named = [name for name in values if f"{{{name}}}" in route.path]
+            path = route.path.format(**{name: _segment(values.pop(name)) for name in named})
+            query = {name: value for name, value in values.items() if value is not None}
+            how = {"json": values} if route.has_body else {"params": query}
+            answer = self.request(route.method, path, **how)
+        except (UnicodeError, pydantic_core.PydanticSerializationError):
+            raise UserError("an argument has characters that are not text", code=2) from None
+        try:
+            kind = pydantic.TypeAdapter[R](typing.get_type_hints(operation)["return"])
+            return kind.validate_json(answer.content)
+        except pydantic.ValidationError:
+            raise self._unexpected(answer) from None
+
+    def request(self, method: str, path: str, **options: Any) -> httpx.Response:
+        """Return a successful answer, or raise :class:`UserError`."""
+        try:
+            answer = self.http.request(method, path, **options)
+        except httpx.HTTPError as error:
+            message = f"cannot reach the server {self.url}: {error or type(error).__name__}"
+            hint = "For the database on this host, add --server local."
+            raise UserError(message, hint=hint, code=UNREACHABLE_EXIT) from None
+        self.check(answer)
+        return answer
+
+    def check(self, answer: httpx.Response) -> None:
+        """Raise the error that an answer describes, if any."""
+        if answer.is_success:
+            return
+        try:
+            error = answer.json()
+            message, hint, code = printable(error["message"]), error["hint"], int(error["code"])
+        except (ValueError, KeyError, TypeError, AttributeError):
+            raise self._unexpected(answer) from None
+        raise UserError(message, hint=hint and printable(str(hint)), code=code or 1)
+
+    def _unexpected(self, answer: httpx.Response) -> UserError:
+        message = f"unexpected answer from {self.url}: HTTP status {answer.status_code}"
+        hint = "Check the URL, and whether the server runs the same version of proa."
+        if answer.is_redirect:
+            hint = printable(f"It redirects to {answer.headers.get('location')}.")
+        return UserError(message, hint=hint, code=UNREACHABLE_EXIT)
+
+
+def parse_url(text: str) -> httpx.URL:
+    """Return the URL of a server, or raise :class:`UserError`."""
+    try:
+        url = httpx.URL(text)
+    except (httpx.InvalidURL, UnicodeError):
+        url = httpx.URL()
+    if url.scheme not in ("http", "https") or not url.host or url.query or url.userinfo:
+        hint = "Write it like https://updates.example.org."
+        raise UserError("this is not the URL of a server", hint=hint, code=2)
+    return url
+
+
+def is_loopback(host: str) -> bool:
+    return host in ("localhost", "::1") or (
+        host.replace(".", "").isdecimal() and host[:4] == "127."
+    )
+
+
+def _segment(name: str) -> str:
+    if name in ("", ".", "..") or "/" in name:
+        raise UserError(f"{name!r} is not a valid name", code=2)
+    return quote(name)

@@ -1,0 +1,48 @@
+"""Explain why a machine runs its version, what happens next, and when."""
+
+from __future__ import annotations
+
+import argparse
+
+from proa.cli import options, target
+from proa.server.fleet import why
+
+EPILOG = """\
+examples:
+  proa why web-2
+  proa why web-2 --json | jq .next_at
+
+exit status:
+   0  success
+   2  invalid arguments, or several machines have this name
+   7  unknown machine
+   9  the database is missing or cannot be used
+  15  the token is not accepted
+  16  the server cannot be reached
+"""
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("machine", help="its name or ID")
+    target.add_options(parser)
+
+
+def run(args: argparse.Namespace) -> int:
+    with target.connect(args, create=False, reading=True) as server:
+        found = server.call(why.explain, args.machine)
+    if args.json:
+        options.show_json(found)
+        return 0
+    machine = found.machine
+    headline = f"{machine.alias or machine.id} runs {machine.version}"
+    facts = [
+        ("Runs", f"{headline}. It was last seen {options.relative(machine.last_seen)}."),
+        *(("" if number else "Why", line) for number, line in enumerate(found.why)),
+        ("Next", found.next),
+        *([("When", options.estimate(found.next_at))] if found.next_at else []),
+        *(("Note", line) for line in found.notes),
+    ]
+    if machine.verdict and machine.verdict.verdict != "good":
+        facts.append(("Log", f"proa machines --log {args.machine}"))
+    print(options.facts(facts))
+    return 0

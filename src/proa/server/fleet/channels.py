@@ -1,0 +1,105 @@
+"""Operations on channels and groups."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass
+
+from sqlalchemy import Connection
+
+from proa.server.fleet import rollouts, supervisor
+from proa.server.fleet.context import UNKNOWN_EXIT, Fleet, check_name, published
+from proa.server.model import Channel, Group, State
+from proa.server.store import channels, machines
+from proa.wire.errors import UserError
+from proa.wire.text import printable
+
+
+@dataclass(frozen=True)
+class ListedChannel:
+    """A channel. All its machines get `version`, and some of them that of its `rollout`."""
+
+    name: str
+    version: str | None
+    allow_downgrade: bool
+    withdrawn: bool
+    rollout: str | None
+    rollout_state: State | None
+
+
+@dataclass(frozen=True)
+class ListedGroup:
+    """A group with the number of its machines."""
+
+    name: str
+    channel: str
+    machines: int
+
+
+def list_channels(fleet: Fleet) -> list[ListedChannel]:
+    """List all channels."""
+    withdrawn, listed = fleet.catalogue().withdrawn, []
+    with fleet.store.read() as db:
+        current = channels.current_rollouts(db)
+        for name, one in channels.channels(db).items():
+            rollout = current.get(name)
+            ongoing = (rollout.version, rollout.state) if rollout else (None, None)
+            is_withdrawn = one.version in withdrawn
+            listed.append(
+                ListedChannel(name, one.version, one.allow_downgrade, is_withdrawn, *ongoing)
+            )
+    return listed
+
+
+def set_channel(
+    fleet: Fleet,
+    channel: str,
+    version: str,
+    *,
+    create: bool = False,
+    allow_downgrade: bool = False,
+    force: bool = False,
+) -> Channel:
+    """Offer a published version to all machines of a channel at once. This ends its rollouts.
+
+    A missing channel is created only with `create`, as the name is probably misspelled. With
+    `force`, a channel that the release was not built for is accepted.
+    """
+    check_name("channel", channel)
+    published(fleet, version, f"set channel {channel}", "" if force else channel)
+    with fleet.store.write() as db:
+        if channel not in (known := channels.channels(db)) and not create:
+            hint = f"Channels: {', '.join(known)}. Add --create to create a new one."
+            raise UserError(f"there is no channel {channel}", hint=hint, code=UNKNOWN_EXIT)
+        rollouts.drop_queued(db, fleet, channel)
+        supervisor.end(db, channel, fleet.actor, fleet.now)
+        new = Channel(channel, version, allow_downgrade)
+        channels.save_channel(db, new, fleet.now)
+        fleet.log(db, "channel", channel, f"now points to {version}")
+    return new
+
+
+def list_groups(fleet: Fleet) -> list[ListedGroup]:
+    """List all groups."""
+    with fleet.store.read() as db:
+        sizes = _sizes(db)
+        return [ListedGroup(one.name, one.channel, sizes[one.name]) for one in channels.groups(db)]
+
+
+def set_group(fleet: Fleet, group: str, channel: str) -> Group:
+    """Make a group follow a channel. The group is created if it does not exist."""
+    check_name("group", group)
+    with fleet.store.write() as db:
+        if channel not in (known := channels.channels(db)):
+            message = f"cannot set group {group}: there is no channel {printable(channel)}"
+            raise UserError(message, hint=f"Channels: {', '.join(known)}.", code=UNKNOWN_EXIT)
+        channels.save_group(db, Group(group, channel), fleet.now)
+        fleet.log(db, "group", group, f"now follows {channel}")
+    return Group(group, channel)
+
+
+def _sizes(db: Connection) -> Counter[str]:
+    sizes = Counter[str]()
+    for cell, number in machines.cells(db).items():
+        sizes[cell.group_name] += number
+    return sizes

@@ -1,0 +1,281 @@
+"""Answer Omaha requests: store what machines report, decide, and build the responses.
+
+Many requests share one transaction, because writing to disk takes much longer than deciding.
+"""
+
+from __future__ import annotations
+
+import functools
+import logging
+from collections.abc import Sequence
+from datetime import datetime
+from typing import NamedTuple
+
+from sqlalchemy import Connection
+
+from proa.server.catalogue import Catalogue, Release
+from proa.server.fleet import blocks, enrolment, pace, policy, progress, supervisor
+from proa.server.fleet.enrolment import Replayed
+from proa.server.fleet.policy import Decision
+from proa.server.fleet.progress import Progress
+from proa.server.model import Channel, Machine, Rollout, Stage, Status, stamp
+from proa.server.store import activity, channels, events, machines, settings
+from proa.server.store.database import Store
+from proa.wire import omaha
+from proa.wire.omaha import (
+    AppRequest,
+    AppResponse,
+    EventResult,
+    Package,
+    Request,
+    Response,
+    UpdateCheck,
+)
+from proa.wire.report import Signed
+from proa.wire.text import printable
+
+SERVER_NAME = "proa"
+REJECTED = "rejected"
+"""The trust in a request for an enrolled machine without its signature."""
+
+# Real clients send one app, and queue at most 50 events.
+_MAX_APPS = 8
+_MAX_EVENTS = 64
+# In characters. PostgreSQL limits the size of what an index has of one machine.
+_MAX_ID, _MAX_ALIAS, _MAX_NAME = 128, 253, 80
+_OUR_APP = omaha.bare_app_id(omaha.DEFAULT_APP_ID)
+_ALARMING = (Stage.BAD, Stage.INCONCLUSIVE, Stage.UNHEALTHY)
+_log = logging.getLogger("proa.server")
+
+
+class Check(NamedTuple):
+    """A request. ``base`` is the URL of this server without a final slash."""
+
+    request: Request
+    base: str
+    ip: str
+    signed: Signed | None = None
+
+
+def answer(
+    store: Store, catalogue: Catalogue, checks: Sequence[Check], now: datetime
+) -> list[Response | Replayed]:
+    """Answer requests. What they have reported is on disk when this returns."""
+    with store.write() as db:
+        batch = _Batch(db, catalogue, checks, now)
+        responses = [batch.answer(check) for check in checks]
+        batch.save()
+    for line in batch.lines:
+        _log.info("%s", printable(line))
+    return responses
+
+
+class _Batch:
+    """The requests of one transaction, and what they change."""
+
+    def __init__(
+        self, db: Connection, catalogue: Catalogue, checks: Sequence[Check], now: datetime
+    ) -> None:
+        self._db, self._catalogue, self._now, self._stamp = db, catalogue, now, stamp(now)
+        self._channels = channels.followed(db)
+        self._rollouts = channels.current_rollouts(db)
+        self._pulse = settings.pulse(db)
+        ids = {app.machine_id for check in checks for app in check.request.apps[:_MAX_APPS]}
+        self._stored = machines.get(db, ids)
+        self._changed: dict[str, Machine] = {}
+        self._events: list[events.Entry] = []
+        self._reports: list[tuple[str, str]] = []
+        self._alarmed: dict[int, Rollout] = {}
+        self._verdicts: dict[tuple[str, str], list[events.Report]] = {}
+        self.lines: list[str] = []
+
+    def answer(self, check: Check) -> Response | Replayed:
+        try:
+            apps = tuple(self._answer(app, check) for app in check.request.apps[:_MAX_APPS])
+        except Replayed as error:
+            return error
+        return Response(SERVER_NAME, apps)
+
+    def save(self) -> None:
+        self._flush()
+        for rollout in self._alarmed.values():
+            supervisor.judge(self._db, rollout, self._now)
+
+    def _flush(self) -> None:
+        machines.save(
+            self._db, ((self._stored.get(one), new) for one, new in self._changed.items())
+        )
+        events.add(self._db, self._events)
+        activity.add_reports(self._db, self._reports, self._now)
+        self._stored |= self._changed
+        self._changed, self._events, self._reports = {}, [], []
+
+    def _answer(self, app: AppRequest, check: Check) -> AppResponse:
+        if omaha.bare_app_id(app.app_id) != _OUR_APP:
+            update = UpdateCheck("noupdate") if app.update_check else None
+            status = "error-unknownApplication"
+            return AppResponse(app.app_id, status, app.ping, update, len(app.events))
+        before = self._changed.get(app.machine_id) or self._stored.get(app.machine_id)
+        genuine = before is None or enrolment.is_genuine(before, check.signed)
+        machine = self._reported(before, app, check.ip)
+        channel = self._channels.get(machine.group_name)
+        rollout = self._rollouts.get(channel.name) if channel else None
+        asked = pace.interval(machine, rollout, self._pulse)
+        if genuine and 0 < len(app.machine_id) <= _MAX_ID:
+            machine, decision, asked = self._record(machine, app, check, channel, rollout)
+            self._changed[machine.machine_id] = machine
+        else:
+            # A machine that has lost its key still gets updates.
+            decision = self._decide(machine, check, channel, rollout)
+            if before:
+                self._changed[before.machine_id] = before._replace(rejected_at=self._stamp)
+        is_new = before is None or before.status_since != machine.status_since
+        if app.update_check and (is_new or _is_manual(check) or not app.machine_id):
+            outcome = f"offered {decision.release.version}" if decision.release else "no update:"
+            self._note(machine, f"({app.track}, {app.version}): {outcome} {decision.reason}")
+        return AppResponse(
+            app.app_id,
+            omaha.UNKNOWN_GROUP if decision.unknown_group and app.update_check else "ok",
+            app.ping,
+            _update_check(decision, check.base, asked) if app.update_check else None,
+            len(app.events),
+            self._block(machine, decision),
+            watch=progress.is_watched(machine),
+            trust="" if check.signed is None else machine.trust if genuine else REJECTED,
+        )
+
+    def _reported(self, before: Machine | None, app: AppRequest, ip: str) -> Machine:
+        """Return a machine with what it says about itself."""
+        machine = before or Machine(
+            machine_id=app.machine_id,
+            hash=machines.hash_of(app.machine_id),
+            first_seen=self._stamp,
+            status_since=self._stamp,
+        )
+        return machine._replace(
+            alias=app.machine_alias[:_MAX_ALIAS],
+            version=app.version[:_MAX_NAME],
+            next_version=app.next_version,
+            group_name=app.track[:_MAX_NAME],
+            board=app.board[:_MAX_NAME],
+            oem=app.oem,
+            aleph_version=app.aleph_version,
+            boot_id=app.boot_id,
+            ip=ip,
+            waits_for=app.waits_for,
+            missing=0,
+            last_seen=self._stamp,
+        )
+
+    def _record(
+        self,
+        machine: Machine,
+        app: AppRequest,
+        check: Check,
+        channel: Channel | None,
+        rollout: Rollout | None,
+    ) -> tuple[Machine, Decision, int]:
+        """Return a machine after its request, its offer, and the seconds until its next check."""
+        machine = enrolment.enrol(self._db, machine, check.signed, self._now)
+        machine = self._with_status(machine, self._add_events(machine, app))
+        stage, seconds = machine.stage, self._pulse.seconds
+        offered = rollout is not None and not machine.pin and not policy.hold(machine, rollout)
+        machine = progress.in_rollout(machine, app, rollout, offered, seconds)
+        if rollout and machine.stage is not stage and machine.stage in _ALARMING:
+            self._alarmed[rollout.id] = rollout
+        decision = self._decide(machine, check, channel, rollout)
+        if app.update_check or any(event.result == EventResult.CANCELLED for event in app.events):
+            status = progress.after_check(progress.of(machine), app, decision)
+            machine = self._with_status(machine, status)
+        elif app.next_version:
+            machine = self._with_status(machine, Progress(Status.STAGED, app.next_version))
+        asked = pace.interval(machine, rollout, self._pulse)
+        due = pace.due(machine, rollout, self._pulse, asked if check.signed else None)
+        # Only the answer to an update check changes the machine's interval.
+        due = due if app.update_check else max(due, machine.due)
+        return machine._replace(due=due), decision, asked
+
+    def _decide(
+        self, machine: Machine, check: Check, channel: Channel | None, rollout: Rollout | None
+    ) -> Decision:
+        manual = _is_manual(check)
+        return policy.decide(machine, channel, rollout, self._catalogue, self._now, manual=manual)
+
+    def _with_status(self, machine: Machine, new: Progress) -> Machine:
+        if new == (machine.status, machine.status_version):
+            return machine
+        return machine._replace(
+            status=new.status, status_version=new.version, status_since=self._stamp
+        )
+
+    def _add_events(self, machine: Machine, app: AppRequest) -> Progress:
+        """Keep the events of a request, and return the machine's progress after them."""
+        status = progress.of(machine)
+        for event in filter(progress.is_news, app.events[-_MAX_EVENTS:]):
+            status = progress.after_event(status, event)
+            self._events.append(
+                events.Entry(
+                    machine_id=machine.machine_id,
+                    at=self._stamp,
+                    type=event.type,
+                    result=event.result,
+                    errorcode=None
+                    if event.errorcode is None
+                    else omaha.mask_error(event.errorcode),
+                    version=machine.version,
+                    previous_version=event.previous_version or "",
+                    error_version=status.version,
+                    reason=event.reason or "",
+                    log=event.log or "",
+                )
+            )
+            if reason := progress.reason(event):
+                text = f"{progress.describe(status)}: {reason}"
+            elif status.status is Status.CURRENT:
+                text = f"updated from {event.previous_version} to {app.version}"
+            else:
+                continue
+            self._verdicts.clear()
+            self._reports.append((machine.machine_id, text))
+            self._note(machine, text)
+        return status
+
+    def _block(self, machine: Machine, decision: Decision) -> str:
+        """Return why the machine's group must not start the offered version, or ""."""
+        if decision.release is None or not decision.blockable:
+            return ""
+        key = (machine.group_name, decision.release.version)
+        if key not in self._verdicts:
+            if self._reports:
+                self._flush()
+            self._verdicts[key] = blocks.reports(self._db, *key)
+        return blocks.explain(self._verdicts[key], *key, machine.machine_id)
+
+    def _note(self, machine: Machine, text: str) -> None:
+        separator = " " if text.startswith("(") else ": "
+        self.lines.append(f"{machine.name or 'machine without an ID'}{separator}{text}")
+
+
+def _is_manual(check: Check) -> bool:
+    return check.request.install_source == "ondemandupdate"
+
+
+def _update_check(decision: Decision, base: str, interval: int) -> UpdateCheck:
+    if decision.unknown_group:
+        return UpdateCheck("error-internal")
+    return _offer(decision.release, base, interval)
+
+
+@functools.lru_cache(maxsize=64)
+def _offer(release: Release | None, base: str, interval: int) -> UpdateCheck:
+    if release is None:
+        return UpdateCheck("noupdate", poll_interval=interval)
+    return UpdateCheck(
+        "ok",
+        codebases=(f"{base}/repository/targets/{release.version}/",),
+        version=release.version,
+        packages=tuple(Package(file.name, file.size, file.sha1_b64) for file in release.files),
+        poll_interval=interval,
+        sha256_b64=release.files[0].sha256_b64,
+        disable_payload_backoff=True,
+    )

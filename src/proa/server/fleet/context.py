@@ -1,0 +1,113 @@
+"""What an operation works on, and who asks for it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import pwd
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from sqlalchemy import Connection
+
+from proa.server import catalogue
+from proa.server.catalogue import Catalogue, Reader, Release
+from proa.server.model import Machine
+from proa.server.store import activity, machines
+from proa.server.store.database import Location, Store
+from proa.wire import version
+from proa.wire.errors import UserError
+from proa.wire.manifest import CHANNEL_NAME
+from proa.wire.text import printable
+
+USAGE_EXIT = 2
+UNKNOWN_EXIT = 7
+WRONG_CHANNEL_EXIT = 12
+STATE_EXIT = 14
+
+
+@dataclass(frozen=True)
+class Fleet:
+    """The database and the repository. ``actor`` is the name for the audit log."""
+
+    store: Store
+    reader: Reader
+    actor: str
+    now: datetime
+
+    @property
+    def repository(self) -> Path:
+        return self.reader.repository
+
+    def catalogue(self) -> Catalogue:
+        """Return the published releases, or none if the repository cannot be read."""
+        try:
+            return self.reader.read()
+        except UserError:
+            return Catalogue()
+
+    def log(self, db: Connection, kind: str, subject: str, text: str) -> None:
+        """Add a change to the audit log, in the transaction that makes it."""
+        activity.add(db, kind, subject, text, self.actor, self.now)
+
+
+@contextlib.contextmanager
+def opened(
+    database: Location, repository: Path, *, create: bool = True, reading: bool = False
+) -> Iterator[Fleet]:
+    """Open a database for operations in the name of this process's user."""
+    try:
+        user = os.environ.get("SUDO_USER") or pwd.getpwuid(os.getuid()).pw_name
+    except KeyError:
+        user = str(os.getuid())
+    with contextlib.closing(Store(database, create=create, reading=reading)) as store:
+        yield Fleet(store, Reader(repository), f"{user}@{os.uname().nodename}", datetime.now(UTC))
+
+
+def published(fleet: Fleet, name: str, action: str, channel: str = "") -> Release:
+    """Return a release, which must be built for ``channel``, or say that ``action`` has failed."""
+    known = catalogue.load(fleet.repository)
+    if name not in known.releases:
+        state = "was withdrawn" if name in known.withdrawn else "is not published"
+        where = "" if name in known.withdrawn else f" in {fleet.repository}"
+        versions = ", ".join(sorted(known.releases, key=version.parse))
+        hint = f"Published versions: {versions}." if versions else "Publish it with `proa publish`."
+        message = printable(f"cannot {action}: version {name} {state}{where}")
+        raise UserError(message, hint=hint, code=UNKNOWN_EXIT)
+    release = known.releases[name]
+    if channel and release.channels and channel not in release.channels:
+        raise UserError(
+            f"cannot {action}: {name} was built for {', '.join(release.channels)}",
+            hint="Add --force to use it anyway, or add the channel to os.channels in the recipe.",
+            code=WRONG_CHANNEL_EXIT,
+        )
+    return release
+
+
+def find_machines(db: Connection, name: str) -> list[Machine]:
+    """Return the machines with an ID or an alias. There is at least one."""
+    if found := machines.named(db, name):
+        return found
+    message = f"there is no machine {printable(name)}"
+    raise UserError(message, hint="`proa machines` lists them.", code=UNKNOWN_EXIT)
+
+
+def find_machine(db: Connection, name: str) -> Machine:
+    """Return the only machine with an ID or an alias."""
+    machine, *others = found = find_machines(db, name)
+    if others:
+        ids = ", ".join(f"{one.machine_id} (last seen {one.last_seen})" for one in found)
+        message = f"{len(found)} machines have the name {printable(name)}"
+        raise UserError(message, hint=printable(f"Use one of their IDs: {ids}."), code=USAGE_EXIT)
+    return machine
+
+
+def check_name(what: str, name: str) -> None:
+    """Raise :class:`UserError` unless a channel, a group or a token can have this name."""
+    if not CHANNEL_NAME.fullmatch(name):
+        raise UserError(
+            f"{name!r} is not a valid {what} name",
+            hint="Use up to 64 letters, digits, dots, dashes and underscores.",
+        )

@@ -1,0 +1,67 @@
+"""Decide whether a request is from the machine that it names, and enrol machines."""
+
+from __future__ import annotations
+
+import hmac
+from dataclasses import replace
+from datetime import datetime
+
+from sqlalchemy import Connection
+
+from proa.server.cluster import authority
+from proa.server.fleet.tokens import Scope, is_valid
+from proa.server.model import Machine, Trust
+from proa.server.store import activity, clusters, tokens
+from proa.wire import omaha, report
+from proa.wire.report import Signed
+
+
+class Replayed(Exception):
+    """The machine's key has signed a later request, with the number ``last``."""
+
+    def __init__(self, last: int) -> None:
+        super().__init__("this request was sent before, or is older than the last one")
+        self.last = last
+
+
+def is_genuine(machine: Machine, signed: Signed | None) -> bool:
+    """Return whether a request may change a machine, or raise :class:`Replayed`."""
+    has_key = signed is not None and signed.key == machine.public_key
+    if signed and has_key and signed.number <= machine.number:
+        raise Replayed(machine.number)
+    return has_key or machine.trust is not Trust.SIGNED
+
+
+def enrol(db: Connection, machine: Machine, signed: Signed | None, now: datetime) -> Machine:
+    """Return a machine with the key of a genuine request. Trust it if the request has a proof."""
+    if signed and machine.trust is Trust.SIGNED:
+        return machine._replace(number=signed.number)
+    # After a rollback, it might run a release that cannot sign.
+    if signed is None or machine.waits_for == omaha.ON_TRIAL:
+        return machine._replace(public_key="", number=0) if machine.public_key else machine
+    machine = machine._replace(public_key=signed.key, number=signed.number)
+    how = _by_cluster(db, machine, signed) or _by_token(db, machine, signed, now)
+    if not how:
+        return machine
+    activity.add(db, "machine", machine.machine_id, f"enrolled {how}", "server", now)
+    return machine._replace(trust=Trust.SIGNED)
+
+
+def _by_cluster(db: Connection, machine: Machine, signed: Signed) -> str:
+    claim = report.claim(machine.machine_id, signed.key)
+    for cluster, key in clusters.keys_of(db, machine.machine_id) if signed.cluster else ():
+        if authority.is_signed(key, signed.cluster, claim):
+            return f"as a part of cluster {cluster}"
+    return ""
+
+
+def _by_token(db: Connection, machine: Machine, signed: Signed, now: datetime) -> str:
+    token = tokens.get(db, signed.token.partition(".")[0]) if signed.token else None
+    if token is None or token.scope != Scope.ENROL or not is_valid(token, now):
+        return ""
+    proof = report.token_proof(f"{token.id}.{token.secret}", machine.machine_id, signed.key)
+    if not hmac.compare_digest(proof, signed.token):
+        return ""
+    if token.uses_left is not None:
+        tokens.save(db, replace(token, uses_left=token.uses_left - 1))
+    return f"with token {token.name}"

@@ -1,0 +1,256 @@
+"""Describe a rollout: its waves, what it waits for, and when it should end."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+
+from sqlalchemy import Connection
+
+from proa.server.fleet import membership, pace, policy, waves
+from proa.server.fleet.context import Fleet
+from proa.server.fleet.waves import Tally, among
+from proa.server.fleet.words import count, duration
+from proa.server.model import Cell, Pulse, Rollout, Rules, Stage, State, Status, Trust, stamp
+from proa.server.store import channels, search, settings
+
+# What an update takes on a machine, until a wave has shown it.
+_INSTALL_SECONDS = 300
+_MAX_PROBLEMS = 10
+_ONGOING = {
+    Stage.WAITING: "not offered it yet",
+    Stage.OFFERED: "downloading",
+    Stage.STAGED: "staged",
+    Stage.ON_TRIAL: "on trial",
+    Stage.COMMITTED: "healthy for less",
+    Stage.UNREACHABLE: "unreachable",
+}
+
+
+@dataclass(frozen=True)
+class Wave:
+    """The machines of a wave. `state` is `passed`, `forced`, `open` or `waiting`.
+
+    `committed` includes those that are `healthy` for long enough. `failed` are bad, inconclusive,
+    unhealthy or excused. `stages` has all counts.
+    """
+
+    number: int
+    state: str
+    machines: int
+    healthy: int
+    committed: int
+    on_trial: int
+    failed: int
+    silent: int
+    stages: dict[str, int]
+
+
+@dataclass(frozen=True)
+class Problem:
+    """Machines that have the same `stage` for the same `reason`. One of them is `example`."""
+
+    stage: Stage
+    reason: str
+    machines: int
+    example: str
+
+
+@dataclass(frozen=True)
+class Overview:
+    """A rollout. `previous` is the last good release, and `wave` the open wave.
+
+    `summary` says how it is going, and `waits_for` what must happen next. `ends_at` is an estimate.
+    `running` machines run the version. `unsigned` ones count although they do not sign their
+    reports, and `unapproved` ones do not count.
+    """
+
+    id: int
+    channel: str
+    version: str
+    previous: str
+    state: State
+    current: bool
+    summary: str
+    waits_for: str
+    wave: int
+    waves: list[Wave]
+    problems: list[Problem]
+    notes: list[str]
+    running: int
+    unsigned: int
+    unapproved: int
+    started_at: str
+    changed_at: str
+    ends_at: str | None
+    rules: Rules
+
+
+def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
+    """Return the overview of a rollout."""
+    cells = membership.cells(db, rollout) if rollout.current else {}
+    final = [Tally({Stage(stage): n for stage, n in one.items()}) for one in rollout.final]
+    counts = waves.tally(cells, rollout) if rollout.current else final
+    counted = {cell: number for cell, number in cells.items() if waves.place(cell, rollout)}
+    unsigned = sum(number for cell, number in counted.items() if cell.trust is Trust.UNSIGNED)
+    pending = (cell for cell in cells if cell.trust is Trust.PENDING and waves.needs(cell, rollout))
+    unapproved = sum(cells[cell] for cell in pending)
+    running = sum(
+        n for cell, n in cells.items() if cell.version == rollout.version and not cell.pin
+    )
+    left = seconds_until(rollout, rollout.last_wave + 1, settings.pulse(db), slow=bool(unsigned))
+    return Overview(
+        id=rollout.id,
+        channel=rollout.channel,
+        version=rollout.version,
+        previous=rollout.previous,
+        state=rollout.state,
+        current=rollout.current,
+        summary=summary(rollout),
+        waits_for=_waits_for(db, fleet, rollout, counts, running),
+        wave=rollout.wave,
+        waves=[_wave(rollout, number, one) for number, one in enumerate(counts, start=1)],
+        problems=_problems(db, counted, rollout),
+        notes=list(_notes(rollout, counted, unsigned, unapproved)),
+        running=running,
+        unsigned=unsigned,
+        unapproved=unapproved,
+        started_at=rollout.started_at,
+        changed_at=rollout.changed_at,
+        ends_at=None if left is None else stamp(fleet.now + timedelta(seconds=left)),
+        rules=rollout.rules,
+    )
+
+
+def summary(rollout: Rollout) -> str:
+    """Return the state of a rollout as a sentence."""
+    name = f"The rollout of {rollout.version} on {rollout.channel}"
+    wave = f"wave {rollout.wave} of {rollout.last_wave}"
+    return {
+        State.QUEUED: f"{name} is queued.",
+        State.RUNNING: f"{name} is in {wave}.",
+        State.NEEDS_APPROVAL: f"{name} has passed {wave}, and needs an approval.",
+        State.PAUSED: f"{name} is paused in {wave}: {rollout.reason}.",
+        State.STOPPED: f"{name} is stopped in {wave}: {rollout.reason}.",
+        State.DONE: f"{name} is done.",
+        State.TAKEN_BACK: f"{name} was taken back to {rollout.previous}.",
+        State.REPLACED: f"{name} was replaced.",
+    }[rollout.state]
+
+
+def seconds_until(rollout: Rollout, wave: int, pulse: Pulse, *, slow: bool) -> int | None:
+    """Estimate when a wave opens, or return None if that depends on a person.
+
+    With ``slow``, machines check for updates at their own pace.
+    """
+    between = range(rollout.wave + 1, wave + 1)
+    if rollout.state is not State.RUNNING or any(waves.needs_approval(rollout, n) for n in between):
+        return None
+    checks = 2 * (pace.TIMER_SECONDS if slow else pulse.fast)
+    passed = [one for n, one in enumerate(rollout.durations, start=1) if n not in rollout.forced]
+    each = passed[-1] if passed else rollout.rules.healthy_seconds + _INSTALL_SECONDS + checks
+    return max(each - (pulse.seconds - rollout.opened), each // 10) + (len(between) - 1) * each
+
+
+def _wave(rollout: Rollout, number: int, counts: Tally) -> Wave:
+    state = "waiting" if number > rollout.wave else "open"
+    if number < rollout.wave or (number == rollout.wave and rollout.state in _PASSED):
+        state = "forced" if number in rollout.forced else "passed"
+    return Wave(
+        number=number,
+        state=state,
+        machines=counts.total(),
+        healthy=counts[Stage.HEALTHY],
+        committed=among(counts, (Stage.COMMITTED, Stage.HEALTHY)),
+        on_trial=counts[Stage.ON_TRIAL],
+        failed=among(counts, (Stage.BAD, Stage.INCONCLUSIVE, Stage.UNHEALTHY, Stage.EXCUSED)),
+        silent=counts[Stage.SILENT],
+        stages={stage.value: machines for stage, machines in counts.items()},
+    )
+
+
+_PASSED = (State.DONE, State.NEEDS_APPROVAL)
+
+
+def _waits_for(
+    db: Connection, fleet: Fleet, rollout: Rollout, counts: Sequence[Tally], running: int
+) -> str:
+    go_on, back = (f"`proa rollout {verb} {rollout.channel}`" for verb in ("continue", "back"))
+    match rollout.state:
+        case State.QUEUED:
+            first = channels.current_rollouts(db)[rollout.channel]
+            now = f"`proa rollout start {rollout.channel} {rollout.version} --now`"
+            return f"It begins when the rollout of {first.version} is done, or with {now}."
+        case _ if not rollout.current:
+            return ""
+        case State.RUNNING:
+            return _open_wave(rollout, counts)
+        case State.NEEDS_APPROVAL:
+            size = count(counts[rollout.wave].total())
+            return f"To approve wave {rollout.wave + 1} with {size}, run {go_on}."
+        case State.PAUSED:
+            return f"It continues when these machines recover. To continue anyway, run {go_on}."
+        case State.STOPPED:
+            return f"No more machines get it. Start a fixed release, or run {back} or {go_on}."
+        case State.TAKEN_BACK if not running:
+            return f"No machine runs {rollout.version} any more."
+        case State.TAKEN_BACK if policy.may_go_back(rollout, fleet.catalogue(), fleet.now):
+            return f"{count(running)} still to return to {rollout.previous}."
+        case State.TAKEN_BACK:
+            sign = f"`proa repo allow-back {rollout.version} --to {rollout.previous}`"
+            return f"To return {count(running)} to {rollout.previous}, sign that with {sign}."
+    return ""
+
+
+def _open_wave(rollout: Rollout, counts: Sequence[Tally]) -> str:
+    own, is_last = counts[rollout.wave - 1], rollout.wave == rollout.last_wave
+    subject = "The end" if is_last else f"Wave {rollout.wave + 1}"
+    if not waves.awaited(rollout, counts):
+        return (
+            f"{subject} waits for a machine that can update: all are unreachable or delayed. "
+            f"To go on without them, run `proa rollout continue {rollout.channel} --force`."
+        )
+    needed, time = waves.needed(rollout, counts), duration(rollout.rules.healthy_seconds)
+    parts = [f"{own[Stage.HEALTHY]:,} so far"]
+    parts += (f"{own[stage]:,} {text}" for stage, text in _ONGOING.items() if own[stage])
+    return (
+        f"{subject} waits for {count(needed)} of wave {rollout.wave} to be healthy for {time}: "
+        f"{', '.join(parts)}."
+    )
+
+
+def _problems(db: Connection, counted: Mapping[Cell, int], rollout: Rollout) -> list[Problem]:
+    """Group the machines that have failed, fell silent or cannot reboot by their reasons."""
+    by_stage: dict[Stage, list[Cell]] = {}
+    for cell in counted:
+        _, stage = waves.place(cell, rollout) or (0, Stage.NONE)
+        by_stage.setdefault(stage, []).append(cell)
+    problems = []
+    for stage in (Stage.BAD, *waves.DOUBTS, Stage.EXCUSED, Stage.STAGED):
+        field = "waits_for" if stage is Stage.STAGED else "problem"
+        for reason, number, name in search.commonest(db, by_stage.get(stage, ()), field):
+            if reason or stage is not Stage.STAGED:
+                reason = reason or "no report since it installed the version"
+                problems.append(Problem(stage, reason, number, name))
+    return problems[:_MAX_PROBLEMS]
+
+
+def _notes(
+    rollout: Rollout, counted: Mapping[Cell, int], unsigned: int, unapproved: int
+) -> Iterator[str]:
+    if rollout.state is State.TAKEN_BACK:
+        return
+    if unsigned:
+        yield (
+            f"This rollout depends on unsigned reports from {count(unsigned)}: anybody who knows "
+            "their IDs can report for them. See `proa machines --trust unsigned`."
+        )
+    if unapproved:
+        yield (
+            f"Not approved: {count(unapproved)}. Such machines get {rollout.version} with the last "
+            "wave, and their reports do not count. See `proa machines --trust pending`."
+        )
+    stuck = (n for c, n in counted.items() if c.status is Status.FAILED and waves.needs(c, rollout))
+    if failed := sum(stuck):
+        yield f"The last download failed on {count(failed)}. See `proa machines --status failed`."

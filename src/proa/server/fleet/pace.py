@@ -1,0 +1,57 @@
+"""Decide when machines check again, and when they count as missing. Pure functions."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from proa.server.fleet import waves
+from proa.server.model import Cell, Machine, Pulse, Rollout, Rules, Stage, State, Status
+
+TIMER_SECONDS = 45 * 60
+"""The longest interval. Machines that cannot sign their reports always use it."""
+_TIMER_DELAY = 5 * 60
+_FAST_SECONDS = 60
+_BUSY = (Status.OFFERED, Status.DOWNLOADING, Status.DOWNLOADED, Status.STAGED)
+
+
+@dataclass(frozen=True)
+class Load:
+    """The usual seconds between a machine's checks, and the rate that one server can bear."""
+
+    interval: int = 300
+    checks_per_second: float = 800
+
+
+def intervals(load: Load, machines: int, urgent: int) -> tuple[int, int]:
+    """Return the slow and the fast interval. Each may take half of the server's capacity."""
+
+    def stretched(seconds: int, number: int) -> int:
+        return min(max(seconds, math.ceil(2 * number / load.checks_per_second)), TIMER_SECONDS)
+
+    return stretched(load.interval, machines), stretched(min(load.interval, _FAST_SECONDS), urgent)
+
+
+def is_urgent(machine: Cell | Machine, rollout: Rollout | None) -> bool:
+    """Return whether a rollout waits for a machine, or soon will."""
+    if rollout is None or rollout.state is State.DONE:
+        return False
+    if rollout.state not in waves.LIVE:
+        return machine.version == rollout.version  # it may have to go back
+    wave, stage = waves.place(machine, rollout) or (0, Stage.NONE)
+    return wave <= rollout.wave + 1 and stage in (*waves.PENDING, *waves.DOUBTS)
+
+
+def interval(machine: Machine, rollout: Rollout | None, pulse: Pulse) -> int:
+    """Return the seconds until a machine should check again."""
+    return pulse.fast if is_urgent(machine, rollout) else pulse.slow
+
+
+def due(machine: Machine, rollout: Rollout | None, pulse: Pulse, asked: int | None) -> int:
+    """Return when a machine counts as missing. ``asked`` is its interval, if it follows that."""
+    seconds = TIMER_SECONDS + _TIMER_DELAY if asked is None else asked
+    grace = max(seconds, 5 * pulse.fast)
+    if machine.status in _BUSY or machine.stage is Stage.ON_TRIAL:
+        # It does not check while it downloads or reboots.
+        grace = max(grace, (rollout.rules if rollout else Rules()).silent_seconds)
+    return pulse.seconds + seconds + grace

@@ -1,0 +1,99 @@
+"""Decide which release a machine is offered. Pure functions."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import NamedTuple
+
+from proa.server.catalogue import Catalogue, Release
+from proa.server.fleet import waves
+from proa.server.model import Channel, Machine, Rollout, Stage, State
+
+
+class Decision(NamedTuple):
+    """The release to offer, or None, with the reason.
+
+    With ``blockable``, a failure in the machine's group keeps it from starting the release.
+    """
+
+    release: Release | None
+    reason: str
+    unknown_group: bool = False
+    blockable: bool = False
+
+
+def decide(
+    machine: Machine,
+    channel: Channel | None,
+    rollout: Rollout | None,
+    catalogue: Catalogue,
+    now: datetime,
+    *,
+    manual: bool = False,
+) -> Decision:
+    """Decide what to offer to a machine. ``manual`` is whether a person has started the check."""
+    if channel is None:
+        reason = f"there is no group or channel {machine.group_name!r}"
+        return Decision(None, reason, unknown_group=True)
+    if machine.pin:
+        return _offer(machine, machine.pin, "its pin", catalogue, downgrade=True)
+    if rollout and machine.version == rollout.version and rollout.state is State.TAKEN_BACK:
+        if not may_go_back(rollout, catalogue, now):
+            return Decision(None, f"going back to {rollout.previous} needs the owner's signature")
+        source = f"the way back from {rollout.version}"
+        return _offer(machine, rollout.previous, source, catalogue, downgrade=True)
+    held = hold(machine, rollout, manual=manual) if rollout else ""
+    if rollout and not held:
+        return _offer(machine, rollout.version, f"the rollout on {channel.name}", catalogue)
+    if rollout and channel.version in (None, rollout.version):
+        return Decision(None, held)
+    if channel.version is None:
+        return Decision(None, f"channel {channel.name} has no version yet")
+    source = f"channel {channel.name}"
+    offer = _offer(machine, channel.version, source, catalogue, downgrade=channel.allow_downgrade)
+    return offer._replace(blockable=True) if offer.release else Decision(None, held or offer.reason)
+
+
+def hold(machine: Machine, rollout: Rollout, *, manual: bool = False) -> str:
+    """Return why a rollout does not offer its version to a machine now, or ""."""
+    version = rollout.version
+    stage = machine.stage if machine.rollout == rollout.id else Stage.NONE
+    if machine.version == version:
+        return ""
+    if rollout.state in (State.STOPPED, State.TAKEN_BACK):
+        return f"the rollout of {version} was {rollout.state.replace('-', ' ')}"
+    # Other clients would try it for ever. `proactl update --force` needs an offer.
+    if stage is Stage.BAD and not manual:
+        return f"{version} has failed on this machine"
+    # Another attempt can end the pause.
+    if rollout.state is State.PAUSED and stage not in (Stage.INCONCLUSIVE, Stage.BAD):
+        return f"the rollout of {version} is paused"
+    wave = waves.wave_of(machine, rollout)
+    if wave > rollout.wave and rollout.state is not State.DONE:
+        return f"it gets {version} with wave {wave}, and wave {rollout.wave} is open"
+    return ""
+
+
+def may_go_back(rollout: Rollout, catalogue: Catalogue, now: datetime) -> bool:
+    """Return whether the owner has signed that machines may return from a rollout's version."""
+    permission = catalogue.ways_back.get(rollout.version)
+    return permission is not None and rollout.previous in permission.to and now < permission.until
+
+
+def _offer(
+    machine: Machine, version: str, source: str, catalogue: Catalogue, *, downgrade: bool = False
+) -> Decision:
+    release = catalogue.releases.get(version)
+    if release is None:
+        state = "was withdrawn" if version in catalogue.withdrawn else "is not published"
+        return Decision(None, f"{version} of {source} {state}")
+    if machine.version == version:
+        return Decision(None, f"already runs the version of {source}")
+    if machine.board.partition("-")[0] not in ("", release.architecture):
+        reason = f"{version} is for {release.architecture}, the machine is {machine.board}"
+        return Decision(None, reason)
+    if waves.running_version(machine.version) is None:
+        return Decision(None, f"{machine.version!r} is not a valid version")
+    if not waves.is_older(machine.version, version) and not downgrade:
+        return Decision(None, f"already runs a newer version than {version}")
+    return Decision(release, f"from {source}")

@@ -1,0 +1,180 @@
+"""Derive a machine's status and its stage in a rollout from its reports. Pure functions."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from proa.server.fleet import waves
+from proa.server.fleet.policy import Decision
+from proa.server.model import Machine, Rollout, Stage, State, Status, Trust
+from proa.wire import omaha
+from proa.wire.omaha import AppRequest, ErrorCode, Event, EventResult, EventType
+
+_RAN_IT = (Stage.COMMITTED, Stage.HEALTHY, Stage.UNHEALTHY)
+_VERDICTS = {Status.ROLLED_BACK: Stage.BAD, Status.DEFERRED: Stage.INCONCLUSIVE}
+
+
+class Progress(NamedTuple):
+    """A machine's status and the version that it refers to."""
+
+    status: Status = Status.SEEN
+    version: str = ""
+
+
+def of(machine: Machine) -> Progress:
+    return Progress(machine.status, machine.status_version)
+
+
+def after_event(before: Progress, event: Event) -> Progress:
+    """Return a machine's progress after it reported ``event``."""
+    failed = event.error_version or before.version
+    match event.type, event.result:
+        case _, EventResult.ERROR:
+            rolled_back = omaha.mask_error(event.errorcode or 0) == ErrorCode.ROLLBACK
+            return Progress(Status.ROLLED_BACK if rolled_back else Status.FAILED, failed)
+        case _, EventResult.DEFERRED:
+            return Progress(Status.DEFERRED, failed)
+        case EventType.UPDATE_COMPLETE, EventResult.CANCELLED:
+            return Progress(Status.OFFERED, before.version)
+        case EventType.DOWNLOAD_STARTED, EventResult.SUCCESS:
+            return Progress(Status.DOWNLOADING, before.version)
+        case EventType.DOWNLOAD_FINISHED, EventResult.SUCCESS:
+            return Progress(Status.DOWNLOADED, before.version)
+        case ((EventType.UPDATE_COMPLETE | EventType.INSTALLED), EventResult.SUCCESS):
+            return Progress(Status.STAGED, before.version)
+        case EventType.UPDATE_COMPLETE, EventResult.SUCCESS_REBOOT if is_news(event):
+            return Progress(Status.CURRENT, before.version)
+    return before
+
+
+def after_check(before: Progress, app: AppRequest, decision: Decision) -> Progress:
+    """Return a machine's progress after its update check was answered with ``decision``."""
+    if decision.unknown_group:
+        return Progress(Status.UNKNOWN_GROUP)
+    offered = decision.release.version if decision.release else None
+    failed = before.status in (Status.FAILED, Status.ROLLED_BACK)
+    if app.next_version and not failed and offered in (None, app.next_version):
+        return Progress(Status.STAGED, app.next_version)
+    if offered is not None:
+        # Keep the status of a machine that is installing this version, or that failed to.
+        same_offer = before.version == offered and before.status is not Status.CURRENT
+        return before if same_offer else Progress(Status.OFFERED, offered)
+    if failed and before.version != app.version:
+        return before
+    return Progress(Status.CURRENT, app.version)
+
+
+def is_news(event: Event) -> bool:
+    """Return True unless ``event`` is the one that update_engine sends with every check.
+
+    That event is "complete after reboot" without a previous version.
+    """
+    routine = (EventType.UPDATE_COMPLETE, EventResult.SUCCESS_REBOOT)
+    known = event.previous_version not in (None, "", "0.0.0.0")  # noqa: S104 - a version
+    return (event.type, event.result) != routine or known
+
+
+def describe(progress: Progress, waits_for: str = "") -> str:
+    """Return a machine's progress as text for the operator. ``waits_for`` is before its reboot."""
+    if waits_for == omaha.WRONG_CLOCK:
+        return waits_for
+    version = progress.version
+    return {
+        Status.SEEN: "no update check yet",
+        Status.UNKNOWN_GROUP: "unknown group",
+        Status.CURRENT: waits_for if waits_for == omaha.ON_TRIAL else "up to date",
+        Status.OFFERED: f"{version} blocked" if waits_for else f"{version} offered",
+        Status.DOWNLOADING: f"downloading {version}",
+        Status.DOWNLOADED: f"{version} downloaded",
+        Status.STAGED: f"{version} staged; {waits_for or 'waiting for a reboot'}",
+        Status.DEFERRED: f"{version} deferred",
+        Status.FAILED: f"update to {version} failed" if version else "update failed",
+        Status.ROLLED_BACK: f"rolled back from {version}" if version else "rolled back",
+    }[progress.status]
+
+
+def reason(event: Event) -> str:
+    """Return why an event's update has not succeeded, or ""."""
+    if event.result == EventResult.ERROR:
+        return event.reason or omaha.describe(event.errorcode or 0)
+    # update_engine also defers updates, but gives no reason.
+    return (event.reason or "") if event.result == EventResult.DEFERRED else ""
+
+
+def in_rollout(
+    machine: Machine, app: AppRequest, rollout: Rollout | None, offered: bool, now: int
+) -> Machine:
+    """Return a machine with its wave and stage after a request. It has its new status already.
+
+    ``offered`` is whether the rollout offers it the version.
+    """
+    if rollout is None or machine.trust is Trust.PENDING:
+        return machine._replace(rollout=0, wave=0, stage=Stage.NONE) if machine.rollout else machine
+    is_member = machine.rollout == rollout.id
+    before = machine.stage if is_member else Stage.NONE
+    stage, problem = _stage(before, machine, app, rollout, offered, now)
+    if is_member and stage is before:
+        return machine if problem in ("", machine.problem) else machine._replace(problem=problem)
+    if stage is Stage.NONE or (stage is Stage.WAITING and not is_member):
+        return machine._replace(rollout=0, wave=0, stage=Stage.NONE) if is_member else machine
+    wave = waves.wave_of(machine, rollout)
+    if stage in waves.TRIED:  # also if its owner has installed the version early
+        wave = min(wave, rollout.wave)
+    return machine._replace(
+        rollout=rollout.id, wave=wave, stage=stage, stage_since=now, problem=problem
+    )
+
+
+def _stage(
+    before: Stage, machine: Machine, app: AppRequest, rollout: Rollout, offered: bool, now: int
+) -> tuple[Stage, str]:
+    """Return the new stage, with its reason if that is new."""
+    if machine.version == rollout.version:
+        return _while_running(before, machine, app, rollout, now)
+    if not waves.is_older(machine.version, rollout.version):
+        return (before if before is Stage.HEALTHY else Stage.NONE), ""
+    if rollout.state is State.TAKEN_BACK and before in (*_RAN_IT, Stage.RETURNED):
+        return Stage.RETURNED, ""
+    for event in reversed(app.events):
+        status, version = after_event(of(machine), event)
+        if version == rollout.version and status in _VERDICTS and (text := reason(event)):
+            return _VERDICTS[status], text
+    if before in _RAN_IT:
+        return Stage.BAD, f"it runs {machine.version} again"
+    if before in (Stage.BAD, Stage.INCONCLUSIVE, Stage.EXCUSED):
+        return before, ""
+    if of(machine) == (Status.ROLLED_BACK, rollout.version):
+        return Stage.BAD, "it has rolled back from this version before"
+    if machine.next_version == rollout.version and before is Stage.ON_TRIAL:
+        return before, ""  # it has rolled back, and the verdict follows
+    if before is Stage.DELAYED:
+        return before, ""
+    if machine.next_version == rollout.version:
+        return Stage.STAGED, ""
+    return (Stage.OFFERED if offered else Stage.WAITING), ""
+
+
+def _while_running(
+    before: Stage, machine: Machine, app: AppRequest, rollout: Rollout, now: int
+) -> tuple[Stage, str]:
+    if before is Stage.HEALTHY:
+        return before, ""
+    if machine.waits_for == omaha.ON_TRIAL:
+        return Stage.ON_TRIAL, ""
+    if before is Stage.NONE and not any(map(is_news, app.events)):
+        return before, ""  # it was installed with this version, or updated before the rollout
+    if app.worse:
+        return (before if before is Stage.EXCUSED else Stage.UNHEALTHY), app.worse
+    if before not in (Stage.COMMITTED, Stage.UNHEALTHY, Stage.EXCUSED):
+        return Stage.COMMITTED, ""
+    if not app.update_check:  # only those have the result of a health check
+        return before, ""
+    is_due = (
+        before is Stage.COMMITTED and now - machine.stage_since >= rollout.rules.healthy_seconds
+    )
+    return (Stage.HEALTHY if is_due else Stage.COMMITTED), ""
+
+
+def is_watched(machine: Machine) -> bool:
+    """Return whether a rollout needs to know if the machine stays healthy."""
+    return machine.stage in (Stage.ON_TRIAL, Stage.COMMITTED, Stage.UNHEALTHY, Stage.EXCUSED)

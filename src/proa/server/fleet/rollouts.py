@@ -1,0 +1,234 @@
+"""Operations on rollouts."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from sqlalchemy import Connection
+
+from proa.server.fleet import membership, overview, supervisor, waves
+from proa.server.fleet.context import (
+    STATE_EXIT,
+    UNKNOWN_EXIT,
+    USAGE_EXIT,
+    Fleet,
+    find_machine,
+    published,
+)
+from proa.server.fleet.overview import Overview
+from proa.server.fleet.words import count
+from proa.server.model import Rollout, Rules, Stage, State, Trust
+from proa.server.store import channels, settings
+from proa.wire.errors import UserError
+from proa.wire.text import printable
+
+_MAX_LISTED = 1000
+_YEAR = 365 * 86400
+_STOPPABLE = (*waves.LIVE, State.DONE)
+
+
+def list_rollouts(fleet: Fleet, channel: str = "", history: bool = False) -> list[Overview]:
+    """List the current and queued rollouts, the newest first. `history` adds those that ended."""
+    with fleet.store.read() as db:
+        _check_channel(db, channel)
+        found = [*channels.current_rollouts(db).values(), *channels.queued_rollouts(db).values()]
+        found = channels.last_rollouts(db, 100) if history else found
+        chosen = [one for one in found if channel in ("", one.channel)]
+        return [overview.of(db, fleet, one) for one in sorted(chosen, key=lambda one: -one.id)]
+
+
+def start_rollout(
+    fleet: Fleet,
+    channel: str,
+    version: str,
+    rules: Rules = Rules(),  # noqa: B008 - it is frozen
+    *,
+    now: bool = False,
+    force: bool = False,
+) -> Overview:
+    """Ship a published version to a channel in waves.
+
+    While another rollout advances on the channel, this one waits for its end, unless `now` is set.
+    With `force`, a channel that the release was not built for is accepted.
+    """
+    _check_rules(rules)
+    release = published(fleet, version, "start the rollout", "" if force else channel)
+    with fleet.store.write() as db:
+        _check_channel(db, channel or "''")
+        current = channels.current_rollouts(db).get(channel)
+        new = Rollout(-1, channel, version, release.architecture, rules)
+        _check_new(db, new, current)
+        ids = tuple(dict.fromkeys(_canary(db, new, name) for name in rules.canaries))
+        drop_queued(db, fleet, channel)
+        new = channels.save_rollout(db, replace(new, id=0, rules=replace(rules, canaries=ids)))
+        fleet.log(db, "rollout", channel, f"rollout of {version}: requested")
+        if now or current is None or current.state not in (State.RUNNING, State.NEEDS_APPROVAL):
+            new = supervisor.begin(db, new, fleet.actor, fleet.now)
+        return overview.of(db, fleet, new)
+
+
+def stop_rollout(fleet: Fleet, channel: str) -> Overview:
+    """Offer the version to no more machines. Those that have only staged it unstage it."""
+    with fleet.store.write() as db:
+        rollout = _current(db, channel)
+        if rollout.state in _STOPPABLE:
+            stopped = replace(rollout, state=State.STOPPED, reason=f"{fleet.actor} has stopped it")
+            rollout = supervisor.change(db, rollout, stopped, fleet.actor, fleet.now)
+        return overview.of(db, fleet, rollout)
+
+
+def continue_rollout(fleet: Fleet, channel: str, *, force: bool = False) -> Overview:
+    """Continue after a stop or a pause, or approve the next wave.
+
+    The failures so far then count no more. With `force`, the open wave ends without having passed.
+    """
+    with fleet.store.write() as db:
+        rollout = _current(db, channel)
+        _check_can_continue(fleet, rollout, force)
+        after, seconds = (
+            replace(rollout, state=State.RUNNING, reason=""),
+            settings.pulse(db).seconds,
+        )
+        if rollout.state is State.NEEDS_APPROVAL:
+            after = replace(after, approved=rollout.wave + 1)
+            fleet.log(db, "rollout", channel, f"wave {after.approved} is approved")
+        elif rollout.state is not State.RUNNING and (excused := membership.excuse(db, rollout)):
+            fleet.log(db, "rollout", channel, f"{count(excused, 'result')} excused")
+        if len(rollout.durations) == rollout.last_wave:  # it was stopped after its end
+            after = replace(after, state=State.DONE)
+        elif force and rollout.state is not State.NEEDS_APPROVAL:
+            forced = (*rollout.forced, rollout.wave)
+            after = waves.advance(replace(after, forced=forced), seconds)
+            fleet.log(db, "rollout", channel, f"wave {rollout.wave} was ended by force")
+        after = supervisor.change(db, rollout, after, fleet.actor, fleet.now)
+        return overview.of(db, fleet, supervisor.judge(db, after, fleet.now))
+
+
+def take_back(fleet: Fleet, channel: str, to: str = "") -> Overview:
+    """Stop a rollout, and return its machines to the last good release or to the version `to`.
+
+    Machines that have committed the version need the signature of `proa repo allow-back`.
+    """
+    with fleet.store.write() as db:
+        rollout = _current(db, channel)
+        if not (target := to or rollout.previous):
+            message = f"channel {channel} had no version before {rollout.version}"
+            raise UserError(message, hint="Name one with --to VERSION.", code=STATE_EXIT)
+        published(fleet, target, "go back")
+        if not waves.is_older(target, rollout.version):
+            message = f"cannot go back: {target} is not older than {rollout.version}"
+            raise UserError(message, code=USAGE_EXIT)
+        # Another target is news, too.
+        before = rollout if target == rollout.previous else replace(rollout, state=State.STOPPED)
+        after = replace(rollout, state=State.TAKEN_BACK, previous=target)
+        drop_queued(db, fleet, channel)
+        return overview.of(db, fleet, supervisor.change(db, before, after, fleet.actor, fleet.now))
+
+
+def after_restore(fleet: Fleet) -> list[str]:
+    """Stop the rollouts of a database that the fleet may be ahead of. Return their channels."""
+    with fleet.store.write() as db:
+        live = [one for one in channels.current_rollouts(db).values() if one.state in waves.LIVE]
+        for rollout in live:
+            reason = "the database was restored from a backup, so it may lack later results"
+            stopped = replace(rollout, state=State.STOPPED, reason=reason)
+            supervisor.change(db, rollout, stopped, fleet.actor, fleet.now)
+    return [rollout.channel for rollout in live]
+
+
+def drop_queued(db: Connection, fleet: Fleet, channel: str) -> None:
+    """Cancel the rollout that waits on a channel, if there is one."""
+    if queued := channels.queued_rollouts(db).get(channel):
+        supervisor.change(db, queued, replace(queued, state=State.REPLACED), fleet.actor, fleet.now)
+
+
+def _current(db: Connection, channel: str) -> Rollout:
+    _check_channel(db, channel)
+    if rollout := channels.current_rollouts(db).get(channel):
+        return rollout
+    hint = f"To return to a version without one, run `proa channel set {channel} VERSION`."
+    raise UserError(f"channel {channel} has no rollout", hint=hint, code=UNKNOWN_EXIT)
+
+
+def _check_channel(db: Connection, channel: str) -> None:
+    if channel and channel not in (known := channels.channels(db)):
+        message, hint = (
+            f"there is no channel {printable(channel)}",
+            f"Channels: {', '.join(known)}.",
+        )
+        raise UserError(message, hint=hint, code=UNKNOWN_EXIT)
+
+
+def _check_rules(rules: Rules) -> None:
+    times = (rules.healthy_seconds, rules.silent_seconds, rules.patience_seconds)
+    lists = (rules.sizes, rules.approvals, rules.canaries)
+    checks = (
+        (0 < rules.pass_percent <= 100, "a wave must need more than 0 % and at most 100 % to pass"),
+        (0 <= rules.stop_percent < 100, "the share of failures must be from 0 % to below 100 %"),
+        (all(0 <= one <= _YEAR for one in times), "times must be between zero and a year"),
+        (all(0 < one <= 10**9 for one in rules.sizes), "a wave must have from 1 to 10⁹ machines"),
+        (all(1 < one <= 10**9 for one in rules.approvals), "approvals begin with wave 2"),
+        (max(map(len, lists)) <= _MAX_LISTED, f"a list may have {_MAX_LISTED:,} entries"),
+    )
+    for is_valid, problem in checks:
+        if not is_valid:
+            raise UserError(f"cannot start the rollout: {problem}", code=USAGE_EXIT)
+
+
+def _check_new(db: Connection, new: Rollout, current: Rollout | None) -> None:
+    """Raise :class:`UserError` if a rollout would have nothing to do."""
+
+    def refuse(problem: str, hint: str) -> UserError:
+        return UserError(f"cannot start the rollout: {problem}", hint=hint, code=STATE_EXIT)
+
+    channel, version = new.channel, new.version
+    base = channels.channels(db)[channel].version
+    if current and current.version == version and current.state in (*waves.LIVE, State.STOPPED):
+        hint = "`proa rollout` shows what it waits for."
+        raise refuse(f"the rollout of {version} on {channel} has already begun", hint)
+    if base and not waves.is_older(base, version):
+        hint = "A rollout needs a newer version. To return to an older one: proa rollout back"
+        raise refuse(f"channel {channel} already has {base}", hint)
+    if membership.reachable(db, new):
+        return
+    cells = membership.cells(db, new).items()
+    pending = sum(n for one, n in cells if one.trust is Trust.PENDING and waves.needs(one, new))
+    if pending:
+        raise refuse(
+            f"no approved machine of channel {channel} needs {version}",
+            f"{count(pending)} could count after `proa machines approve --all`. "
+            "Check them first with `proa machines --trust pending`.",
+        )
+    hint = f"To offer it to the machines that will come: proa channel set {channel} {version}"
+    raise refuse(f"no reachable machine of channel {channel} needs {version}", hint)
+
+
+def _canary(db: Connection, rollout: Rollout, name: str) -> str:
+    """Return the ID of a machine that can try the version first."""
+    machine = find_machine(db, name)
+    checks = (
+        (machine.group_name in channels.followers(db, rollout.channel), "follows another channel"),
+        (machine.trust is not Trust.PENDING, "is not approved"),
+        (not machine.pin, "is pinned"),
+        (not machine.missing, f"was last seen at {machine.last_seen}"),
+        (waves.place(machine, rollout) == (0, Stage.WAITING), f"does not need {rollout.version}"),
+    )
+    for is_fit, problem in checks:
+        if not is_fit:
+            message = printable(f"{machine.name} cannot be a canary: it {problem}")
+            raise UserError(message, hint="`proa why MACHINE` tells more.", code=STATE_EXIT)
+    return machine.machine_id
+
+
+def _check_can_continue(fleet: Fleet, rollout: Rollout, force: bool) -> None:
+    name = f"the rollout of {rollout.version}"
+    if rollout.state is State.TAKEN_BACK:
+        hint = f"To try again: proa rollout start {rollout.channel} {rollout.version}"
+        raise UserError(f"{name} was taken back", hint=hint, code=STATE_EXIT)
+    if rollout.state is State.DONE:
+        raise UserError(f"{name} is done", code=STATE_EXIT)
+    if rollout.state is State.RUNNING and not force:
+        hint = f"To end wave {rollout.wave} although it has not passed, add --force."
+        raise UserError(f"{name} is running", hint=hint, code=STATE_EXIT)
+    if rollout.version in fleet.catalogue().withdrawn:
+        raise UserError(f"{rollout.version} was withdrawn", code=STATE_EXIT)

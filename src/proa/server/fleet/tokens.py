@@ -1,0 +1,157 @@
+"""Operations on tokens, and what each scope allows."""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import secrets
+from dataclasses import dataclass, replace
+from datetime import datetime, timedelta
+from enum import StrEnum
+
+from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet, check_name
+from proa.server.model import stamp
+from proa.server.store import tokens
+from proa.server.store.database import Store
+from proa.server.store.tokens import Token
+from proa.wire import report
+from proa.wire.errors import UserError
+from proa.wire.text import printable
+
+EXISTS_EXIT = 13
+DENIED_EXIT = 15
+_LONGEST = 100 * 365 * 86400
+
+
+class Scope(StrEnum):
+    """What a token is for."""
+
+    VIEW = "view"
+    OPERATE = "operate"
+    PUBLISH = "publish"
+    ADMIN = "admin"
+    ENROL = "enrol"
+
+
+_INCLUDES = {
+    Scope.VIEW: {Scope.VIEW},
+    Scope.OPERATE: {Scope.VIEW, Scope.OPERATE},
+    Scope.PUBLISH: {Scope.VIEW, Scope.PUBLISH},
+    Scope.ADMIN: {Scope.VIEW, Scope.OPERATE, Scope.PUBLISH, Scope.ADMIN},
+}
+
+
+@dataclass(frozen=True)
+class ListedToken:
+    """A token without its secret. It is `valid` unless it has expired, is used up or revoked."""
+
+    id: str
+    name: str
+    scope: Scope
+    created_at: str
+    expires_at: str | None
+    uses_left: int | None
+    valid: bool
+
+
+@dataclass(frozen=True)
+class NewToken(ListedToken):
+    """A token with its secret, which is shown only once."""
+
+    token: str
+
+
+@dataclass(frozen=True)
+class Identity:
+    """The name that the audit log shows for the caller."""
+
+    name: str
+
+
+class Denied(UserError):
+    """A request lacks the permission. ``status`` is 401 or 403."""
+
+    def __init__(self, status: int, message: str, hint: str) -> None:
+        super().__init__(message, hint=hint, code=DENIED_EXIT)
+        self.status = status
+
+
+def is_valid(token: Token, now: datetime) -> bool:
+    """Return whether a token can be used."""
+    has_expired = bool(token.expires_at) and token.expires_at <= stamp(now)
+    return not (token.revoked or has_expired or token.uses_left == 0)
+
+
+def authorize(store: Store, text: str, needed: Scope, now: datetime) -> str:
+    """Return the name of a token that has a scope, or raise :class:`Denied`."""
+    token = None
+    if match := report.TOKEN.fullmatch(text):
+        with store.read() as db:
+            token = tokens.get(db, match[1])
+    create = f"On the server, create one with `proa token create NAME --scope {needed}`."
+    if not (match and token and hmac.compare_digest(token.secret, _hash(match[2]))):
+        raise Denied(401, "the token is not valid" if text else "the request has no token", create)
+    if not is_valid(token, now):
+        state = "was revoked" if token.revoked else "has expired"
+        raise Denied(401, f"the token {token.name} {state}", create)
+    if needed not in _INCLUDES.get(Scope(token.scope), ()):
+        message = f"this needs the scope {needed}, but the token {token.name} has {token.scope}"
+        raise Denied(403, message, create)
+    return token.name
+
+
+def whoami(fleet: Fleet) -> Identity:
+    """Check the token, and return its name."""
+    return Identity(fleet.actor)
+
+
+def create_token(
+    fleet: Fleet, name: str, scope: Scope, valid_seconds: int | None = None, uses: int | None = None
+) -> NewToken:
+    """Create a token for the API or, with the scope `enrol`, for at most `uses` machines."""
+    check_name("token", name)
+    if uses is not None and (scope is not Scope.ENROL or not 0 < uses <= 10**9):
+        message = "only enrolment tokens can be limited, to one or more uses"
+        raise UserError(message, code=USAGE_EXIT)
+    if valid_seconds is not None and not 0 < valid_seconds <= _LONGEST:
+        raise UserError("a token can be valid for a second to 100 years", code=USAGE_EXIT)
+    secret = secrets.token_urlsafe(24)
+    stored = secret if scope is Scope.ENROL else _hash(secret)
+    ends = stamp(fleet.now + timedelta(seconds=valid_seconds)) if valid_seconds else ""
+    token = Token(secrets.token_hex(4), name, scope.value, stored, stamp(fleet.now), ends, uses)
+    with fleet.store.write() as db:
+        if any(one.name == name and is_valid(one, fleet.now) for one in tokens.listed(db)):
+            hint = f"Choose another name, or run `proa token revoke {name}`."
+            raise UserError(f"there is already a token {name}", hint=hint, code=EXISTS_EXIT)
+        tokens.save(db, token)
+        fleet.log(db, "token", name, f"created with the scope {scope}")
+    return NewToken(**vars(_listed(token, fleet.now)), token=f"{token.id}.{secret}")
+
+
+def list_tokens(fleet: Fleet) -> list[ListedToken]:
+    """List all tokens, the oldest first."""
+    with fleet.store.read() as db:
+        return [_listed(token, fleet.now) for token in tokens.listed(db)]
+
+
+def revoke_token(fleet: Fleet, token: str) -> ListedToken:
+    """Revoke a token by its name or ID. Machines that have enrolled with it stay enrolled."""
+    with fleet.store.write() as db:
+        found = [one for one in tokens.listed(db) if token in (one.id, one.name)]
+        if not found:
+            message, hint = f"there is no token {printable(token)}", "`proa token list` lists them."
+            raise UserError(message, hint=hint, code=UNKNOWN_EXIT)
+        for one in found:
+            tokens.save(db, replace(one, revoked=True))
+        fleet.log(db, "token", found[-1].name, "revoked")
+    return _listed(replace(found[-1], revoked=True), fleet.now)
+
+
+def _listed(token: Token, now: datetime) -> ListedToken:
+    ends, scope, valid = token.expires_at or None, Scope(token.scope), is_valid(token, now)
+    return ListedToken(token.id, token.name, scope, token.created_at, ends, token.uses_left, valid)
+
+
+def _hash(secret: str) -> str:
+    """Secrets are random, so a fast hash is enough."""
+    return hashlib.sha256(secret.encode()).hexdigest()

@@ -1,0 +1,196 @@
+"""Explain why a machine runs its version, what happens next, and when.
+
+The explanation comes from the decision that the machine would get now, so the two cannot differ.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+
+from sqlalchemy import Connection
+
+from proa.server.fleet import blocks, inventory, overview, pace, policy, waves
+from proa.server.fleet.context import Fleet, find_machine
+from proa.server.fleet.inventory import ListedMachine
+from proa.server.fleet.policy import Decision
+from proa.server.fleet.words import duration
+from proa.server.model import Channel, Machine, Pulse, Rollout, Stage, State, Status, Trust, stamp
+from proa.server.store import channels, settings
+from proa.wire import omaha
+from proa.wire.health import Verdict
+
+
+@dataclass(frozen=True)
+class Explanation:
+    """`why` the machine runs its version, and what happens `next`.
+
+    `next_at` is an estimate, if there is one. `offered` is what its next check would get.
+    """
+
+    machine: ListedMachine
+    why: list[str]
+    next: str
+    next_at: str | None
+    offered: str | None
+    notes: list[str]
+
+
+@dataclass(frozen=True)
+class _Case:
+    """What is known about a machine. ``blocked`` is why its group must not start the offer."""
+
+    machine: Machine
+    listed: ListedMachine
+    channel: Channel | None
+    rollout: Rollout | None
+    decision: Decision
+    blocked: str
+    pulse: Pulse
+    now: datetime
+
+    @property
+    def next_check(self) -> float:
+        """Return the seconds until the machine checks for updates again."""
+        asked = pace.interval(self.machine, self.rollout, self.pulse)
+        interval = asked if self.machine.public_key else pace.TIMER_SECONDS
+        waited = self.now - datetime.fromisoformat(self.machine.last_seen)
+        return max(interval - waited.total_seconds(), 0)
+
+
+def explain(fleet: Fleet, machine: str) -> Explanation:
+    """Explain why a machine runs its version, what happens next, and when."""
+    with fleet.store.read() as db:
+        case = _case(db, fleet, find_machine(db, machine))
+        progress = overview.of(db, fleet, case.rollout) if case.rollout else None
+    text, seconds = _next(case, progress)
+    if case.machine.missing:
+        text = f"Nothing happens until it reports again. Then: {text[0].lower()}{text[1:]}"
+        seconds = None
+    return Explanation(
+        machine=case.listed,
+        why=list(_why(case)),
+        next=text,
+        next_at=None if seconds is None else stamp(fleet.now + timedelta(seconds=seconds)),
+        offered=case.decision.release.version if case.decision.release else None,
+        notes=list(_notes(case)),
+    )
+
+
+def _case(db: Connection, fleet: Fleet, machine: Machine) -> _Case:
+    channel = channels.followed(db).get(machine.group_name)
+    rollout = channels.current_rollouts(db).get(channel.name) if channel else None
+    decision = policy.decide(machine, channel, rollout, fleet.catalogue(), fleet.now)
+    blocked = ""
+    if decision.release and decision.blockable:
+        blocked = blocks.reason(
+            db, machine.group_name, decision.release.version, machine.machine_id
+        )
+    (listed,) = inventory.describe(db, [machine])
+    return _Case(
+        machine, listed, channel, rollout, decision, blocked, settings.pulse(db), fleet.now
+    )
+
+
+def _why(case: _Case) -> Iterator[str]:
+    machine, channel, rollout, last = case.machine, case.channel, case.rollout, case.listed.verdict
+    if machine.pin:
+        yield f"It is pinned to {machine.pin}."
+    elif channel:
+        has = f"has {channel.version}" if channel.version else "has no version yet"
+        yield f"Its group {machine.group_name} follows channel {channel.name}, which {has}."
+    if rollout and not machine.pin and rollout.state is not State.DONE:
+        wave = f" This machine is in wave {case.listed.wave}." if case.listed.wave else ""
+        yield overview.summary(rollout) + wave
+    if last and last.verdict is not Verdict.GOOD:
+        doubt = "" if last.verdict is Verdict.BAD else ", and the result was inconclusive"
+        yield f"It rolled back from {last.version} at {last.at}{doubt}: {last.sentence}."
+    elif last and last.version == machine.version:
+        yield f"It committed {last.version} at {last.at}: {last.sentence or 'nothing got worse'}."
+    elif machine.version == machine.aleph_version:
+        yield f"It was installed with {machine.version}."
+    if machine.status is Status.FAILED and (failure := case.listed.last_failure):
+        yield f"It could not install {failure.version} at {failure.at}: {failure.reason}."
+    if case.listed.stage is Stage.UNHEALTHY:
+        yield f"Since the commit, it has become unhealthy: {machine.problem}."
+    if case.listed.stage is Stage.DELAYED:
+        yield "It took too long to start the version, so it was moved to the last wave."
+
+
+def _next(case: _Case, progress: overview.Overview | None) -> tuple[str, float | None]:
+    """Return what happens next, and in how many seconds if that is known."""
+    machine, rollout, release = case.machine, case.rollout, case.decision.release
+    if machine.waits_for == omaha.WRONG_CLOCK:
+        return "It cannot update until its clock is set.", None
+    if machine.waits_for == omaha.ON_TRIAL:
+        return f"It checks its health, and then commits {machine.version} or rolls back.", None
+    if release:
+        return _after_offer(case, release.version)
+    if machine.next_version:
+        text = f"It unstages {machine.next_version} at its next check: {case.decision.reason}."
+        return text, case.next_check
+    if rollout and progress and not machine.pin and (found := _in_rollout(case, rollout, progress)):
+        return found
+    return f"It stays at {machine.version}: {_with_subject(case.decision.reason)}.", None
+
+
+def _after_offer(case: _Case, version: str) -> tuple[str, float | None]:
+    machine = case.machine
+    if case.blocked or (machine.status is Status.OFFERED and machine.waits_for):
+        return f"Its group waits: {case.blocked or machine.waits_for}.", None
+    if machine.next_version == version:
+        waits = f" The reboot waits: {machine.waits_for}." if machine.waits_for else ""
+        return f"It has staged {version}, and starts it next.{waits}", None
+    if machine.status_version == version:
+        match machine.status:
+            case Status.DOWNLOADING | Status.DOWNLOADED:
+                return f"It is downloading {version}.", None
+            case Status.ROLLED_BACK:
+                return f"It does not try {version} again without `proactl update --force`.", None
+            case Status.DEFERRED:
+                return f"It tries {version} again when the problem has ended, or hours later.", None
+    return f"It is offered {version} at its next check, {case.decision.reason}.", case.next_check
+
+
+def _in_rollout(
+    case: _Case, rollout: Rollout, progress: overview.Overview
+) -> tuple[str, float | None] | None:
+    machine, version = case.machine, rollout.version
+    if case.listed.stage in (Stage.BAD, Stage.EXCUSED) and machine.version != version:
+        return f"It stays at {machine.version} until there is a newer release than {version}.", None
+    if rollout.state is State.TAKEN_BACK and machine.version == version:
+        return progress.waits_for, None
+    if rollout.state is State.STOPPED and machine.version == version:
+        return f"It keeps {version}, unless you run `proa rollout back {rollout.channel}`.", None
+    if case.listed.stage is Stage.COMMITTED and rollout.state in waves.LIVE:
+        seconds = rollout.rules.healthy_seconds
+        left = max(machine.stage_since + seconds - case.pulse.seconds, case.next_check)
+        return f"It counts for its wave once it has been healthy for {duration(seconds)}.", left
+    if rollout.state in waves.LIVE and waves.needs(machine, rollout):
+        wave = waves.wave_of(machine, rollout)
+        wait = overview.seconds_until(rollout, wave, case.pulse, slow=bool(progress.unsigned))
+        return f"It gets {version} with wave {wave}. {progress.waits_for}", wait
+    return None
+
+
+def _with_subject(reason: str) -> str:
+    return f"it {reason}" if reason.startswith("already") else reason
+
+
+def _notes(case: _Case) -> Iterator[str]:
+    machine = case.machine
+    approve = f"`proa machines approve {machine.name}`"
+    if machine.missing:
+        yield f"It should have reported by now. Its last report was at {machine.last_seen}."
+    if machine.trust is Trust.PENDING:
+        yield f"It is not approved, so rollouts ignore its reports. To approve it, run {approve}."
+    elif machine.trust is Trust.UNSIGNED and machine.public_key:
+        yield f"It signs its reports with a key that is not approved. To approve it, run {approve}."
+    elif machine.trust is Trust.UNSIGNED:
+        yield "It does not sign its reports, so anybody who knows its ID can report for it."
+    if machine.rejected_at and machine.rejected_at >= machine.last_seen:
+        yield (
+            f"A report without its signature was ignored at {machine.rejected_at}. If it has lost "
+            f"its key or runs an old release, run `proa machines revoke {machine.name}`."
+        )

@@ -1,0 +1,255 @@
+"""The records of the update server: machines, channels, groups and rollouts.
+
+Times that people read are text (:func:`stamp`). Times that decide something are ``seconds`` of the
+server's own clock, which advances only while a server runs and never jumps (``fleet.supervisor``).
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from enum import StrEnum
+from typing import NamedTuple
+
+from proa.wire.health import Verdict
+
+
+class Status(StrEnum):
+    """The state of a machine's latest update, as reported by the machine."""
+
+    SEEN = "seen"
+    UNKNOWN_GROUP = "unknown-group"
+    CURRENT = "current"
+    OFFERED = "offered"
+    DOWNLOADING = "downloading"
+    DOWNLOADED = "downloaded"
+    STAGED = "staged"
+    DEFERRED = "deferred"
+    FAILED = "failed"
+    ROLLED_BACK = "rolled-back"
+
+
+class Trust(StrEnum):
+    """How far the server believes a machine. Rollouts ignore those that are pending."""
+
+    PENDING = "pending"
+    UNSIGNED = "unsigned"  # approved, but anybody who knows its ID can report for it
+    SIGNED = "signed"
+
+
+class Stage(StrEnum):
+    """How far a machine is in a rollout."""
+
+    NONE = ""
+    WAITING = "waiting"
+    OFFERED = "offered"
+    DELAYED = "delayed"  # it took too long to start the version, so its wave does not wait for it
+    STAGED = "staged"
+    ON_TRIAL = "on-trial"
+    COMMITTED = "committed"
+    HEALTHY = "healthy"
+    BAD = "bad"
+    INCONCLUSIVE = "inconclusive"
+    UNHEALTHY = "unhealthy"  # something has become worse after the commit
+    EXCUSED = "excused"  # the owner has continued despite its result
+    RETURNED = "returned"
+    # These two are not stored: they are the stages of missing machines.
+    UNREACHABLE = "unreachable"
+    SILENT = "silent"
+
+
+class Cell(NamedTuple):
+    """What machines are counted and filtered by. These are the first fields of a machine."""
+
+    group_name: str
+    version: str
+    status: Status
+    board: str
+    trust: Trust
+    pin: str
+    missing: int
+    rollout: int
+    wave: int
+    stage: Stage
+
+
+class Machine(NamedTuple):
+    """The latest state of a machine. A tuple, because each update check makes several."""
+
+    group_name: str = ""
+    version: str = ""
+    status: Status = Status.SEEN
+    board: str = ""
+    trust: Trust = Trust.PENDING
+    pin: str = ""
+    """The version that it runs, whatever its channel says."""
+    missing: int = 0
+    """1 if it was not heard from by the time in ``due``."""
+    rollout: int = 0
+    wave: int = 0
+    stage: Stage = Stage.NONE
+    machine_id: str = ""
+    alias: str = ""
+    next_version: str = ""
+    oem: str = ""
+    aleph_version: str = ""
+    boot_id: str = ""
+    ip: str = ""
+    status_version: str = ""
+    status_since: str = ""
+    first_seen: str = ""
+    waits_for: str = ""
+    """Why it does not reboot into the staged version yet."""
+    stage_since: int = 0
+    problem: str = ""
+    """The reason for a stage such as bad."""
+    hash: int = 0
+    public_key: str = ""
+    rejected_at: str = ""
+    """When somebody last reported for it without its key."""
+    # Most update checks change only these three.
+    last_seen: str = ""
+    due: int = 0
+    number: int = 0
+    """The number of its last signed request."""
+
+    @property
+    def cell(self) -> Cell:
+        return Cell._make(self[: len(Cell._fields)])
+
+    @property
+    def name(self) -> str:
+        return self.alias or self.machine_id
+
+
+@dataclass(frozen=True)
+class Channel:
+    """A named pointer to a release.
+
+    With ``allow_downgrade`` the release is also offered to machines that run a newer version.
+    """
+
+    name: str
+    version: str | None = None
+    allow_downgrade: bool = False
+
+
+@dataclass(frozen=True)
+class Group:
+    """Machines that follow one channel."""
+
+    name: str
+    channel: str
+
+
+@dataclass(frozen=True)
+class Failure:
+    """A failed update: the version and the reason."""
+
+    at: str
+    version: str
+    errorcode: int
+    reason: str
+
+
+@dataclass(frozen=True)
+class Outcome:
+    """The verdict on an update, with what was worse and what was already broken."""
+
+    at: str
+    version: str
+    verdict: Verdict
+    sentence: str
+
+
+class State(StrEnum):
+    """The state of a rollout."""
+
+    QUEUED = "queued"
+    RUNNING = "running"
+    NEEDS_APPROVAL = "needs-approval"
+    PAUSED = "paused"  # it continues by itself when the cause has ended
+    STOPPED = "stopped"
+    DONE = "done"
+    TAKEN_BACK = "taken-back"
+    REPLACED = "replaced"
+
+
+@dataclass(frozen=True)
+class Rules:
+    """When a rollout advances, pauses and stops.
+
+    A wave passes when ``pass_percent`` of its reachable machines have been healthy for
+    ``healthy_seconds``. More than ``stop_percent`` of bad results stop the rollout. A machine is
+    silent when it is ``silent_seconds`` late after it has installed the version, and is replaced if
+    it has not started the version after ``patience_seconds``. ``sizes`` are those of the first
+    waves, ``approvals`` the waves that need one, and ``canaries`` the machines of the first wave.
+    """
+
+    pass_percent: float = 90
+    stop_percent: float = 2
+    healthy_seconds: int = 15 * 60
+    silent_seconds: int = 30 * 60
+    patience_seconds: int = 24 * 3600
+    sizes: tuple[int, ...] = ()
+    approvals: tuple[int, ...] = ()
+    canaries: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Rollout:
+    """A release that a channel gets in waves. Waves are numbered from 1, and ``wave`` is open.
+
+    ``previous`` is the last good release, and ``reason`` explains the state. The wave has opened at
+    the server's time ``opened``; ``durations`` has the seconds that the earlier ones took. Those in
+    ``forced`` have not passed. ``approved`` is the last wave that was approved. Of the rollouts of
+    a channel, at most one is ``current``; the others keep their last counts by wave in ``final``.
+    """
+
+    id: int
+    channel: str
+    version: str
+    architecture: str
+    rules: Rules
+    state: State = State.QUEUED
+    current: bool = False
+    previous: str = ""
+    sizes: tuple[int, ...] = ()
+    wave: int = 0
+    reason: str = ""
+    started_at: str = ""
+    changed_at: str = ""
+    opened: int = 0
+    durations: tuple[int, ...] = ()
+    forced: tuple[int, ...] = ()
+    approved: int = 0
+    final: tuple[dict[str, int], ...] = ()
+
+    @property
+    def last_wave(self) -> int:
+        return len(self.sizes)
+
+
+@dataclass(frozen=True)
+class Pulse:
+    """The server's clock, and the seconds between the update checks of a machine.
+
+    ``fast`` is for machines that a rollout waits for, and ``slow`` for the others.
+    """
+
+    seconds: int = 0
+    slow: int = 300
+    fast: int = 60
+
+
+@dataclass(frozen=True)
+class Authority:
+    """The certificate of a cluster's authority and its private key, in PEM format."""
+
+    certificate: str
+    key: str = field(repr=False)
+
+
+def stamp(moment: datetime) -> str:
+    """Return a time as stored in the database: UTC, whole seconds, sortable as text."""
+    return moment.astimezone(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

@@ -1,0 +1,63 @@
+"""The activity log: who changed what, and what happened to rollouts and machines."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+import sqlalchemy as sa
+from sqlalchemy import Connection
+
+from proa.server.model import stamp
+from proa.server.store.tables import activity
+
+REPORT = "report"
+"""The kind of the entries that machines cause. They are not part of the audit log."""
+ALERT = "alert"
+"""The kind of the entries that the webhook gets."""
+KEPT_REPORTS = 100_000
+
+_c = activity.c
+
+
+@dataclass(frozen=True)
+class Entry:
+    """Something that ``actor`` did to the ``subject`` of some ``kind``, such as a channel."""
+
+    id: int
+    at: str
+    kind: str
+    subject: str
+    text: str
+    actor: str
+
+
+def add(db: Connection, kind: str, subject: str, text: str, actor: str, now: datetime) -> None:
+    """Add an entry."""
+    row = {"at": stamp(now), "kind": kind, "subject": subject, "text": text, "actor": actor}
+    db.execute(activity.insert(), row)
+
+
+def add_reports(db: Connection, reports: Sequence[tuple[str, str]], now: datetime) -> None:
+    """Add what machines have reported, each as its ID and a text. Delete the oldest reports."""
+    if not reports:
+        return
+    same = {"at": stamp(now), "kind": REPORT, "actor": ""}
+    db.execute(activity.insert(), [same | {"subject": one, "text": text} for one, text in reports])
+    last = db.execute(sa.select(sa.func.max(_c.id))).scalar_one()
+    db.execute(activity.delete().where(_c.kind == REPORT, _c.id <= last - KEPT_REPORTS))
+
+
+def latest(db: Connection, limit: int, before: int | None, *, reports: bool) -> list[Entry]:
+    """Return entries, the newest first."""
+    query = activity.select().order_by(_c.id.desc()).limit(limit)
+    if before is not None:
+        query = query.where(_c.id < before)
+    return [Entry(*row) for row in db.execute(query if reports else query.where(_c.kind != REPORT))]
+
+
+def alerts(db: Connection, after: int) -> list[Entry]:
+    """Return the alerts after the entry with an ID, the oldest first."""
+    query = activity.select().where(_c.kind == ALERT, _c.id > after).order_by(_c.id)
+    return [Entry(*row) for row in db.execute(query)]

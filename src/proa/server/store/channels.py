@@ -1,0 +1,91 @@
+"""Channels, the groups that follow them, and their rollouts."""
+
+from __future__ import annotations
+
+import functools
+import json
+from dataclasses import asdict, replace
+from datetime import datetime
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy import Connection
+
+from proa.server.model import Channel, Group, Rollout, Rules, State, stamp
+from proa.server.store import tables
+from proa.server.store.tables import channel, group, release, rollout
+
+_CHANNELS = channel.select().order_by(channel.c.name)
+_GROUPS = group.select().order_by(group.c.name)
+_ROLLOUTS = sa.select(rollout.c.document).order_by(rollout.c.id.desc())
+_CURRENT = _ROLLOUTS.where(rollout.c.current == 1)
+
+
+def channels(db: Connection) -> dict[str, Channel]:
+    """Return all channels by name."""
+    rows = db.execute(_CHANNELS)
+    return {name: Channel(name, version, bool(downgrade)) for name, version, downgrade, _ in rows}
+
+
+def groups(db: Connection) -> list[Group]:
+    """Return all groups by name."""
+    return [Group(name, followed) for name, followed, _ in db.execute(_GROUPS)]
+
+
+def followed(db: Connection) -> dict[str, Channel]:
+    """Return the channel for each value of a machine's GROUP. Groups come before channels."""
+    known = channels(db)
+    return known | {name: known[one] for name, one, _ in db.execute(_GROUPS)}
+
+
+def followers(db: Connection, name: str) -> list[str]:
+    """Return the values of GROUP with which machines follow a channel."""
+    return [track for track, one in followed(db).items() if one.name == name]
+
+
+def save_channel(db: Connection, new: Channel, now: datetime) -> None:
+    """Create or change a channel."""
+    tables.save(db, channel, **asdict(new), changed_at=stamp(now))
+    used = release.select().where(release.c.version == new.version)
+    if new.version is not None and db.execute(used).first() is None:
+        tables.save(db, release, version=new.version, first_used_at=stamp(now))
+
+
+def save_group(db: Connection, new: Group, now: datetime) -> None:
+    """Create or change a group. Its channel must exist."""
+    tables.save(db, group, **asdict(new), changed_at=stamp(now))
+
+
+def current_rollouts(db: Connection) -> dict[str, Rollout]:
+    """Return the rollouts that decide what is offered, by channel, the newest first."""
+    return {one.channel: one for one in map(_rollout, db.execute(_CURRENT).scalars())}
+
+
+def queued_rollouts(db: Connection) -> dict[str, Rollout]:
+    """Return the rollouts that wait for another one, by channel."""
+    found = db.execute(_ROLLOUTS.where(rollout.c.state == State.QUEUED)).scalars()
+    return {one.channel: one for one in map(_rollout, found)}
+
+
+def last_rollouts(db: Connection, limit: int) -> list[Rollout]:
+    """Return rollouts in any state, the newest first."""
+    return list(map(_rollout, db.execute(_ROLLOUTS.limit(limit)).scalars()))
+
+
+def save_rollout(db: Connection, new: Rollout) -> Rollout:
+    """Add or change a rollout. If its ID is 0, it gets one."""
+    if not new.id:
+        last = db.execute(sa.select(sa.func.max(rollout.c.id))).scalar()
+        new = replace(new, id=(last or 0) + 1)
+    row = {"id": new.id, "channel": new.channel, "state": new.state.value, "current": new.current}
+    tables.save(db, rollout, **row, document=json.dumps(asdict(new)))
+    return new
+
+
+@functools.lru_cache(maxsize=256)
+def _rollout(document: str) -> Rollout:
+    def with_tuples(values: dict[str, Any]) -> dict[str, Any]:
+        return {name: tuple(one) if isinstance(one, list) else one for name, one in values.items()}
+
+    values = json.loads(document, object_hook=with_tuples)
+    return Rollout(**values | {"state": State(values["state"]), "rules": Rules(**values["rules"])})

@@ -1,0 +1,111 @@
+"""Store clusters, their join tokens and their machines in the server's database."""
+
+from __future__ import annotations
+
+from dataclasses import asdict, dataclass, field
+from datetime import datetime
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy import Connection
+
+from proa.server.model import Authority, stamp
+from proa.server.store import tables
+from proa.server.store.tables import cluster_machine, join_token
+
+
+@dataclass(frozen=True)
+class Cluster:
+    """``size`` is the number of members that form it. ``formed``: enough machines have joined."""
+
+    name: str
+    size: int
+    authority: Authority = field(repr=False)
+    formed: bool = False
+
+
+@dataclass(frozen=True)
+class JoinToken:
+    """Lets machines join until it expires, is revoked, or has no uses left (None: no limit)."""
+
+    id: str
+    cluster: str
+    secret: str = field(repr=False)
+    uses_left: int | None
+    expires_at: str
+    revoked: bool = False
+
+
+@dataclass(frozen=True)
+class ClusterMachine:
+    """A machine of a cluster. A ``member`` stores the data. ``requests`` counts its requests.
+
+    An ``expelled`` machine gets no new certificate.
+    """
+
+    cluster: str
+    name: str
+    machine_id: str
+    address: str
+    public_key: str
+    member: bool
+    requests: int
+    joined_at: str
+    last_seen: str
+    expelled: bool = False
+
+
+def clusters(db: Connection) -> list[Cluster]:
+    """Return all clusters by name."""
+    return [
+        Cluster(row.name, row.size, Authority(row.certificate, row.key), bool(row.formed))
+        for row in db.execute(tables.cluster.select().order_by(tables.cluster.c.name))
+    ]
+
+
+def save_cluster(db: Connection, new: Cluster, now: datetime) -> None:
+    """Add or change a cluster."""
+    row = {"name": new.name, "size": new.size, "formed": new.formed, "created_at": stamp(now)}
+    tables.save(db, tables.cluster, **row, **asdict(new.authority))
+
+
+def delete_cluster(db: Connection, name: str) -> None:
+    """Delete a cluster with its machines and tokens."""
+    for table in (cluster_machine, join_token):
+        db.execute(table.delete().where(table.c.cluster == name))
+    db.execute(tables.cluster.delete().where(tables.cluster.c.name == name))
+
+
+def tokens(db: Connection) -> list[JoinToken]:
+    """Return all tokens, the newest first."""
+    rows = db.execute(join_token.select().order_by(join_token.c.position.desc()))
+    return [JoinToken(**_fields(row, "revoked")) for row in rows]
+
+
+def save_token(db: Connection, token: JoinToken) -> None:
+    """Add or change a token."""
+    tables.save(db, join_token, **asdict(token))
+
+
+def machines(db: Connection, cluster: str) -> list[ClusterMachine]:
+    """Return the machines of a cluster in the order in which they joined."""
+    query = cluster_machine.select().where(cluster_machine.c.cluster == cluster)
+    rows = db.execute(query.order_by(cluster_machine.c.position))
+    return [ClusterMachine(**_fields(row, "member", "expelled")) for row in rows]
+
+
+def keys_of(db: Connection, machine_id: str) -> list[tuple[str, str]]:
+    """Return the clusters that a machine is in, each with the machine's public key."""
+    c = cluster_machine.c
+    query = sa.select(c.cluster, c.public_key).where(c.machine_id == machine_id, c.expelled == 0)
+    return [(cluster, key) for cluster, key in db.execute(query)]
+
+
+def save_machine(db: Connection, machine: ClusterMachine) -> None:
+    """Add or change a machine."""
+    tables.save(db, cluster_machine, **asdict(machine))
+
+
+def _fields(row: Any, *flags: str) -> dict[str, Any]:
+    stored = row._asdict().items()
+    return {name: bool(one) if name in flags else one for name, one in stored if name != "position"}

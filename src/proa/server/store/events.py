@@ -1,0 +1,135 @@
+"""What machines have reported."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from typing import Any, NamedTuple
+
+import sqlalchemy as sa
+from sqlalchemy import Connection
+
+from proa.server.model import Failure, Outcome, Trust
+from proa.server.store.tables import event, machine
+from proa.wire.health import Verdict
+from proa.wire.omaha import ErrorCode, EventResult, describe
+
+KEPT = 200
+"""Per machine. Older events are deleted, so that a machine in a loop cannot fill the disk."""
+
+_c = event.c
+_OWN = _c.machine_id == sa.bindparam("machine")
+_LAST_KEPT = sa.select(_c.id).where(_OWN).order_by(_c.id.desc()).limit(1).offset(KEPT)
+_TRIM = event.delete().where(_OWN, _c.id <= _LAST_KEPT.scalar_subquery())
+_DROP_LOGS = event.update().where(_OWN, _c.log != "").values(log="")
+_GOOD = _c.result == int(EventResult.SUCCESS_REBOOT)
+_ERROR = _c.result == int(EventResult.ERROR)
+_ROLLBACK, _BACKOFF = int(ErrorCode.ROLLBACK), int(ErrorCode.UPDATE_DEFERRED_FOR_BACKOFF)
+# update_engine also defers updates, but gives no reason.
+_NOT_GOOD = _c.errorcode.in_((_ROLLBACK, _BACKOFF)) & (_ERROR | (_c.reason != ""))
+_ANY_ROLLBACK = (
+    sa.select(_c.id).where(_c.error_version == sa.bindparam("version"), _NOT_GOOD).limit(1)
+)
+_VERDICTS = {EventResult.ERROR: Verdict.BAD, EventResult.SUCCESS_REBOOT: Verdict.GOOD}
+
+
+class Entry(NamedTuple):
+    """An event. The machine ran ``version``, and the event is about ``error_version``."""
+
+    machine_id: str
+    at: str
+    type: int
+    result: int
+    errorcode: int | None
+    version: str
+    previous_version: str
+    error_version: str
+    reason: str
+    log: str
+
+
+class Report(NamedTuple):
+    """The verdict of a machine on a version."""
+
+    machine_id: str
+    name: str
+    verdict: Verdict
+    reason: str = ""
+
+
+def add(db: Connection, entries: Sequence[Entry]) -> None:
+    """Store events. Only the latest log of each machine is kept."""
+    if not entries:
+        return
+    logs = {entry.machine_id: entry for entry in entries if entry.log}
+    if logs:
+        db.execute(_DROP_LOGS, [{"machine": one} for one in logs])
+    rows = (one if logs.get(one.machine_id) is one else one._replace(log="") for one in entries)
+    db.execute(event.insert(), [row._asdict() for row in rows])
+    db.execute(_TRIM, [{"machine": one} for one in {entry.machine_id for entry in entries}])
+
+
+def last_failures(db: Connection, ids: Collection[str]) -> dict[str, Failure]:
+    """Return the last failed update of each machine that has one."""
+    return {row.machine_id: _failure(row) for row in _latest(db, ids, _ERROR)}
+
+
+def last_outcomes(db: Connection, ids: Collection[str]) -> dict[str, Outcome]:
+    """Return the verdict on the last version that each machine has tried."""
+    outcomes = {}
+    for row in _latest(db, ids, _GOOD | _NOT_GOOD):
+        verdict = _VERDICTS.get(row.result, Verdict.INCONCLUSIVE)
+        version = row.version if verdict is Verdict.GOOD else row.error_version
+        outcomes[row.machine_id] = Outcome(row.at, version, verdict, row.reason)
+    return outcomes
+
+
+def last_log(db: Connection, machine_id: str) -> tuple[Failure, str] | None:
+    """Return the last update of a machine that did not succeed, if it has a log."""
+    for row in _latest(db, [machine_id], _ERROR | (_c.log != "")):
+        if log := db.execute(sa.select(_c.log).where(_c.id == row.id)).scalar_one():
+            return _failure(row), log
+    return None
+
+
+def last_id(db: Connection) -> int:
+    """Return the number of the latest event. Numbers are never used again."""
+    return db.execute(sa.select(sa.func.max(_c.id))).scalar() or 0
+
+
+def has_rollbacks(db: Connection, version: str) -> bool:
+    """Return whether any machine has rolled back from a version."""
+    return db.execute(_ANY_ROLLBACK, {"version": version}).first() is not None
+
+
+def reports(db: Connection, group: str, version: str, after: int, *, pending: bool) -> list[Report]:
+    """Return a group's rollbacks from a version, and the good results that can cancel them.
+
+    Only events after the number ``after`` count, and those of ``pending`` machines only if asked.
+    """
+    own = sa.select(machine.c.alias).where(
+        machine.c.machine_id == _c.machine_id,
+        machine.c.group_name == group,
+        sa.true() if pending else machine.c.trust != Trust.PENDING,
+    )
+    columns = (_c.id, _c.machine_id, own.scalar_subquery().label("alias"), _c.result, _c.reason)
+    select = sa.select(*columns).where(own.exists()).order_by(_c.id)
+    rows = list(db.execute(select.where(_c.error_version == version, _NOT_GOOD, _c.id > after)))
+    for row in list(rows):
+        good = select.where(_c.version == version, _GOOD, _c.id > row.id)
+        is_bad = row.result == EventResult.ERROR
+        rows += db.execute(good.where(_c.machine_id == row.machine_id) if is_bad else good.limit(1))
+    return [
+        Report(machine_id, alias or machine_id, _VERDICTS.get(result, Verdict.INCONCLUSIVE), reason)
+        for _, machine_id, alias, result, reason in sorted(map(tuple, rows))
+    ]
+
+
+def _latest(db: Connection, ids: Collection[str], kind: sa.ColumnElement[bool]) -> Sequence[Any]:
+    newest = sa.select(sa.func.max(_c.id)).where(_c.machine_id.in_(ids), kind)
+    columns = (column for column in _c if column is not _c.log)
+    return db.execute(sa.select(*columns).where(_c.id.in_(newest.group_by(_c.machine_id)))).all()
+
+
+def _failure(row: Any) -> Failure:
+    code = row.errorcode or 0
+    return Failure(row.at, row.error_version, code, row.reason or describe(code))

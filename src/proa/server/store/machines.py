@@ -1,0 +1,187 @@
+"""Read and change machines. Every change also updates the counts in the table ``cell``."""
+
+from __future__ import annotations
+
+import hashlib
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from typing import Any, TypeVar
+
+import sqlalchemy as sa
+from sqlalchemy import Connection
+
+from proa.server.model import Cell, Machine, Stage, Status, Trust
+from proa.server.store import tables
+from proa.server.store.tables import cell, label, machine, reboot
+
+PRIME = 2**31 - 1
+"""Hashes are below this, so that both databases can multiply two of them."""
+
+_CHUNK = 1000
+_SEEN = ("last_seen", "due", "number")
+_BY_IDS = machine.select().where(machine.c.machine_id.in_(sa.bindparam("ids", expanding=True)))
+_UPDATE = machine.update().where(machine.c.machine_id == sa.bindparam("id"))
+_CELL_COLUMNS = [machine.c[name] for name in Cell._fields]
+_STATUS, _TRUST, _STAGE = ({one.value: one for one in kind} for kind in (Status, Trust, Stage))
+
+T = TypeVar("T")
+Change = tuple[Machine | None, Machine]
+"""A machine as it is stored, or None, and as it will be."""
+
+
+def hash_of(text: str) -> int:
+    """Return a number from 1 to ``PRIME`` - 1 that depends on a text."""
+    return int.from_bytes(hashlib.sha256(text.encode()).digest()[:8]) % (PRIME - 1) + 1
+
+
+def get(db: Connection, ids: Collection[str]) -> dict[str, Machine]:
+    """Return those of the machines that the server knows, by ID."""
+    found = (row for part in chunks(ids) for row in db.execute(_BY_IDS, {"ids": part}).all())
+    return {one.machine_id: one for one in map(from_row, found)}
+
+
+def named(db: Connection, name: str) -> list[Machine]:
+    """Return the machine with this ID, or else the first ones with this alias."""
+    by_alias = machine.select().where(machine.c.alias == name).limit(20)
+    return list(get(db, [name]).values() or map(from_row, db.execute(by_alias))) if name else []
+
+
+def save(db: Connection, changes: Iterable[Change]) -> None:
+    """Add and change machines. Each may occur once."""
+    new, changed, seen = (list[dict[str, Any]]() for _ in range(3))
+    counts = Counter[Cell]()
+    for before, after in changes:
+        if before and before[: -len(_SEEN)] == after[: -len(_SEEN)]:
+            # SQLite rewrites the indexes of all columns that are set, even to the same value.
+            values = {"last_seen": after.last_seen, "due": after.due, "number": after.number}
+            seen.append(values | {"id": after.machine_id})
+            continue
+        row = after._asdict()
+        counts[after.cell] += 1
+        if before:
+            counts[before.cell] -= 1
+            row["id"] = row.pop("machine_id")
+        (changed if before else new).append(row)
+    for statement, rows in ((machine.insert(), new), (_UPDATE, changed), (_UPDATE, seen)):
+        if rows:
+            db.execute(statement, rows)
+    _count(db, counts)
+
+
+def update(db: Connection, which: sa.ColumnElement[bool], **values: Any) -> int:
+    """Change all machines that match to the same values. Return their number."""
+    counted = sa.select(*_CELL_COLUMNS, sa.func.count()).where(which).group_by(*_CELL_COLUMNS)
+    moved = {name: value for name, value in values.items() if name in Cell._fields}
+    counts, total = Counter[Cell](), 0
+    for old, number in _cells(db.execute(counted)).items():
+        counts[old] -= number
+        counts[old._replace(**moved)] += number
+        total += number
+    db.execute(machine.update().where(which).values(values))
+    _count(db, counts)
+    return total
+
+
+def change(db: Connection, ids: Collection[str], **values: Any) -> None:
+    """Change machines to the same values."""
+    for part in chunks(ids):
+        update(db, machine.c.machine_id.in_(part), **values)
+
+
+def approve(db: Connection, groups: Collection[str] | None) -> int:
+    """Trust the machines of some or all groups, with their keys. Return how many have changed."""
+    chosen = sa.true() if groups is None else machine.c.group_name.in_(groups)
+    has_key, trust = machine.c.public_key != "", machine.c.trust
+    signed = update(db, chosen & has_key & (trust != Trust.SIGNED), trust=Trust.SIGNED)
+    return signed + update(db, chosen & (trust == Trust.PENDING), trust=Trust.UNSIGNED)
+
+
+def remove(db: Connection, gone: Machine) -> None:
+    """Delete a machine with its events, its labels and its permission to reboot."""
+    for table in (machine, reboot):
+        db.execute(table.delete().where(table.c.machine_id == gone.machine_id))
+    _count(db, {gone.cell: -1})
+
+
+def overdue(db: Connection, seconds: int, limit: int) -> list[str]:
+    """Return the IDs of machines that should have been heard from. This reads all machines."""
+    late = (machine.c.due < seconds) & (machine.c.missing == 0)
+    return list(db.execute(sa.select(machine.c.machine_id).where(late).limit(limit)).scalars())
+
+
+def mark_missing(db: Connection, ids: Collection[str], seconds: int) -> None:
+    """Mark those of the machines as missing that are still overdue."""
+    for part in chunks(ids):
+        update(db, machine.c.machine_id.in_(part) & (machine.c.due < seconds), missing=1)
+
+
+def cells(db: Connection, groups: Collection[str] | None = None) -> dict[Cell, int]:
+    """Return the number of machines in each cell of some or all groups."""
+    chosen = sa.true() if groups is None else cell.c.group_name.in_(groups)
+    return _cells(db.execute(cell.select().where(chosen)))
+
+
+def total(db: Connection) -> int:
+    """Return the number of machines."""
+    return int(db.execute(sa.select(sa.func.sum(cell.c.machines))).scalar() or 0)
+
+
+def recount(db: Connection) -> None:
+    """Count all machines again."""
+    db.execute(cell.delete())
+    counted = sa.select(*_CELL_COLUMNS, sa.func.count()).group_by(*_CELL_COLUMNS)
+    db.execute(cell.insert().from_select(cell.c.keys(), counted))
+
+
+def in_cell(one: Cell) -> sa.ColumnElement[bool]:
+    """Return the condition for the machines of a cell. An index has them by alias and ID."""
+    return sa.and_(*(column == value for column, value in zip(_CELL_COLUMNS, one, strict=True)))
+
+
+def in_stage_before(seconds: int) -> sa.ColumnElement[bool]:
+    """Return the condition for the machines that have reached their stage before a time."""
+    return machine.c.stage_since < seconds
+
+
+def labels(db: Connection, ids: Collection[str]) -> dict[str, dict[str, str]]:
+    """Return the labels of machines by ID."""
+    found: dict[str, dict[str, str]] = {one: {} for one in ids}
+    query = label.select().where(label.c.machine_id.in_(ids)).order_by(label.c.name)
+    for machine_id, name, value in db.execute(query):
+        found[machine_id][name] = value
+    return found
+
+
+def save_label(db: Connection, machine_id: str, name: str, value: str | None) -> None:
+    """Set a label of a machine, or remove it."""
+    if value is None:
+        db.execute(label.delete().where(label.c.machine_id == machine_id, label.c.name == name))
+    else:
+        tables.save(db, label, machine_id=machine_id, name=name, value=value)
+
+
+def from_row(row: Sequence[Any]) -> Machine:
+    """Return the machine in a row of its table."""
+    return Machine._make(_typed(row))
+
+
+def chunks(items: Iterable[T]) -> Iterator[list[T]]:
+    """Yield the items in parts that fit into a statement."""
+    whole = list(items)
+    return (whole[start : start + _CHUNK] for start in range(0, len(whole), _CHUNK))
+
+
+def _typed(row: Sequence[Any]) -> list[Any]:
+    values = list(row)
+    values[2], values[4], values[9] = _STATUS[row[2]], _TRUST[row[4]], _STAGE[row[9]]
+    return values
+
+
+def _cells(rows: Iterable[Sequence[Any]]) -> dict[Cell, int]:
+    return {Cell._make(_typed(row[:-1])): row[-1] for row in rows}
+
+
+def _count(db: Connection, counts: Mapping[Cell, int]) -> None:
+    if rows := [one._asdict() | {"machines": number} for one, number in counts.items() if number]:
+        tables.add_up(db, cell, "machines", rows)
+        db.execute(cell.delete().where(cell.c.machines == 0))

@@ -1,0 +1,185 @@
+"""The tables. After changing one, add a step to ``migrations``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import sqlalchemy as sa
+from sqlalchemy import Column, Connection, ForeignKey, Index, Table
+from sqlalchemy.dialects import postgresql, sqlite
+
+from proa.server.model import Cell, Machine
+
+SCHEMA = 5
+metadata = sa.MetaData()
+
+# Both databases must sort like Python.
+_TEXT = sa.Text().with_variant(sa.Text(collation="C"), "postgresql")
+_NUMBER = sa.BigInteger().with_variant(sa.Integer(), "sqlite")
+
+
+def _text(name: str, *more: Any, key: bool = False, null: bool = False) -> Column[str]:
+    return Column(name, _TEXT, *more, primary_key=key, nullable=null)
+
+
+def _number(name: str, *, key: bool = False, null: bool = False) -> Column[int]:
+    return Column(name, _NUMBER, primary_key=key, nullable=null, autoincrement=False)
+
+
+def _serial() -> Column[int]:
+    return Column("id", _NUMBER, primary_key=True)
+
+
+def _field(name: str, *, key: bool) -> Column[Any]:
+    is_number = isinstance(Machine._field_defaults[name], int)
+    return _number(name, key=key) if is_number else _text(name, key=key)
+
+
+def _owner() -> ForeignKey:
+    return ForeignKey("machine.machine_id", ondelete="CASCADE")
+
+
+schema_version = Table("schema_version", metadata, _number("version"))
+setting = Table("setting", metadata, _text("name", key=True), _text("value"))
+
+channel = Table(
+    "channel",
+    metadata,
+    _text("name", key=True),
+    _text("version", null=True),
+    _number("allow_downgrade"),
+    _text("changed_at"),
+)
+group = Table(
+    "machine_group",
+    metadata,
+    _text("name", key=True),
+    _text("channel", ForeignKey("channel.name")),
+    _text("changed_at"),
+)
+release = Table("release", metadata, _text("version", key=True), _text("first_used_at"))
+rollout = Table(
+    "rollout",
+    metadata,
+    _number("id", key=True),
+    _text("channel"),
+    _text("state"),
+    _number("current"),
+    _text("document"),
+)
+
+machine = Table(
+    "machine",
+    metadata,
+    *(_field(name, key=name == "machine_id") for name in Machine._fields),
+    Index("machine_by_cell", *Cell._fields, "alias", "machine_id"),
+    Index("machine_by_alias", "alias"),
+    Index("machine_by_ip", "ip"),
+    sqlite_with_rowid=False,
+)
+# How many machines each cell has. Counting a million of them would take seconds.
+cell = Table(
+    "cell", metadata, *(_field(name, key=True) for name in Cell._fields), _number("machines")
+)
+label = Table(
+    "label",
+    metadata,
+    _text("machine_id", _owner(), key=True),
+    _text("name", key=True),
+    _text("value"),
+    Index("label_by_value", "name", "value"),
+)
+event = Table(
+    "event",
+    metadata,
+    _serial(),
+    _text("machine_id", _owner()),
+    _text("at"),
+    _number("type"),
+    _number("result"),
+    _number("errorcode", null=True),
+    *map(_text, ("version", "previous_version", "error_version", "reason", "log")),
+    Index("event_by_machine", "machine_id", "id"),
+    Index("event_by_error", "error_version", "errorcode"),
+    sqlite_autoincrement=True,
+)
+activity = Table(
+    "activity",
+    metadata,
+    _serial(),
+    *map(_text, ("at", "kind", "subject", "text", "actor")),
+    Index("activity_by_kind", "kind", "id"),
+)
+reboot = Table(
+    "reboot",
+    metadata,
+    _text("group_name", key=True),
+    _text("machine_id", key=True),
+    _text("since"),
+)
+token = Table(
+    "token",
+    metadata,
+    _text("id", key=True),
+    *map(_text, ("name", "scope", "secret", "created_at", "expires_at")),
+    _number("uses_left", null=True),
+    _number("revoked"),
+)
+
+cluster = Table(
+    "cluster",
+    metadata,
+    _text("name", key=True),
+    _number("size"),
+    _number("formed"),
+    *map(_text, ("certificate", "key", "created_at")),
+)
+join_token = Table(
+    "join_token",
+    metadata,
+    _text("id", key=True),
+    _text("cluster", ForeignKey("cluster.name")),
+    _text("secret"),
+    _number("uses_left", null=True),
+    _text("expires_at"),
+    _number("revoked"),
+    _number("position"),
+)
+cluster_machine = Table(
+    "cluster_machine",
+    metadata,
+    _text("cluster", ForeignKey("cluster.name"), key=True),
+    _text("name", key=True),
+    *map(_text, ("machine_id", "address", "public_key")),
+    _number("member"),
+    _number("requests"),
+    _text("joined_at"),
+    _text("last_seen"),
+    _number("expelled"),
+    _number("position"),
+    sa.UniqueConstraint("cluster", "public_key"),
+    Index("cluster_machine_by_id", "machine_id"),
+)
+
+
+def save(db: Connection, table: Table, /, **row: Any) -> None:
+    """Insert a row, or replace the one with the same key. A ``position`` is kept or assigned."""
+    row = {name: int(value) if isinstance(value, bool) else value for name, value in row.items()}
+    new = {}
+    if "position" in table.c:
+        last = sa.select(sa.func.coalesce(sa.func.max(table.c.position), 0))
+        new["position"] = db.execute(last).scalar_one() + 1
+    statement = _insert(db, table).values(row | new)
+    db.execute(statement.on_conflict_do_update(index_elements=table.primary_key, set_=row))
+
+
+def add_up(db: Connection, table: Table, column: str, rows: Sequence[Mapping[str, Any]]) -> None:
+    """Insert rows. Where the key exists, add to ``column`` instead."""
+    statement = _insert(db, table)
+    total = {column: table.c[column] + statement.excluded[column]}
+    db.execute(statement.on_conflict_do_update(index_elements=table.primary_key, set_=total), rows)
+
+
+def _insert(db: Connection, table: Table) -> sqlite.Insert | postgresql.Insert:
+    return sqlite.insert(table) if db.dialect.name == "sqlite" else postgresql.insert(table)

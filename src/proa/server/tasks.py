@@ -1,0 +1,65 @@
+"""What the server does in the background. A task that fails is tried again."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from datetime import datetime
+
+from proa.server.fleet import webhook
+from proa.server.fleet.pace import Load
+from proa.server.fleet.supervisor import Supervisor
+from proa.server.web.site import Site
+from proa.wire.errors import UserError
+
+Task = Callable[[], float]
+"""Does its work in a thread, and returns the seconds until the next call."""
+
+# Renews the repository's signatures if needed, and returns when to call it again. The caller passes
+# it in, because signing is part of the factory, which the server may not import.
+Refresh = Callable[[datetime], datetime]
+
+_log = logging.getLogger("proa.server")
+
+
+def supervise(site: Site, load: Load) -> Task:
+    """Return the task that moves rollouts on."""
+    supervisor = Supervisor(site.store, load)
+    return lambda: 1 if supervisor.tick(site.catalogue(), site.clock()) else min(load.interval, 5)
+
+
+def keep_fresh(site: Site, refresh: Refresh) -> Task:
+    """Return the task that renews the repository's signatures in time."""
+
+    def task() -> float:
+        now = site.clock()
+        # Check the clock often: timers do not advance while the host is suspended.
+        return min(max((refresh(now) - now).total_seconds(), 1), 60)
+
+    return task
+
+
+def notify(site: Site, url: str) -> Task:
+    """Return the task that sends alerts to a webhook."""
+    webhook.begin(site.store)
+
+    def task() -> float:
+        webhook.deliver(site.store, url)
+        return 1
+
+    return task
+
+
+async def repeat(task: Task, purpose: str, retry_seconds: float) -> None:
+    """Run a task for ever. Log a repeated failure only once."""
+    logged = ""
+    while True:
+        try:
+            pause, logged = await asyncio.to_thread(task), ""
+        except Exception as error:
+            pause = retry_seconds
+            if str(error) != logged:
+                logged, is_bug = str(error), not isinstance(error, UserError | OSError)
+                _log.warning("cannot %s: %s", purpose, logged, exc_info=is_bug)
+        await asyncio.sleep(pause)

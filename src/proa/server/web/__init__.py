@@ -1,0 +1,1 @@
+"""The HTTP routes. They call ``fleet`` and ``cluster``, and never the database."""

@@ -1,0 +1,186 @@
+"""The REST API: a route for each entry of ``operations.ROUTES``."""
+
+from __future__ import annotations
+
+import inspect
+import typing
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, is_dataclass
+from typing import Annotated, Any
+
+import pydantic
+from fastapi import Depends, FastAPI, Query, Request, Security
+from fastapi.exceptions import RequestValidationError
+from fastapi.responses import JSONResponse
+from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
+from starlette.exceptions import HTTPException
+from starlette.types import ASGIApp, Message, Receive, Send
+from starlette.types import Scope as Connection
+
+from proa import __version__
+from proa.server import operations
+from proa.server.catalogue import REPOSITORY_EXIT
+from proa.server.fleet import tokens
+from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet
+from proa.server.fleet.tokens import Denied, Scope
+from proa.server.operations import Route
+from proa.server.store.database import DATABASE_EXIT, Unavailable
+from proa.server.web.site import Site
+from proa.wire.errors import UserError
+from proa.wire.text import printable
+
+MAX_BYTES = 1 << 20
+
+_STATUS = {1: 422, USAGE_EXIT: 422, UNKNOWN_EXIT: 404, REPOSITORY_EXIT: 503, DATABASE_EXIT: 503}
+_ERRORS = {
+    400: "The request cannot be read.",
+    401: "The token is missing, invalid, expired or revoked.",
+    403: "The token lacks the scope.",
+    404: "Something that the request names does not exist.",
+    409: "The request is not possible in the current state.",
+    413: "The request is too large.",
+    422: "A parameter is invalid.",
+    503: "The database or the repository cannot be used.",
+}
+_BEARER = HTTPBearer(auto_error=False, description="A token from `proa token create`.")
+
+
+@dataclass(frozen=True)
+class Error:
+    """What has failed, and what to do. `code` is the exit status of the command."""
+
+    message: str
+    hint: str | None
+    code: int
+
+
+def create(site: Site) -> FastAPI:
+    """Return the application that is mounted at ``operations.PREFIX``."""
+    app = FastAPI(
+        title="Proa update server",
+        version=__version__,
+        docs_url=None,  # these pages would load scripts from another host
+        redoc_url=None,
+        redirect_slashes=False,
+        responses={code: {"model": Error, "description": text} for code, text in _ERRORS.items()},
+    )
+    for operation, route in operations.ROUTES.items():
+        summary, _, details = inspect.cleandoc(operation.__doc__ or "").partition("\n\n")
+        app.add_api_route(
+            route.path,
+            _endpoint(site, operation, route),
+            methods=[route.method],
+            response_model=typing.get_type_hints(operation)["return"],
+            operation_id=operation.__name__,
+            summary=summary,
+            description=f"{details}\n\nScope: `{route.scope}`.".strip(),
+            tags=[route.path.split("/")[1]],
+        )
+
+    async def failed(_: Request, error: Exception) -> JSONResponse:
+        if isinstance(error, Unavailable):
+            site.complain(error.message)
+        return error_response(error)
+
+    for kind in (UserError, RequestValidationError, HTTPException):
+        app.add_exception_handler(kind, failed)
+    app.add_middleware(_Limited)
+    return app
+
+
+def caller(site: Site, scope: Scope) -> Callable[..., Fleet]:
+    """Return a dependency that checks a request's token, and gives the context for operations."""
+
+    def check(sent: HTTPAuthorizationCredentials | None = Security(_BEARER)) -> Fleet:  # noqa: B008
+        name = tokens.authorize(site.store, sent.credentials if sent else "", scope, site.clock())
+        return site.fleet(name)
+
+    return check
+
+
+def error_response(error: Exception) -> JSONResponse:
+    """Return an :class:`Error` for a client."""
+    headers = None
+    if isinstance(error, RequestValidationError):
+        problems = (f"{'.'.join(map(str, one['loc']))}: {one['msg']}" for one in error.errors()[:5])
+        status, body = 422, Error("; ".join(problems), None, USAGE_EXIT)
+    elif isinstance(error, HTTPException):
+        status, body, headers = error.status_code, Error(error.detail, None, 1), error.headers
+    elif isinstance(error, Unavailable):  # its message is not for clients without a token
+        message = "the server's database is not available"
+        status, body = 503, Error(message, "Retry later, and see the server's log.", error.code)
+    else:
+        assert isinstance(error, UserError)  # noqa: S101
+        status = error.status if isinstance(error, Denied) else _STATUS.get(error.code, 409)
+        body = Error(error.message, error.hint, error.code)
+        headers = {"WWW-Authenticate": "Bearer"} if status == 401 else None
+    return JSONResponse(vars(body) | {"message": printable(body.message)}, status, headers)
+
+
+def _endpoint(site: Site, operation: Callable[..., Any], route: Route) -> Callable[..., Any]:
+    """Return a function with the signature from which FastAPI reads an operation's parameters."""
+
+    def endpoint(fleet: Fleet, body: pydantic.BaseModel | None = None, **values: Any) -> Any:
+        values |= dict(body or {})
+        if any("\0" in text or not _is_unicode(text) for text in _texts(values)):
+            raise UserError("a parameter has characters that are not text", code=USAGE_EXIT)
+        return operation(fleet, **values)
+
+    def parameter(
+        name: str, kind: Any, default: Any = inspect.Parameter.empty
+    ) -> inspect.Parameter:
+        return inspect.Parameter(
+            name, inspect.Parameter.KEYWORD_ONLY, annotation=kind, default=default
+        )
+
+    hints, fields = typing.get_type_hints(operation), {}
+    parameters = [parameter("fleet", Fleet, Depends(caller(site, route.scope)))]
+    for name, declared in list(inspect.signature(operation).parameters.items())[1:]:
+        kind, default = hints[name], declared.default
+        kind = list[str] if kind == Sequence[str] else kind
+        if f"{{{name}}}" in route.path:
+            parameters.append(parameter(name, kind))
+        elif route.has_body:
+            fields[name] = (kind, ... if default is declared.empty else default)
+        else:
+            parameters.append(parameter(name, Annotated[kind, Query()], default))
+    if fields:
+        title, strict = operation.__name__.title().replace("_", ""), {"extra": "forbid"}
+        model = pydantic.create_model(title, __config__=strict, **fields)  # type: ignore[call-overload]
+        is_optional = all(default is not ... for _, default in fields.values())
+        parameters.append(parameter("body", *((model | None, None) if is_optional else (model,))))
+    endpoint.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
+    return endpoint
+
+
+def _texts(value: Any) -> Iterator[str]:
+    """Yield all strings in a parameter."""
+    value = vars(value) if is_dataclass(value) else value
+    if isinstance(value, str):
+        yield value
+    elif isinstance(value, dict | list | tuple):
+        for item in value.items() if isinstance(value, dict) else value:
+            yield from _texts(item)
+
+
+def _is_unicode(text: str) -> bool:
+    return text.encode(errors="replace").decode() == text
+
+
+class _Limited:
+    """Rejects large bodies, which FastAPI would read whole before it checks the token."""
+
+    def __init__(self, app: ASGIApp) -> None:
+        self._app = app
+
+    async def __call__(self, scope: Connection, receive: Receive, send: Send) -> None:
+        size = 0
+
+        async def limited() -> Message:
+            nonlocal size
+            message = await receive()
+            if (size := size + len(message.get("body", b""))) > MAX_BYTES:
+                raise HTTPException(413, f"the request exceeds {MAX_BYTES} bytes")
+            return message
+
+        await self._app(scope, limited, send)

@@ -1,0 +1,43 @@
+"""Put all routes together, and answer ``/healthz``."""
+
+from __future__ import annotations
+
+from starlette.applications import Starlette
+from starlette.requests import Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Mount, Route
+
+from proa.server import operations
+from proa.server.fleet import supervisor
+from proa.server.store.database import Unavailable
+from proa.server.web import api, files, machines
+from proa.server.web.site import Site
+from proa.wire.errors import UserError
+
+
+def create(site: Site) -> Starlette:
+    """Return the ASGI application."""
+
+    def health(_: Request) -> Response:
+        """Report whether the repository can be read and the database can be written."""
+        try:
+            versions, known = len(site.reader.read().releases), supervisor.probe(site.store)
+        except UserError as error:
+            # Anybody can ask, so the answer does not name the database.
+            reason = error.message.replace(f" {site.store.name}", "")
+            return JSONResponse({"status": "failing", "reason": reason}, 503)
+        return JSONResponse({"status": "ok", "versions": versions, "machines": known})
+
+    async def unavailable(_: Request, error: Exception) -> Response:
+        site.complain(str(error))
+        return PlainTextResponse("the server's database is not available; retry later\n", 503)
+
+    return Starlette(
+        routes=[
+            *machines.routes(site),
+            *files.routes(site.reader.repository),
+            Route("/healthz", health),
+            Mount(operations.PREFIX, api.create(site)),
+        ],
+        exception_handlers={Unavailable: unavailable},
+    )

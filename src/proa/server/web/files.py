@@ -1,0 +1,87 @@
+"""Serve the repository's files."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from dataclasses import dataclass
+from pathlib import Path
+
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import FileResponse, Response
+from starlette.routing import Route
+
+from proa.wire import manifest
+
+_METADATA = re.compile(r"(?:[0-9]{1,9}\.(?:root|targets|snapshot)|timestamp)\.json")
+_VERSION = re.compile(r"[0-9A-Za-z][0-9A-Za-z.+-]*")
+_TARGET = re.compile(r"([0-9a-f]{64})\.[A-Za-z0-9._+-]+")
+
+
+def routes(repository: Path) -> list[Route]:
+    """Return the routes below ``/repository``."""
+    files = _Files(repository)
+    return [
+        Route("/repository/metadata/{name}", files.metadata),
+        Route("/repository/targets/{version}/{name}", files.target),
+        Route("/repository/extensions/{extension}/metadata/{name}", files.metadata),
+        Route("/repository/extensions/{extension}/targets/{version}/{name}", files.target),
+    ]
+
+
+@dataclass(frozen=True)
+class _Files:
+    """Starlette calls these methods in worker threads."""
+
+    repository: Path
+
+    def _directory(self, request: Request) -> Path:
+        """Return the repository, or that of the extension in the request's path."""
+        extension = request.path_params.get("extension")
+        if extension is None:
+            return self.repository
+        if not manifest.SHORT_NAME.fullmatch(extension):
+            raise HTTPException(404)
+        return Path(self.repository, manifest.EXTENSIONS, extension)
+
+    def metadata(self, request: Request) -> Response:
+        """Serve a metadata file. Read it at once, as it may be replaced at any time."""
+        name = request.path_params["name"]
+        if not _METADATA.fullmatch(name):
+            raise HTTPException(404)
+        try:
+            data = (self._directory(request) / "metadata" / name).read_bytes()
+        except FileNotFoundError:
+            raise HTTPException(404) from None
+        tag = f'"{hashlib.sha256(data).hexdigest()}"'
+        # Only timestamp.json ever changes.
+        caching = "no-cache" if name == "timestamp.json" else "public, max-age=3600"
+        headers = {"ETag": tag, "Cache-Control": caching}
+        if request.headers.get("if-none-match") == tag:
+            return Response(status_code=304, headers=headers)
+        return Response(data, media_type="application/json", headers=headers)
+
+    def target(self, request: Request) -> Response:
+        """Serve a file of a release, whole or in ranges.
+
+        The ETag is the file's sha256, so that a download can be resumed from another mirror.
+        """
+        version, name = request.path_params["version"], request.path_params["name"]
+        match = _TARGET.fullmatch(name)
+        if match is None or not _VERSION.fullmatch(version):
+            raise HTTPException(404)
+        path = self._directory(request) / "targets" / version / name
+        try:
+            info = path.stat()
+        except OSError:
+            raise HTTPException(404) from None
+        tag = f'"{match[1]}"'
+        headers = {"ETag": tag, "Cache-Control": "public, max-age=31536000, immutable"}
+        if request.headers.get("if-none-match") == tag:
+            return Response(status_code=304, headers=headers)
+        return _File(path, stat_result=info, media_type="application/octet-stream", headers=headers)
+
+
+class _File(FileResponse):
+    chunk_size = 1 << 18  # Each chunk is read in a worker thread, which is slow for small ones.

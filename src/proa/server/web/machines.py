@@ -1,0 +1,112 @@
+"""The routes for machines: update checks, joining a cluster, and the permission to reboot."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+
+from starlette.concurrency import run_in_threadpool
+from starlette.exceptions import HTTPException
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import JSONResponse, PlainTextResponse, Response
+from starlette.routing import Route
+
+from proa.server.cluster import joining
+from proa.server.fleet import checks, reboots
+from proa.server.fleet.checks import Check
+from proa.server.fleet.enrolment import Replayed
+from proa.server.web.batching import Batcher
+from proa.server.web.site import Site
+from proa.wire import join, omaha, report
+from proa.wire.omaha import OmahaError
+
+_REPORT = report.HEADER.lower()
+_PROTO = re.compile(r'\bproto="?(\w+)', re.IGNORECASE)
+
+
+def routes(site: Site) -> list[Route]:
+    """Return the routes, the most frequent first."""
+    handlers = _Handlers(site)
+    return [
+        Route("/v1/update/", handlers.update, methods=["POST"]),
+        Route("/v1/update", handlers.update, methods=["POST"]),
+        Route("/join/{token}", handlers.join, methods=["POST"]),
+        Route("/v1/pre-reboot", handlers.reboot, methods=["POST"]),
+        Route("/v1/steady-state", handlers.reboot, methods=["POST"]),
+    ]
+
+
+class _Handlers:
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._batcher = Batcher(self._answer)
+
+    async def update(self, request: Request) -> Response:
+        """Answer an update check."""
+        body = await read_body(request, omaha.MAX_BYTES)
+        headers = dict(request.headers.items())
+        try:
+            header = headers.get(_REPORT)
+            signed = None if header is None else report.verify(header, body)
+            parsed = omaha.load_request(body)
+        except report.ForgedError as error:
+            return PlainTextResponse(f"{error}\n", 403)
+        except OmahaError as error:
+            return PlainTextResponse(f"{error.message}\n", 400)
+        host = headers.get("host") or request.url.netloc
+        base = self._site.public_url or f"{_scheme(request, headers)}://{host}"
+        ip = (request.scope.get("client") or ("",))[0]
+        answer = await self._batcher.submit(Check(parsed, base, ip, signed))
+        if isinstance(answer, Replayed):
+            return PlainTextResponse(f"{answer}\n", 409, {report.LAST_NUMBER: str(answer.last)})
+        return Response(omaha.dump_response(answer), media_type="text/xml")
+
+    def _answer(self, batch: Sequence[Check]) -> list[omaha.Response | Replayed]:
+        site = self._site
+        return checks.answer(site.store, site.catalogue(), batch, site.clock())
+
+    async def join(self, request: Request) -> Response:
+        """Let a machine join a cluster, or renew its certificate."""
+        site, body = self._site, await read_body(request, join.MAX_BYTES)
+        token = request.path_params["token"]
+        try:
+            content, signed = await run_in_threadpool(
+                joining.answer, site.store, token, body, request.headers, site.clock()
+            )
+        except joining.Refused as error:
+            return PlainTextResponse(f"{error}\n", error.status)
+        return Response(content, media_type="application/json", headers={join.SIGNATURE: signed})
+
+    async def reboot(self, request: Request) -> Response:
+        """Give or take back the permission to reboot, with the FleetLock protocol."""
+        body = await read_body(request, reboots.MAX_BYTES)
+        act = reboots.start if request.url.path.endswith("/pre-reboot") else reboots.finish
+        try:
+            client = reboots.parse(request.headers, body)
+            await run_in_threadpool(act, self._site.store, client, self._site.clock())
+        except reboots.Refused as error:
+            return JSONResponse({"kind": error.kind, "value": str(error)}, error.status)
+        return Response()
+
+
+def _scheme(request: Request, headers: dict[str, str]) -> str:
+    """Return the scheme that the client has used, also behind a reverse proxy.
+
+    Anybody can send these headers, but they change only the answer to their sender.
+    """
+    forwarded = _PROTO.search(headers.get("forwarded", ""))
+    named = forwarded[1] if forwarded else headers.get("x-forwarded-proto", "")
+    return "https" if named.lower().startswith("https") else str(request.scope["scheme"])
+
+
+async def read_body(request: Request, limit: int) -> bytes:
+    """Return the body of a request, or raise an error for the client."""
+    body = bytearray()
+    try:
+        async for chunk in request.stream():
+            body += chunk
+            if len(body) > limit:
+                raise HTTPException(413, f"the request exceeds {limit} bytes")
+    except ClientDisconnect:
+        raise HTTPException(400, "the request is incomplete") from None
+    return bytes(body)

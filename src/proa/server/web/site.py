@@ -1,0 +1,48 @@
+"""What all routes share."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import datetime
+
+from proa.server.catalogue import Catalogue, Reader
+from proa.server.fleet.context import Fleet
+from proa.server.store.database import Store
+from proa.wire.errors import UserError
+
+_log = logging.getLogger("proa.server")
+
+
+@dataclass
+class Site:
+    """The database, the repository and the time.
+
+    ``public_url`` has no final slash. If it is None, URLs are built from the request's Host header.
+    """
+
+    store: Store
+    reader: Reader
+    clock: Callable[[], datetime]
+    public_url: str | None = None
+    _logged: tuple[str, datetime] | None = None
+
+    def fleet(self, actor: str) -> Fleet:
+        """Return the context for an operation."""
+        return Fleet(self.store, self.reader, actor, self.clock())
+
+    def catalogue(self) -> Catalogue:
+        """Return the published releases, or none if the repository cannot be read."""
+        try:
+            return self.reader.read()
+        except UserError as error:
+            self.complain(error.message)
+            return Catalogue()
+
+    def complain(self, message: str) -> None:
+        """Log an error, but the same one only once a minute: every request may run into it."""
+        entry = (message, self.clock().replace(second=0, microsecond=0))
+        if entry != self._logged:
+            self._logged = entry
+            _log.error("%s", message)

@@ -1,0 +1,116 @@
+"""The update server without HTTP: a real database and repository, and a clock that tests move."""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+from collections.abc import Iterator
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+from proa.factory.signing import keys, repository
+from proa.server.catalogue import Reader
+from proa.server.fleet import channels, checks, inventory, rollouts
+from proa.server.fleet.checks import Check
+from proa.server.fleet.context import Fleet
+from proa.server.fleet.pace import Load
+from proa.server.fleet.supervisor import Supervisor
+from proa.server.store import machines
+from proa.server.store.database import Store
+from proa.wire import omaha
+from proa.wire.omaha import AppRequest, Request
+from proa.wire.report import Signed
+from support.releases import make_release
+
+START = datetime(2026, 1, 2, 3, 4, 5, tzinfo=UTC)
+VERSIONS = ("1.0.0", "1.1.0", "1.2.0", "1.3.0")
+
+
+def make_repository(directory: Path) -> Path:
+    """Publish ``VERSIONS``. The keys are next to the repository."""
+    keys.init(directory / "keys", START)
+    for version in VERSIONS:
+        release = make_release(directory / version, version)
+        repository.publish(release, directory / "repository", directory / "keys", START)
+    return directory / "repository"
+
+
+class Server:
+    """``seconds`` have passed since ``START``. The system clock is wrong by ``skew``."""
+
+    def __init__(self, store: Store, repo: Path) -> None:
+        self.store, self.reader = store, Reader(repo)
+        self.seconds, self.skew = 0.0, timedelta()
+        self.simulated: list = []
+        self._numbers: dict[str, int] = {}
+        self.restart()
+
+    def restart(self, load: Load = Load()) -> None:  # noqa: B008
+        self._supervisor = Supervisor(self.store, load, lambda: self.seconds)
+
+    @property
+    def fleet(self) -> Fleet:
+        now = START + timedelta(seconds=self.seconds) + self.skew
+        return Fleet(self.store, self.reader, "alice", now)
+
+    def answer(self, batch: list[Check]) -> list:
+        return checks.answer(self.store, self.reader.read(), batch, self.fleet.now)
+
+    def ask(self, app: AppRequest, signed: Signed | None = None, source: str = "scheduler"):
+        """Return the answer to a request, after both have been XML."""
+        request = omaha.load_request(omaha.dump_request(Request((app,), install_source=source)))
+        (answer,) = self.answer([Check(request, "http://u", "10.0.0.9", signed)])
+        if isinstance(answer, Exception):
+            raise answer
+        return omaha.load_response(omaha.dump_response(answer)).apps[0]
+
+    def signature(self, machine_id: str, **proofs: str) -> Signed:
+        """Return what the next valid signature of a machine amounts to."""
+        self._numbers[machine_id] = self._numbers.get(machine_id, 0) + 1
+        return Signed(f"key of {machine_id}", self._numbers[machine_id], **proofs)
+
+    def point(self, channel: str, version: str) -> None:
+        channels.set_channel(self.fleet, channel, version)
+
+    def stored(self, machine_id: str):
+        with self.store.read() as db:
+            return machines.get(db, [machine_id])[machine_id]
+
+    def listed(self, **filters) -> list:
+        return inventory.list_machines(self.fleet, **{"limit": 1000, **filters}).machines
+
+    @property
+    def rollout(self):
+        """Return the overview of the newest current rollout."""
+        return next(one for one in rollouts.list_rollouts(self.fleet) if one.current)
+
+    def run(self, seconds: float, until=lambda: False, step: float = 30) -> None:
+        """Let time pass. The ``simulated`` machines send their requests when they are due."""
+        end = self.seconds + seconds
+        while self.seconds < end and not until():
+            self.seconds += step
+            queue = [(m.due, n) for n, m in enumerate(self.simulated) if m.due <= self.seconds]
+            while queue:
+                heapq.heapify(queue)
+                due = [self.simulated[heapq.heappop(queue)[1]] for _ in list(queue)]
+                for one, answer in zip(due, self.answer(list(map(self._check, due))), strict=True):
+                    one.receive(answer.apps[0], max(one.due, self.seconds - step))
+                queue = [(m.due, n) for n, m in enumerate(self.simulated) if m.due <= self.seconds]
+            self._supervisor.tick(self.reader.read(), self.fleet.now)
+
+    def _check(self, machine) -> Check:
+        signed = None if machine.behaviour.legacy else self.signature(machine.machine_id)
+        return Check(Request((machine.request(),)), "http://u", "10.0.0.9", signed)
+
+
+@contextlib.contextmanager
+def opened(database, repo: Path) -> Iterator[Server]:
+    with contextlib.closing(Store(database)) as store:
+        yield Server(store, repo)
+
+
+def app(machine_id: str = "m1", version: str = "1.0.0", **changes) -> AppRequest:
+    """Return an update check of the group alpha."""
+    check = AppRequest(omaha.DEFAULT_APP_ID, version, "alpha", "{boot}", machine_id, ping=True)
+    return replace(check, **{"update_check": True, **changes})

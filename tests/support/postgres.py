@@ -1,0 +1,73 @@
+"""Run Debian's PostgreSQL on loopback. `proa test` installs it."""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import os
+import shutil
+import subprocess
+import tempfile
+import time
+from collections.abc import Iterator
+from pathlib import Path
+
+import psycopg
+
+from proa.lab.machines.machine import free_port
+
+
+class Postgres:
+    """A server with its files in ``directory``."""
+
+    def __init__(self, directory: Path) -> None:
+        self.port = free_port()
+        self._data, self._numbers, self._process = directory / "data", itertools.count(), None
+        self._programs = max(Path("/usr/lib/postgresql").glob("*/bin"))
+        self._as = {"cwd": directory}
+        if os.geteuid() == 0:  # which PostgreSQL refuses
+            shutil.chown(directory, "postgres")
+            self._as["user"] = "postgres"
+        init = [self._programs / "initdb", "--no-sync", "-A", "trust", "-U", "proa", "-E", "UTF8"]
+        subprocess.run([*init, self._data], check=True, capture_output=True, **self._as)
+
+    def start(self) -> None:
+        options = ["-D", self._data, "-p", str(self.port), "-h", "127.0.0.1", "-k", ""]
+        command = [self._programs / "postgres", *options]
+        self._process = subprocess.Popen(command, stderr=subprocess.DEVNULL, **self._as)
+        deadline = time.monotonic() + 120
+        while True:
+            try:
+                return psycopg.connect(self.url("postgres")).close()
+            except psycopg.OperationalError:
+                assert self._process.poll() is None and time.monotonic() < deadline
+                time.sleep(0.05)
+
+    def stop(self) -> None:
+        """Stop at once, as in a crash."""
+        if self._process and self._process.poll() is None:
+            stop = [self._programs / "pg_ctl", "stop", "-D", self._data, "-m", "immediate"]
+            subprocess.run(stop, check=True, capture_output=True, **self._as)
+            self._process.wait()
+
+    def url(self, database: str) -> str:
+        return f"postgresql://proa:secret@127.0.0.1:{self.port}/{database}"
+
+    def new_database(self) -> str:
+        """Create an empty database, and return its URL."""
+        name = f"test{next(self._numbers)}"
+        with psycopg.connect(self.url("postgres"), autocommit=True) as connection:
+            connection.execute(f"CREATE DATABASE {name}")
+        return self.url(name)
+
+
+@contextlib.contextmanager
+def running() -> Iterator[Postgres]:
+    """Run a server during the ``with`` block. Its files are in memory."""
+    with tempfile.TemporaryDirectory(prefix="proa-postgres-", dir="/dev/shm") as directory:
+        server = Postgres(Path(directory))
+        try:
+            server.start()
+            yield server
+        finally:
+            server.stop()
