@@ -274,7 +274,8 @@ def _trust(status: Status) -> str:
         "pending": f"pending: waits for approval; {approve}",
         "unsigned": f"unsigned: the machine is approved, but its key is not; {approve}",
         "signed": "signed: the server accepts only reports with this machine's key",
-        "rejected": f"rejected: the server has another key for this machine; {approve}",
+        "rejected": "rejected: the server has another key for this machine; to enrol it again, "
+        f"run `proa machines revoke {status.name}` on the server",
     }.get(status.trust, status.trust)
 
 
