@@ -32,6 +32,7 @@ COMMANDS = {
     "status": "show the machine, its version and its update server",
     "down": "remove the machine",
     "tour": "watch a machine update itself, reject bad releases and roll back",
+    "lab": "simulate a fleet of machines, to try rollouts",
     "test": "check and test this checkout",
     "build": "build a release from Debian packages",
     "image": "make images of a release for clouds, hypervisors and network boot",

@@ -107,19 +107,30 @@ class Site:
             raise UserError(f"`proa {shown}` failed with exit status {status}:\n{last}")
         return result
 
-    def serve(
-        self, *, port: int, log: Path, die_with_parent: bool, repository: Path | None = None
-    ) -> Process:
-        """Start the update server on the loopback interface and wait until it responds."""
-        started = process.start(
-            self._command(
-                *("serve", "--listen", f"127.0.0.1:{port}"),
-                *("--repo", repository or self.repository, "--online-keys", self.keys / "online"),
-            ),
+    def start(self, *arguments: str | Path, log: Path, die_with_parent: bool = True) -> Process:
+        """Start ``proa ARGUMENTS`` on this site in the background."""
+        return process.start(
+            self._command(*arguments),
             directory=self.home,
             log=log,
             die_with_parent=die_with_parent,
             environment=self._environment(),
+        )
+
+    def serve(
+        self,
+        *options: str,
+        port: int,
+        log: Path,
+        die_with_parent: bool,
+        repository: Path | None = None,
+    ) -> Process:
+        """Start the update server on the loopback interface and wait until it responds."""
+        started = self.start(
+            *("serve", "--listen", f"127.0.0.1:{port}", *options),
+            *("--repo", repository or self.repository, "--online-keys", self.keys / "online"),
+            log=log,
+            die_with_parent=die_with_parent,
         )
         with process.stopped_on_error(started):
             end = time.monotonic() + 30
