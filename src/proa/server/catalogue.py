@@ -10,6 +10,7 @@ import functools
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from datetime import datetime
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +52,8 @@ class Catalogue:
     releases: Mapping[str, Release] = field(default_factory=dict)
     withdrawn: frozenset[str] = frozenset()
     ways_back: Mapping[str, WayBack] = field(default_factory=dict)
+    expiry: Mapping[str, datetime] = field(default_factory=dict)
+    """When the signature of each role expires."""
 
 
 class Reader:
@@ -86,7 +89,11 @@ def load(repository: Path) -> Catalogue:
         names = {path.partition("/")[0] for path in targets["targets"]}
         releases = {name: _release(repository, name, targets["targets"]) for name in names}
         withdrawn = frozenset(targets.get("x-proa-withdrawn", {}))
-        return Catalogue(releases, withdrawn, back.load(targets))
+        roles = {"targets": targets, "snapshot": snapshot, "timestamp": timestamp}
+        if roots := [int(path.name.partition(".")[0]) for path in folder.glob("[0-9]*.root.json")]:
+            roles["root"] = _signed(folder / f"{max(roots)}.root.json")
+        expiry = {role: datetime.fromisoformat(one["expires"]) for role, one in roles.items()}
+        return Catalogue(releases, withdrawn, back.load(targets), expiry)
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         why = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else repr(error)
         raise UserError(

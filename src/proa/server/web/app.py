@@ -10,7 +10,7 @@ from starlette.routing import Mount, Route
 from proa.server import operations
 from proa.server.fleet import supervisor
 from proa.server.store.database import Unavailable
-from proa.server.web import api, files, machines
+from proa.server.web import api, files, machines, metrics
 from proa.server.web.site import Site
 from proa.wire.errors import UserError
 
@@ -37,6 +37,7 @@ def create(site: Site) -> Starlette:
             *machines.routes(site),
             *files.routes(site.reader.repository),
             Route("/healthz", health),
+            *metrics.routes(site),
             Mount(operations.PREFIX, api.create(site)),
         ],
         exception_handlers={Unavailable: unavailable},

@@ -50,13 +50,20 @@ class _Handlers:
             signed = None if header is None else report.verify(header, body)
             parsed = omaha.load_request(body)
         except report.ForgedError as error:
+            self._site.checks["forged"] += 1
             return PlainTextResponse(f"{error}\n", 403)
         except OmahaError as error:
+            self._site.checks["invalid"] += 1
             return PlainTextResponse(f"{error.message}\n", 400)
         host = headers.get("host") or request.url.netloc
         base = self._site.public_url or f"{_scheme(request, headers)}://{host}"
         ip = (request.scope.get("client") or ("",))[0]
-        answer = await self._batcher.submit(Check(parsed, base, ip, signed))
+        try:
+            answer = await self._batcher.submit(Check(parsed, base, ip, signed))
+        except Exception:
+            self._site.checks["failed"] += 1
+            raise
+        self._site.checks[_result(answer)] += 1
         if isinstance(answer, Replayed):
             return PlainTextResponse(f"{answer}\n", 409, {report.LAST_NUMBER: str(answer.last)})
         return Response(omaha.dump_response(answer), media_type="text/xml")
@@ -87,6 +94,16 @@ class _Handlers:
         except reboots.Refused as error:
             return JSONResponse({"kind": error.kind, "value": str(error)}, error.status)
         return Response()
+
+
+def _result(answer: omaha.Response | Replayed) -> str:
+    """Return one of ``metrics.RESULTS``."""
+    if isinstance(answer, Replayed):
+        return "replayed"
+    app = answer.apps[0]
+    if app.trust == checks.REJECTED:
+        return "rejected"
+    return "offered" if app.update_check and app.update_check.version else "no-update"
 
 
 def _scheme(request: Request, headers: dict[str, str]) -> str:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import logging
+from collections import Counter
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 
 from proa.server.catalogue import Catalogue, Reader
@@ -26,6 +27,8 @@ class Site:
     reader: Reader
     clock: Callable[[], datetime]
     public_url: str | None = None
+    checks: Counter[str] = field(default_factory=Counter)
+    """The requests of machines by result, for ``metrics``."""
     _logged: tuple[str, datetime] | None = None
 
     def fleet(self, actor: str) -> Fleet:

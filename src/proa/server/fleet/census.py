@@ -1,0 +1,55 @@
+"""Count machines and rollouts for monitoring. This reads the counts of cells, never machines."""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import dataclass, field
+
+from proa.server.catalogue import Catalogue
+from proa.server.fleet import waves
+from proa.server.fleet.waves import Tally
+from proa.server.model import Cell, Channel, Rollout
+from proa.server.store import channels, machines
+from proa.server.store.database import Store
+
+OTHER = "(other)"
+"""Stands for unknown groups and versions. Anybody can invent any number of those."""
+
+
+@dataclass(frozen=True)
+class Census:
+    """``machines`` are by group, version, status and trust; the other counts by group and trust."""
+
+    machines: Counter[tuple[str, ...]] = field(default_factory=Counter)
+    missing: Counter[tuple[str, ...]] = field(default_factory=Counter)
+    behind: Counter[tuple[str, ...]] = field(default_factory=Counter)
+    rollouts: list[tuple[Rollout, list[Tally]]] = field(default_factory=list)
+
+
+def take(store: Store, catalogue: Catalogue) -> Census:
+    """Return the counts of all machines, and of the current and queued rollouts."""
+    with store.read() as db:
+        cells, followed = machines.cells(db), channels.followed(db)
+        rollouts = [*channels.current_rollouts(db).values(), *channels.queued_rollouts(db).values()]
+    census, versions = Census(), {*catalogue.releases, *catalogue.withdrawn}
+    for cell, number in cells.items():
+        channel = followed.get(cell.group_name)
+        group = cell.group_name if channel else OTHER
+        version = cell.version if cell.version in versions else OTHER
+        census.machines[group, version, cell.status, cell.trust] += number
+        census.missing[group, cell.trust] += number if cell.missing else 0
+        census.behind[group, cell.trust] += number if _is_behind(cell, channel, catalogue) else 0
+    for rollout in rollouts:
+        groups = {name for name, one in followed.items() if one.name == rollout.channel}
+        own = {cell: number for cell, number in cells.items() if cell.group_name in groups}
+        census.rollouts.append((rollout, waves.tally(own, rollout) if rollout.current else []))
+    return census
+
+
+def _is_behind(cell: Cell, channel: Channel | None, catalogue: Catalogue) -> bool:
+    """Return whether machines still check for updates, but lack the release of their channel."""
+    release = catalogue.releases.get(channel.version or "") if channel else None
+    if release is None or cell.pin or cell.missing:
+        return False
+    fits = cell.board.partition("-")[0] in ("", release.architecture)
+    return fits and waves.is_older(cell.version, release.version)

@@ -1,0 +1,140 @@
+"""Answer ``/metrics`` for Prometheus. docs/prometheus-alerts.yml has alert rules for them."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import TypeVar
+
+from prometheus_client import exposition
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from starlette.requests import Request
+from starlette.responses import Response
+from starlette.routing import Route
+
+from proa.server.fleet import census, supervisor, tokens
+from proa.server.fleet.census import Census
+from proa.server.fleet.tokens import Denied, Scope
+from proa.server.store.database import Unavailable
+from proa.server.web import api
+from proa.server.web.site import Site
+from proa.wire.errors import UserError
+
+RESULTS = ("offered", "no-update", "rejected", "forged", "replayed", "invalid", "failed")
+"""What the requests of machines are counted by, in ``Site.checks``."""
+
+Key = TypeVar("Key", bound=tuple[str, ...])
+
+
+def routes(site: Site) -> list[Route]:
+    """Return the route."""
+    return [Route("/metrics", _Scrapes(site).answer)]
+
+
+@dataclass(frozen=True)
+class _Collected:
+    families: list[Metric]
+
+    def collect(self) -> list[Metric]:
+        return self.families
+
+
+class _Scrapes:
+    def __init__(self, site: Site) -> None:
+        self._site = site
+        self._accepted: set[bytes] = set()
+
+    def answer(self, request: Request) -> Response:
+        scheme, _, token = request.headers.get("authorization", "").partition(" ")
+        try:
+            can_read = self._authorize(token.strip() if scheme.lower() == "bearer" else "")
+        except Denied as error:
+            return api.error_response(error)
+        site = self._site
+        families = [*_database(site, can_read), *_repository(site), _checks(site.checks)]
+        text = exposition.generate_latest(_Collected(families))
+        return Response(text, media_type="text/plain; version=0.0.4")
+
+    def _authorize(self, token: str) -> bool:
+        """Check a token, and return whether the database can be read.
+
+        While it cannot, the tokens that were accepted before may still learn that.
+        """
+        site, digest = self._site, hashlib.sha256(token.encode()).digest()
+        try:
+            tokens.authorize(site.store, token, Scope.VIEW, site.clock())
+        except Denied:
+            self._accepted.discard(digest)
+            raise
+        except Unavailable:
+            if digest in self._accepted:
+                return False
+            raise
+        self._accepted.add(digest)
+        return True
+
+
+def _database(site: Site, can_read: bool) -> Iterator[Metric]:
+    works = can_read
+    if can_read:
+        try:
+            counts = census.take(site.store, site.catalogue())
+            yield from (*_machines(counts), *_rollouts(counts))
+            supervisor.probe(site.store)
+        except Unavailable:
+            works = False
+    yield GaugeMetricFamily("proa_database_up", "Whether the database can be written.", works)
+
+
+def _machines(counts: Census) -> Iterator[Metric]:
+    labels = ("group", "version", "status", "trust")
+    yield _gauge("machines", "Machines that the server knows.", labels, counts.machines)
+    text = "Machines that have not checked for updates when they should have."
+    yield _gauge("machines_missing", text, ("group", "trust"), counts.missing)
+    text = "Machines that run an older version than their channel, unless pinned or missing."
+    yield _gauge("machines_behind", text, ("group", "trust"), counts.behind)
+
+
+def _rollouts(counts: Census) -> Iterator[Metric]:
+    labels = ("channel", "version")
+    states = {(one.channel, one.version, one.state): 1 for one, _ in counts.rollouts}
+    yield _gauge("rollout_state", "1 for the state of each rollout.", (*labels, "state"), states)
+    begun = {(one.channel, one.version): one for one, _ in counts.rollouts if one.current}
+    open_waves = {key: one.wave for key, one in begun.items()}
+    yield _gauge("rollout_wave", "The number of the open wave.", labels, open_waves)
+    last_waves = {key: one.last_wave for key, one in begun.items()}
+    yield _gauge("rollout_waves", "How many waves a rollout has.", labels, last_waves)
+    members = {
+        (one.channel, one.version, str(wave), stage): number
+        for one, tallies in counts.rollouts
+        for wave, tally in enumerate(tallies, start=1)
+        for stage, number in tally.items()
+    }
+    yield _gauge("rollout_machines", "Machines in a rollout.", (*labels, "wave", "stage"), members)
+
+
+def _repository(site: Site) -> Iterator[Metric]:
+    try:
+        expiry, works = site.reader.read().expiry, True
+    except UserError:
+        expiry, works = {}, False
+    yield GaugeMetricFamily("proa_repository_up", "Whether the repository can be read.", works)
+    times = {(role,): moment.timestamp() for role, moment in expiry.items()}
+    text = "When a signature of the repository expires."
+    yield _gauge("signature_expiry_timestamp_seconds", text, ("role",), times)
+
+
+def _checks(counts: Mapping[str, int]) -> Metric:
+    text = "Update checks and reports that this process has answered."
+    family = CounterMetricFamily("proa_update_checks", text, labels=["result"])
+    for result in RESULTS:
+        family.add_metric([result], counts.get(result, 0))
+    return family
+
+
+def _gauge(name: str, text: str, labels: Sequence[str], values: Mapping[Key, float]) -> Metric:
+    family = GaugeMetricFamily(f"proa_{name}", text, labels=labels)
+    for key, value in sorted(values.items()):
+        family.add_metric(list(map(str, key)), value)
+    return family
