@@ -200,10 +200,11 @@ class Rules:
 class Rollout:
     """A release that a channel gets in waves. Waves are numbered from 1, and ``wave`` is open.
 
-    ``previous`` is the last good release, and ``reason`` explains the state. The wave has opened at
-    the server's time ``opened``; ``durations`` has the seconds that the earlier ones took. Those in
-    ``forced`` have not passed. ``approved`` is the last wave that was approved. Of the rollouts of
-    a channel, at most one is ``current``; the others keep their last counts by wave in ``final``.
+    ``previous`` is the last good release, and ``reason`` explains the state. By the server's clock,
+    the wave has ``opened``, and ``reached`` its share of healthy machines. ``durations`` has the
+    seconds that the earlier ones took. Those in ``forced`` have not passed, and ``approved`` is the
+    last one that was approved. Of the rollouts of a channel, at most one is ``current``. The others
+    keep their last counts by wave in ``final``.
     """
 
     id: int
@@ -220,9 +221,11 @@ class Rollout:
     started_at: str = ""
     changed_at: str = ""
     opened: int = 0
+    reached: int | None = None
     durations: tuple[int, ...] = ()
     forced: tuple[int, ...] = ()
     approved: int = 0
+    was_done: bool = False
     final: tuple[dict[str, int], ...] = ()
 
     @property

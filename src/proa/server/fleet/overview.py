@@ -211,6 +211,9 @@ def _open_wave(rollout: Rollout, counts: Sequence[Tally]) -> str:
             f"{subject} waits for a machine that can update: all are unreachable or delayed. "
             f"To go on without them, run `proa rollout continue {rollout.channel} --force`."
         )
+    if rollout.reached is not None:
+        undecided, time = count(among(own, waves.UNDECIDED)), duration(rollout.rules.silent_seconds)
+        return f"{subject} waits up to {time} for the verdicts of {undecided} that could stop it."
     needed, time = waves.needed(rollout, counts), duration(rollout.rules.healthy_seconds)
     parts = [f"{own[Stage.HEALTHY]:,} so far"]
     parts += (f"{own[stage]:,} {text}" for stage, text in _ONGOING.items() if own[stage])

@@ -118,7 +118,7 @@ def in_rollout(
     if stage is Stage.NONE or (stage is Stage.WAITING and not is_member):
         return machine._replace(rollout=0, wave=0, stage=Stage.NONE) if is_member else machine
     wave = waves.wave_of(machine, rollout)
-    if stage in waves.TRIED:  # also if its owner has installed the version early
+    if stage in (Stage.ON_TRIAL, *waves.TRIED):  # also if it has started the version early
         wave = min(wave, rollout.wave)
     return machine._replace(
         rollout=rollout.id, wave=wave, stage=stage, stage_since=now, problem=problem

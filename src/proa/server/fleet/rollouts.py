@@ -94,7 +94,7 @@ def continue_rollout(fleet: Fleet, channel: str, *, force: bool = False) -> Over
             fleet.log(db, "rollout", channel, f"wave {after.approved} is approved")
         elif rollout.state is not State.RUNNING and (excused := membership.excuse(db, rollout)):
             fleet.log(db, "rollout", channel, f"{count(excused, 'result')} excused")
-        if len(rollout.durations) == rollout.last_wave:  # it was stopped after its end
+        if rollout.was_done:
             after = replace(after, state=State.DONE)
         elif force and rollout.state is not State.NEEDS_APPROVAL:
             forced = (*rollout.forced, rollout.wave)

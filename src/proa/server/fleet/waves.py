@@ -23,7 +23,8 @@ NOT_STARTED = (Stage.WAITING, Stage.OFFERED, Stage.DELAYED)
 STARTED = (Stage.STAGED, Stage.ON_TRIAL, Stage.COMMITTED)
 PENDING = (Stage.WAITING, Stage.OFFERED, *STARTED)
 DOUBTS = (Stage.INCONCLUSIVE, Stage.UNHEALTHY, Stage.SILENT)
-TRIED = (Stage.ON_TRIAL, Stage.COMMITTED, Stage.HEALTHY, Stage.BAD, *DOUBTS)
+UNDECIDED = (Stage.STAGED, Stage.ON_TRIAL)
+TRIED = (Stage.COMMITTED, Stage.HEALTHY, Stage.BAD, *DOUBTS)
 REACHABLE = (*PENDING, Stage.HEALTHY, Stage.BAD, Stage.INCONCLUSIVE, Stage.UNHEALTHY)
 LIVE = (State.RUNNING, State.NEEDS_APPROVAL, State.PAUSED)
 """The states in which a rollout has not reached its end, and can advance by itself."""
@@ -160,9 +161,15 @@ def step(rollout: Rollout, waves: Sequence[Tally], now: int) -> Rollout:
     rollout = replace(rollout, state=State.RUNNING, reason="")
     is_anyone_left = among(counts, (*PENDING, Stage.DELAYED, Stage.UNREACHABLE)) > 0
     if counts[Stage.HEALTHY] and not is_anyone_left:
-        return replace(rollout, state=State.DONE)
+        return replace(rollout, state=State.DONE, was_done=True)
     if waves[rollout.wave - 1][Stage.HEALTHY] < needed(rollout, waves):
-        return rollout
+        return replace(rollout, reached=None)
+    # A failure takes longer than a success, so the last machines are the likeliest to fail.
+    reached = now if rollout.reached is None else rollout.reached
+    could_fail = counts[Stage.BAD] + among(waves[rollout.wave - 1], UNDECIDED)
+    is_early = now < reached + rollout.rules.silent_seconds
+    if is_early and could_fail * 100 > rollout.rules.stop_percent * tried:
+        return replace(rollout, reached=reached)
     if needs_approval(rollout, rollout.wave + 1):
         return replace(rollout, state=State.NEEDS_APPROVAL)
     return advance(rollout, now)
@@ -170,9 +177,10 @@ def step(rollout: Rollout, waves: Sequence[Tally], now: int) -> Rollout:
 
 def advance(rollout: Rollout, now: int) -> Rollout:
     """Return a rollout after its open wave has ended."""
-    rollout = replace(rollout, durations=(*rollout.durations, now - rollout.opened), opened=now)
+    durations = (*rollout.durations, now - rollout.opened)
+    rollout = replace(rollout, durations=durations, opened=now, reached=None)
     if rollout.wave == rollout.last_wave:
-        return replace(rollout, state=State.DONE, reason="")
+        return replace(rollout, state=State.DONE, reason="", was_done=True)
     return replace(rollout, state=State.RUNNING, reason="", wave=rollout.wave + 1)
 
 
