@@ -54,7 +54,9 @@ class _Proxy(BaseHTTPRequestHandler):
             if self.path.endswith(end):
                 self._answer(200, data)
                 return
-        body = body.replace(*self.wire.rewrite) if self.wire.rewrite[0] else body
+        if self.wire.rewrite[0]:
+            body = body.replace(*self.wire.rewrite)
+            del self.headers[report.HEADER]  # the signature is of the original
         host, _, port = self.wire.upstream.removeprefix("http://").rstrip("/").partition(":")
         upstream = http.client.HTTPConnection(host, int(port), timeout=30)
         try:

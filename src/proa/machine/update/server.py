@@ -128,6 +128,8 @@ class Server:
             if error.status is not None:
                 code, problem = Code.BAD_ANSWER, "the update server rejected the request"
             hint = error.hint or "check SERVER in update.conf, and whether it needs a proxy"
+            if error.status == 403:
+                hint = "check SERVER in update.conf, and that no proxy changes the signed request"
             raise MachineError(code, f"{problem}: {error}", hint) from None
         try:
             apps = omaha.load_response(data).apps
