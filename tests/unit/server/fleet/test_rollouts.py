@@ -417,7 +417,9 @@ def test_why_says_what_a_machine_waits_for_and_until_when(server, join):
     )
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 6))])
+@pytest.mark.parametrize(
+    "seed", [0, *(pytest.param(n, marks=pytest.mark.slow) for n in range(1, 6))]
+)
 def test_whatever_happens_only_open_waves_are_offered_the_version(server, join, seed):
     chance = random.Random(random.getrandbits(32) + seed)
     fleet = join(12, failure_rate=0.1, silence_rate=0.1, late_failure_rate=0.1, seed=seed)
