@@ -37,6 +37,7 @@ exit status:
    2  invalid arguments, or several machines have this name
    7  unknown machine or version, or no log
    9  the server's database is missing or cannot be used
+  14  a machine to pin is on trial
   15  the token is not accepted
   16  the server cannot be reached
 """

@@ -9,12 +9,14 @@ from dataclasses import dataclass
 from sqlalchemy import Connection
 
 from proa.server.fleet import inventory
-from proa.server.fleet.context import USAGE_EXIT, Fleet, find_machine, published
+from proa.server.fleet.context import STATE_EXIT, USAGE_EXIT, Fleet, find_machine, published
 from proa.server.fleet.inventory import ListedMachine
 from proa.server.fleet.words import count
 from proa.server.model import Machine, Trust
 from proa.server.store import machines as stored
+from proa.wire import omaha
 from proa.wire.errors import UserError
+from proa.wire.text import printable
 
 _LABEL = re.compile(r"[A-Za-z0-9][A-Za-z0-9._/-]{0,62}")
 _MAX_VALUE = 200
@@ -77,6 +79,10 @@ def pin_machines(fleet: Fleet, machines: Sequence[str], version: str = "") -> li
         published(fleet, version, "pin the machines")
     with fleet.store.write() as db:
         found = _find(db, machines)
+        for one in found:
+            if not version and one.waits_for == omaha.ON_TRIAL:
+                message = printable(f"{one.name} is trying {one.version}, and may roll back")
+                raise UserError(message, hint="Wait, or add --version.", code=STATE_EXIT)
         new = [one._replace(pin=version or one.version) for one in found]
         return _save(db, fleet, found, new, f"pinned to {version or 'its version'}")
 

@@ -79,6 +79,9 @@ def test_a_pinned_machine_gets_only_its_version(server):
     assert server.ask(app("a1")).update_check.version == "1.1.0"
     with pytest.raises(UserError, match="not published"):
         machines.pin_machines(server.fleet, ["a1"], "9.0.0")
+    server.ask(app("a1", "1.1.0", waits_for="on trial"))
+    with pytest.raises(UserError, match="may roll back"):
+        machines.pin_machines(server.fleet, ["a1"])
 
 
 def test_labels_can_be_removed_and_go_with_their_machine(server):

@@ -429,7 +429,7 @@ def test_whatever_happens_only_open_waves_are_offered_the_version(server, join, 
         match chance.randrange(12):
             case 0:
                 one.due = server.seconds + 1500
-            case 1:
+            case 1 if one.phase is Phase.IDLE:
                 chance.choice([machines.pin_machines, machines.unpin_machines])(
                     server.fleet, [one.name]
                 )
