@@ -10,7 +10,17 @@ from collections.abc import Mapping, Sequence
 
 from proa import paths
 from proa.cli import progress
-from proa.lab.tours import cluster, containers, health, install, reboots, takeover, tour, updates
+from proa.lab.tours import (
+    cluster,
+    containers,
+    health,
+    install,
+    reboots,
+    rollout,
+    takeover,
+    tour,
+    updates,
+)
 from proa.wire.errors import UserError
 
 EPILOG = """\
@@ -24,6 +34,7 @@ examples:
   proa tour cluster           three machines form a cluster, and a new one replaces a lost one
   proa tour reboots           five machines update one after another while their service goes on
   proa tour health            updates stop when they break something, and only then
+  proa tour rollout           a release reaches 1,003 machines in waves; a bad one is taken back
   proa tour containers        run an application in four ways, then update the system
   proa tour install           an empty machine boots from the network; Proa is installed
   proa tour takeover          a server with Debian becomes a machine with Proa, over SSH
@@ -42,6 +53,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "cluster": cluster.STEPS,
     "reboots": reboots.STEPS,
     "health": health.STEPS,
+    "rollout": rollout.STEPS,
     "containers": containers.STEPS,
     "install": install.STEPS,
     "takeover": takeover.STEPS,

@@ -12,6 +12,7 @@ from proa.lab.tours.actions import PAGE, build, container_image
 from proa.lab.tours.cluster import NAMES, wait_for
 from proa.lab.tours.tour import Step, StepFailed, Tour
 
+TIME_ZONES = "usr/share/zoneinfo/Europe"
 _SHOP = """\
 #cloud-config
 proa:
@@ -41,19 +42,32 @@ def create(tour: Tour) -> list[str]:
     evidence = build(tour, "1.0.0")
     up.publish(tour.site, "1.0.0")
     cluster.start(tour, NAMES, reboots.SETTINGS)
+    start_shop(tour, NAMES)
+    return [*evidence, *_show(tour.machines(), NAMES[0], "proactl containers")]
+
+
+def start_shop(tour: Tour, names: Sequence[str]) -> None:
+    """Run a web shop that needs a time zone from the system."""
     machines, image = tour.machines(), container_image(tour)
     tour.report("starting the shop")
-    for name in NAMES:
+    for name in names:
         remote = machines.shells[name]
         remote.run("sudo docker import - shop", stdin=image, timeout=300)
         apply = "cat >shop.yaml && sudo proactl config apply shop.yaml"
         remote.run(apply, stdin=_SHOP.encode(), timeout=300)
-        wait_for(machines, name, PAGE, _PAGE)
-    return [*evidence, *_show(machines, NAMES[0], "proactl containers")]
+        wait_for_shop(tour, name)
+
+
+def wait_for_shop(tour: Tour, name: str) -> None:
+    wait_for(tour.machines(), name, PAGE, _PAGE)
+
+
+def recipe_without(directory: str) -> str:
+    return f'[os]\nextends = "proa"\n\n[remove]\npaths = ["{directory}"]\n'
 
 
 def break_shop(tour: Tour) -> list[str]:
-    evidence = _reject(tour, "1.0.1", "usr/share/zoneinfo/Europe", "container shop")
+    evidence = _reject(tour, "1.0.1", TIME_ZONES, "container shop")
     return ["1.0.1 lacks a time zone that the shop needs", *evidence]
 
 
@@ -65,14 +79,13 @@ def break_updater(tour: Tour) -> list[str]:
 def _reject(tour: Tour, version: str, missing: str, reason: str) -> list[str]:
     """Ship a version without a directory. It must fail on one machine, and start on no other."""
     machines = tour.machines()
-    recipe = f'[os]\nextends = "proa"\n\n[remove]\npaths = ["{missing}"]\n'
-    releases.provide(tour.site, version, tour.report, recipe)
+    releases.provide(tour.site, version, tour.report, recipe_without(missing))
     boots = _boots(machines)
     _ship(tour, version)
     tour.report("waiting for the verdict of the first machine")
     for name in NAMES:
         wait_for(machines, name, reason, "proactl status | grep -E '^(Failed|Blocked)'", _SECONDS)
-        wait_for(machines, name, PAGE, _PAGE)
+        wait_for_shop(tour, name)
     rebooted = [name for name, boot in _boots(machines).items() if boot != boots[name]]
     if len(rebooted) != 1:
         raise StepFailed(f"{version} has started on {', '.join(rebooted)}")
@@ -98,7 +111,7 @@ def keep_going(tour: Tour) -> list[str]:
     tour.report("waiting until all machines run 1.1.0")
     for name in NAMES:
         wait_for(machines, name, "1.1.0 is good", "proactl status", _SECONDS)
-        wait_for(machines, name, PAGE, _PAGE)
+        wait_for_shop(tour, name)
     wait_for(machines, NAMES[0], "no machine is rebooting", "proactl reboot status")
     after = _show(machines, NAMES[0], "proactl status")
     return [*before, *after, *_fleet(tour, "already broken: unit backup.service failed")]
