@@ -90,7 +90,7 @@ def stop(tour: Tour) -> list[str]:
     return [
         f"{BAD} lacks a time zone that the shop needs; it is published with --allow-back",
         started[0],
-        f"the shop fails on {SHOPS[0]}, which rolls back; {DATABASE} has no shop, and commits {BAD}",
+        f"the shop fails on {SHOPS[0]}, which rolls back; {DATABASE} has no shop and commits {BAD}",
         *_run(tour, "rollout"),
     ]
 
