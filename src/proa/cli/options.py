@@ -16,6 +16,7 @@ from typing import Any
 
 from proa import paths
 from proa.server.fleet import words
+from proa.server.fleet.words import size as size
 from proa.wire.errors import UserError
 from proa.wire.text import printable
 
@@ -137,13 +138,6 @@ def percent(text: str) -> float:
 def show_json(value: object) -> None:
     """Print records as JSON."""
     print(json.dumps(value, indent=1, default=vars))
-
-
-def size(count: int) -> str:
-    """Format a number of bytes, like ``812 B``, ``131 kB`` or ``42.7 MB``."""
-    if count < 1000:
-        return f"{count} B"
-    return f"{count / 1e3:.0f} kB" if count < 999_500 else f"{count / 1e6:.1f} MB"
 
 
 def table(headings: Sequence[str], rows: Iterable[Sequence[str]]) -> str:

@@ -14,3 +14,10 @@ def duration(seconds: float) -> str:
         if seconds >= 2 * length or seconds == length:
             return count(round(seconds / length), unit)
     return count(max(round(seconds), 0), "second")
+
+
+def size(number: int) -> str:
+    """Format a number of bytes, like ``812 B``, ``131 kB`` or ``42.7 MB``."""
+    if number < 1000:
+        return f"{number} B"
+    return f"{number / 1e3:.0f} kB" if number < 999_500 else f"{number / 1e6:.1f} MB"
