@@ -112,7 +112,7 @@ def test_a_release_is_only_accepted_by_its_channels(proa: Shell, tmp_path: Path)
     proa.ok("keys", "init")
     release = make_release(tmp_path / "r", "1.1.0", channels=("alpha", "beta"))
     shown = proa.ok("publish", release, "--no-payloads")
-    assert "next: proa channel set alpha 1.1.0\n  next: proa channel set beta 1.1.0" in shown
+    assert "next: proa rollout start alpha 1.1.0\n  next: proa rollout start beta 1.1.0" in shown
     assert json.loads(proa.ok("publish", release, "--no-payloads", "--json"))["channels"] == [
         "alpha",
         "beta",

@@ -40,8 +40,9 @@ COMMANDS = {
     "install": "replace the system of a running server with Proa",
     "keys": "create and rotate the keys that sign releases",
     "payload": "make, inspect, apply and verify update payloads",
-    "publish": "sign a release and add it to the repository",
+    "publish": "sign a release and publish it, here or on a server",
     "repo": "list, sign and withdraw published releases",
+    "changes": "compare two releases: packages, download size, reboot",
     "serve": "run the update server",
     "login": "let the commands on this computer use an update server",
     "logout": "use the database on this computer again",
@@ -54,6 +55,8 @@ COMMANDS = {
     "machines": "list, approve, pin and label machines",
     "token": "create and revoke tokens for the API and for enrolling machines",
     "activity": "show who changed what on the update server",
+    "backup": "save the server's database, repository and online keys",
+    "restore": "restore a server from a backup",
     "completion": "set up the Tab key for bash, zsh or fish",
 }
 

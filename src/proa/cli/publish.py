@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-import functools
 import json
 import sys
 from collections.abc import Sequence
@@ -12,16 +11,21 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli import options, progress, repo
-from proa.factory import cache, publish
+from proa.cli import options, progress, remote, repo
+from proa.factory import atomic, cache, publish
+from proa.factory.progress import Report
+from proa.factory.remote.mirror import Mirror, retrying
 from proa.factory.signing import repository
 from proa.factory.signing.repository import Published
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
 EPILOG = """\
-Publishing does not update any machine. To do that, point a channel to the release with
-`proa channel set`.
+Publishing does not update any machine. To do that, run `proa rollout start`.
+
+After `proa login`, or with --server, the release is published on that server, unless you pass
+--repo. Only this release is uploaded, and only the offline keys are needed. If the upload is
+interrupted, repeat the command: it continues where it stopped.
 
 Payloads make updates small: a delta has only the differences from an older version, and the full
 payload is a compressed release. A delta with a new kernel takes minutes. To publish at once, use
@@ -31,6 +35,7 @@ A published version cannot be changed. Interrupting the command leaves the repos
 
 examples:
   proa publish release-1.1.0
+  proa publish release-1.1.0 --server https://updates.example.org
   proa publish release-1.1.0 --repo /srv/proa --keys /media/safe/keys
   proa publish release-1.1.0 --deltas 10     make deltas from the last ten versions
   proa publish release-1.1.0 --allow-back    let `proa rollout back` undo it for 30 days
@@ -48,12 +53,15 @@ exit status:
    8  the repository is damaged or uses other keys
    9  a payload is damaged or belongs to another release
   11  the repository cannot be written (disk full, permissions)
+  15  the token is not accepted, or lacks the scope
+  16  the server cannot be reached
 """
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("release", type=Path, help="the directory that `proa build --out` wrote")
-    options.add(parser, "--repo", "--keys", "--passphrase-file")
+    remote.add_options(parser)
+    options.add(parser, "--keys", "--passphrase-file")
     repo.add_lifetimes(parser)
     parser.add_argument(
         "--deltas",
@@ -86,77 +94,136 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    for origin in args.origins:
-        if not any(v.version == origin and not v.withdrawn for v in publish.listed(args.repo)):
-            hint = "`proa repo list` shows the published versions"
-            raise UserError(f"--from: {origin} is not published, or withdrawn", hint=hint, code=2)
-    # The extensions come first: a machine needs them together with the release.
-    for extension in publish.extensions(args.release):
-        _publish(args, extension)
-    published, origins = _publish(args)
+    with remote.connect(args) as server, remote.mirror(server, args) as mirror:
+        if (extensions := publish.extensions(args.release)) and not args.dry_run:
+            _Job(args, mirror, "").check()  # so that a rejected release leaves no extension behind
+        # The extensions come first: a machine needs them together with the release.
+        for extension in (*extensions, ""):
+            job = _Job(args, mirror, extension)
+            published, origins = retrying(job.run, progress.warn)
+        if mirror and not args.dry_run:
+            mirror.forget_payloads()
+        back = repo.read(server, args).back if args.allow_back and not args.dry_run else None
     if args.json:
         document = {**dataclasses.asdict(published), "dry_run": args.dry_run}
         if args.dry_run:
             document["to_make"] = [_title(origin, published.version) for origin in origins]
-        print(json.dumps(document, indent=1))
+        print(json.dumps(document | {"server": server.url if server else None}, indent=1))
     elif not args.dry_run:
-        if args.allow_back:
-            print(f"  {repo.describe_back(args.repo, published.version)}")
+        if back is not None:
+            print(f"  {repo.describe_back(back, published.version)}")
         for channel in published.channels or ("CHANNEL",):
-            print(f"  next: proa channel set {channel} {published.version}")
+            print(f"  next: proa rollout start {channel} {published.version}", flush=True)
+        if server:
+            progress.warn(f"Changed the server {server.url}.")
     return 0
 
 
-def _publish(args: argparse.Namespace, extension: str = "") -> tuple[Published, list[str]]:
-    """Publish the release or one of its extensions. Return it, with the origins of its payloads."""
-    release, repo_dir = (publish.part(path, extension) for path in (args.release, args.repo))
-    publish_release = functools.partial(
-        repository.publish,
-        release,
-        repo_dir,
-        args.keys,
-        datetime.now(UTC),
-        lifetimes=repo.lifetimes(args),
-        passphrase=options.passphrase(args.passphrase_file),
-        back_until=datetime.now(UTC) + repo.BACK if args.allow_back and not extension else None,
-    )
-    # Report errors before making payloads, which takes long, and publish everything together.
-    with progress.step(f"Checking {release}") as step:
-        published = publish_release(dry_run=True, report=step.report)
-    if not extension and (previous := publish.loses_server(release, repo_dir)):
-        print(
-            f"warning: the recipe of {previous} sets os.server, but that of {published.version} "
-            "does not.\n  Machines without SERVER in their own update.conf cannot update from it.",
-            file=sys.stderr,
-        )
-    origins = [] if args.no_payloads else _missing_payloads(args, repo_dir, published.version)
-    if args.dry_run:
-        print(_plan(published, origins), file=sys.stderr)
-    else:
+@dataclasses.dataclass(frozen=True)
+class _Job:
+    """Publishes the release or one of its extensions, in --repo or through a server's mirror."""
+
+    args: argparse.Namespace
+    mirror: Mirror | None
+    extension: str
+
+    @property
+    def release(self) -> Path:
+        return publish.part(self.args.release, self.extension)
+
+    @property
+    def repository(self) -> Path:
+        return self.mirror.directory if self.mirror else Path(self.args.repo)
+
+    def run(self) -> tuple[Published, list[str]]:
+        """Return what was published, with the origins of its payloads."""
+        # Report errors before making payloads, which takes long, and publish everything together.
+        published = self.check()
+        if not self.extension and (previous := publish.loses_server(self.release, self.repository)):
+            progress.warn(
+                f"warning: the recipe of {previous} sets os.server, but that of "
+                f"{published.version} does not.\n"
+                "  Machines without SERVER in their own update.conf cannot update from it."
+            )
+        origins = [] if self.args.no_payloads else self._missing_payloads(published.version)
+        if self.args.dry_run:
+            print(_plan(published, origins), file=sys.stderr)
+            return published, origins
         with cache.scratch(paths.cache_dir()) as scratch:
-            payloads = []
-            for origin in origins:
-                with progress.step(_title(origin, published.version, extension)) as step:
-                    payload = publish.make_for(
-                        origin,
-                        args.release,
-                        args.repo,
-                        scratch,
-                        paths.cache_dir(),
-                        step.report,
-                        extension,
-                    )
-                    step.text += f": {options.size(payload.stat().st_size)}"
-                payloads.append(payload)
-            with progress.step(f"Publishing {release}") as step:
-                published = publish_release(payloads=payloads, report=step.report)
-                step.text = _outcome(published, extension)
-    return published, origins
+            payloads = [self._payload(origin, published.version, scratch) for origin in origins]
+            with progress.step(f"Publishing {self.release}") as step:
+                published = self._sign(step.report, payloads)
+                restored = self._push(payloads, step.report)
+                step.text = _outcome(published, self.extension) + restored
+        return published, origins
 
+    def _push(self, payloads: Sequence[Path], report: Report) -> str:
+        """Send the signed release to the server. Return a remark about files that it had lost."""
+        if self.mirror is None:
+            return ""
+        receipt = self.mirror.push(self.extension, [*payloads, *self.release.iterdir()], report)
+        remote.warn_of_losses(receipt, report)
+        return "".join(f"; {change}" for change in receipt.changes if "lost files" in change)
 
-def _missing_payloads(args: argparse.Namespace, repo_dir: Path, name: str) -> list[str]:
-    listed = publish.listed(repo_dir)
-    return publish.missing(parse(name), listed, args.deltas, not args.no_full, args.origins)
+    def check(self) -> Published:
+        """Verify the release, the keys and the repository, and change nothing."""
+        with progress.step(f"Checking {self.release}") as step:
+            if self.mirror:
+                for extension in {"", self.extension}:
+                    self.mirror.fetch(extension)
+                    self.mirror.provide_manifests(extension)
+            self._check_origins()
+            return self._sign(step.report, dry_run=True)
+
+    def _check_origins(self) -> None:
+        for origin in self.args.origins:
+            listed = publish.listed(self.repository)
+            if not any(one.version == origin and not one.withdrawn for one in listed):
+                message = f"--from: {origin} is not published, or withdrawn"
+                hint = "`proa repo list` shows the published versions"
+                raise UserError(message, hint=hint, code=2)
+
+    def _missing_payloads(self, name: str) -> list[str]:
+        listed = publish.listed(publish.part(self.repository, self.extension))
+        if self.mirror:
+            listed = publish.without(listed, self.mirror.lost(self.extension), name)
+        args = self.args
+        return publish.missing(parse(name), listed, args.deltas, not args.no_full, args.origins)
+
+    def _payload(self, origin: str, name: str, scratch: Path) -> Path:
+        with progress.step(_title(origin, name, self.extension)) as step:
+            if self.mirror is None:
+                payload = self._make(origin, scratch, step.report)
+            elif not (payload := self.mirror.payload_file(self.release, origin)).exists():
+                for extension in {"", self.extension} if origin else ():
+                    self.mirror.provide_release(extension, origin, step.report)
+                atomic.rename(self._make(origin, scratch, step.report), payload)
+            step.text += f": {options.size(payload.stat().st_size)}"
+        return payload
+
+    def _make(self, origin: str, scratch: Path, report: Report) -> Path:
+        release, caches = self.args.release, paths.cache_dir()
+        return publish.make_for(
+            origin, release, self.repository, scratch, caches, report, self.extension
+        )
+
+    def _sign(
+        self, report: Report, payloads: Sequence[Path] = (), *, dry_run: bool = False
+    ) -> Published:
+        args, now = self.args, datetime.now(UTC)
+        return repository.publish(
+            self.release,
+            publish.part(self.repository, self.extension),
+            args.keys,
+            now,
+            lifetimes=repo.lifetimes(args),
+            passphrase=options.passphrase(args.passphrase_file),
+            payloads=payloads,
+            back_until=now + repo.BACK if args.allow_back and not self.extension else None,
+            draft=self.mirror is not None,
+            dry_run=dry_run,
+            report=report,
+        )
 
 
 def _title(origin: str, version: str, extension: str = "") -> str:

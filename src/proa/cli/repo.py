@@ -5,16 +5,22 @@ from __future__ import annotations
 import argparse
 import dataclasses
 import json
+from collections.abc import Mapping
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from tuf.api.metadata import Targets
 
 from proa import paths
-from proa.cli import options, progress
+from proa.cli import options, progress, remote
+from proa.cli.client import Client
+from proa.factory.remote.mirror import Mirror, retrying
 from proa.factory.signing import repository, targets
-from proa.factory.signing.repository import Listed
 from proa.factory.signing.signer import Lifetimes
+from proa.server import listing
+from proa.server.fleet import releases
+from proa.server.listing import Listing, PublishedRelease
+from proa.wire.back import WayBack
 
 BACK = timedelta(days=30)
 """How long a permission to go back is valid by default."""
@@ -27,10 +33,14 @@ the targets signature at least every 90 days with `proa repo resign`; `proa publ
 Machines install an older version only with your signature. After `proa repo allow-back`, the update
 server can move them back from that version, for example with `proa rollout back`.
 
+After `proa login`, or with --server, the commands use the repository of that server, unless you
+pass --repo. Only `refresh` always changes a directory on this computer.
+
 examples:
   proa repo list                 list versions, payloads and expiry dates
   proa repo refresh              renew snapshot and timestamp, if no server does it
   proa repo resign               renew all signatures, and publish new roots from `proa keys`
+  proa repo resign --after-restore
   proa repo withdraw 1.2.0       stop machines from installing 1.2.0
   proa repo allow-back 1.2.0     let machines go back from 1.2.0 to the last three versions
   proa repo allow-back 1.2.0 --to 1.1.0 --valid 7d
@@ -44,6 +54,8 @@ exit status:
    7  the version or the permission does not exist, or --to is not an older version
    8  the repository is missing or damaged
   11  the repository cannot be written (disk full, permissions)
+  15  the token is not accepted, or lacks the scope
+  16  the server cannot be reached
 """
 
 
@@ -61,13 +73,20 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         help="the directory with snapshot.pem and timestamp.pem (default: $PROA_HOME/keys/online)",
     )
     resign = actions.add_parser("resign", help="renew all signatures with all keys")
-    resign.set_defaults(version=None)
+    resign.add_argument(
+        "--after-restore",
+        action="store_true",
+        help="make machines accept a repository that is older than the one that they have seen",
+    )
     withdraw = actions.add_parser("withdraw", help="stop machines from installing a version")
     withdraw.add_argument("version", help="the version to withdraw")
     back = actions.add_parser("allow-back", help="let machines go back from a version")
     _add_back(back)
-    for action in (show, refresh, resign, withdraw, back):
-        options.add(action, "--repo", "--json")
+    options.add(refresh, "--repo", "--json")
+    refresh.set_defaults(server=None)
+    for action in (show, resign, withdraw, back):
+        remote.add_options(action)
+        options.add(action, "--json")
     for action in (resign, withdraw, back):
         options.add(action, "--keys", "--passphrase-file")
     for action in (refresh, resign, withdraw, back):
@@ -112,49 +131,89 @@ def lifetimes(args: argparse.Namespace) -> Lifetimes:
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.action == "list":
-        return _list(args.repo, args.json)
-    now, expires = datetime.now(UTC), lifetimes(args)
-    if args.action == "refresh":
-        repository.refresh(args.repo, args.online_keys, now, lifetimes=expires)
-        message = "Renewed the snapshot and timestamp signatures"
-    elif args.action == "allow-back":
-        message = _allow_back(args, now)
-    else:
-        repository.resign(
-            args.repo,
-            args.keys,
-            now,
-            lifetimes=expires,
-            passphrase=options.passphrase(args.passphrase_file),
-            withdraw=args.version,
-        )
-        message = f"Withdrew {args.version}" if args.version else "Renewed all signatures"
+    with remote.connect(args) as server:
+        if args.action == "refresh":
+            now = datetime.now(UTC)
+            repository.refresh(args.repo, args.online_keys, now, lifetimes=lifetimes(args))
+        elif args.action != "list":
+            with remote.mirror(server, args) as mirror:
+                if mirror:
+                    _resign_on_server(args, mirror)
+                else:
+                    _resign(args, args.repo)
+        found = read(server, args)
     if args.json:
-        return _list(args.repo, as_json=True)
-    print(f"{message}.")
-    print(_expiries(args.repo), flush=True)
-    progress.warn(f"Changed {args.repo.absolute()}. If your server has a copy, update that too.")
+        print(json.dumps(_document(found) | {"server": server.url if server else None}, indent=1))
+    elif args.action == "list":
+        _print_list(found)
+    else:
+        print(f"{_outcome(args, found)}.\n{_expiries(found)}", flush=True)
+        progress.warn(
+            f"Changed the server {server.url}."
+            if server
+            else f"Changed {args.repo.absolute()}. If your server has a copy, update that too."
+        )
     return 0
 
 
-def _allow_back(args: argparse.Namespace, now: datetime) -> str:
+def read(server: Client | None, args: argparse.Namespace) -> Listing:
+    """Return the content of the server's repository, or else of that in --repo."""
+    if server:
+        return server.call(releases.list_releases)
+    repository.signatures(args.repo)  # verifies them
+    return listing.read(args.repo)
+
+
+def _resign(args: argparse.Namespace, directory: Path, draft: bool = False) -> None:
+    now = datetime.now(UTC)
+
     def change(metadata: Targets) -> None:
-        if args.revoke:
+        if args.action == "allow-back" and args.revoke:
             targets.revoke_back(metadata, args.version)
-        else:
+        elif args.action == "allow-back":
             targets.allow_back(metadata, args.version, now + args.valid, args.to)
 
-    passphrase = options.passphrase(args.passphrase_file)
     repository.resign(
-        args.repo, args.keys, now, lifetimes=lifetimes(args), passphrase=passphrase, change=change
+        directory,
+        args.keys,
+        now,
+        lifetimes=lifetimes(args),
+        passphrase=options.passphrase(args.passphrase_file),
+        withdraw=args.version if args.action == "withdraw" else None,
+        change=change,
+        draft=draft,
+        after_restore=args.action == "resign" and args.after_restore,
     )
-    return describe_back(args.repo, args.version)
 
 
-def describe_back(directory: Path, version: str) -> str:
+def _resign_on_server(args: argparse.Namespace, mirror: Mirror) -> None:
+    # The system comes last: a withdrawal can be repeated until that has the change.
+    parts = (*mirror.destination.extensions, "")
+
+    def attempt() -> None:
+        for extension in parts:
+            mirror.fetch(extension, restored=args.action == "resign" and args.after_restore)
+        _resign(args, mirror.directory, draft=True)
+        for extension in parts:
+            remote.warn_of_losses(mirror.push(extension, (), lambda _: None), progress.warn)
+
+    retrying(attempt, progress.warn)
+
+
+def _outcome(args: argparse.Namespace, found: Listing) -> str:
+    match args.action:
+        case "refresh":
+            return "Renewed the snapshot and timestamp signatures"
+        case "withdraw":
+            return f"Withdrew {args.version}"
+        case "allow-back":
+            return describe_back(found.back, args.version)
+    return "Renewed all signatures"
+
+
+def describe_back(ways: Mapping[str, WayBack], version: str) -> str:
     """Say which versions machines may go back to from ``version``."""
-    way = repository.ways_back(directory).get(version)
+    way = ways.get(version)
     if way is None:
         return f"Machines may not go back from {version}"
     until = f"{way.until:%Y-%m-%d %H:%M} UTC"
@@ -163,29 +222,28 @@ def describe_back(directory: Path, version: str) -> str:
     return f"Machines may go back from {version} to {' or '.join(way.to)} until {until}"
 
 
-def _list(directory: Path, as_json: bool) -> int:
-    versions = repository.list_versions(directory)
-    signed = repository.signatures(directory)
-    ways = repository.ways_back(directory)
-    if as_json:
-        document = {
-            "versions": [dataclasses.asdict(v) for v in versions],
-            "back": {version: way.dump() for version, way in ways.items()},
-            "expires": {
-                role: moment.isoformat() for role, moment in dataclasses.asdict(signed).items()
-            },
-        }
-        print(json.dumps(document, indent=1))
-        return 0
-    print(options.table(("VERSION", "RELEASE", "FULL", "DELTAS"), [_row(v) for v in versions]))
-    for listed in versions:
-        if listed.version in ways:
-            print(f"{describe_back(directory, listed.version)}.")
-    print(_expiries(directory))
-    return 0
+def _document(found: Listing) -> dict[str, object]:
+    return {
+        "versions": [dataclasses.asdict(one) for one in found.versions],
+        "back": {version: way.dump() for version, way in found.back.items()},
+        "expires": {role: moment.isoformat() for role, moment in found.expires.items()},
+    }
 
 
-def _row(listed: Listed) -> tuple[str, str, str, str]:
+def _print_list(found: Listing) -> None:
+    if not found.expires:
+        print("Nothing is published yet. Publish a release with `proa publish`.")
+        return
+    print(options.table(("VERSION", "RELEASE", "FULL", "DELTAS"), map(_row, found.versions)))
+    for one in found.versions:
+        if one.version in found.back:
+            print(f"{describe_back(found.back, one.version)}.")
+    print(_expiries(found), flush=True)
+    if lost := [one.version for one in found.versions if one.incomplete]:
+        progress.warn(remote.describe_losses(lost))
+
+
+def _row(listed: PublishedRelease) -> tuple[str, str, str, str]:
     if listed.withdrawn:
         return listed.version, "withdrawn", "", ""
     full = [options.size(p.size) for p in listed.payloads if not p.source]
@@ -197,10 +255,10 @@ def _row(listed: Listed) -> tuple[str, str, str, str]:
     return listed.version, options.size(listed.size), "".join(full) or "-", ", ".join(deltas) or "-"
 
 
-def _expiries(directory: Path) -> str:
-    signed = repository.signatures(directory)
+def _expiries(found: Listing) -> str:
+    expires = found.expires
     return (
-        f"Signatures expire: timestamp {signed.timestamp:%Y-%m-%d %H:%M} UTC, "
-        f"snapshot {signed.snapshot:%Y-%m-%d}, targets {signed.targets:%Y-%m-%d}, "
-        f"root {signed.root:%Y-%m-%d}"
+        f"Signatures expire: timestamp {expires['timestamp']:%Y-%m-%d %H:%M} UTC, "
+        f"snapshot {expires['snapshot']:%Y-%m-%d}, targets {expires['targets']:%Y-%m-%d}, "
+        f"root {expires['root']:%Y-%m-%d}"
     )

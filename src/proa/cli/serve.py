@@ -11,6 +11,7 @@ from pathlib import Path
 
 from proa.cli import options, progress, target
 from proa.factory.signing import repository
+from proa.factory.signing.accept import Publisher
 from proa.factory.signing.keys import KeysError
 from proa.factory.signing.signer import DEFAULT_LIFETIMES
 from proa.server import catalogue
@@ -58,7 +59,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--online-keys",
         type=Path,
         metavar="DIR",
-        help="renew the repository's signatures with snapshot.pem and timestamp.pem in DIR",
+        help="accept `proa publish` and renew signatures, with the online keys in DIR",
     )
     parser.add_argument(
         "--webhook",
@@ -111,6 +112,7 @@ def run(args: argparse.Namespace) -> int:
         port=port,
         public_url=args.public_url,
         refresh=refresher(args.repo, args.online_keys) if args.online_keys else None,
+        publisher=Publisher(args.repo, args.online_keys) if args.online_keys else None,
         load=load,
         webhook=args.webhook,
     )

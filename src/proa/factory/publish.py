@@ -7,6 +7,7 @@ directory is safe; only the next run takes longer.
 
 from __future__ import annotations
 
+import dataclasses
 import os
 from collections.abc import Collection, Sequence
 from pathlib import Path
@@ -17,7 +18,7 @@ from proa.factory.payload.make import Release, Report
 from proa.factory.signing import repository
 from proa.factory.signing.repository import Listed
 from proa.wire.errors import UserError
-from proa.wire.manifest import EXTENSIONS, MANIFEST, load
+from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES, load
 from proa.wire.version import Version, parse
 
 FULL = ""  # instead of the version that a delta updates
@@ -25,7 +26,18 @@ FULL = ""  # instead of the version that a delta updates
 
 def listed(repo: Path) -> list[Listed]:
     """Return the versions in a repository, which need not exist yet."""
-    return repository.list_versions(repo) if (repo / "metadata").is_dir() else []
+    return repository.list_versions(repo) if (repo / "metadata/timestamp.json").exists() else []
+
+
+def without(listed: Sequence[Listed], lost: Collection[str], version: str) -> list[Listed]:
+    """Remove the payloads in ``lost``, and the other releases than ``version`` that lack a file."""
+    return [
+        dataclasses.replace(
+            one, payloads=tuple(p for p in one.payloads if f"{one.version}/{p.name}" not in lost)
+        )
+        for one in listed
+        if one.version == version or not any(f"{one.version}/{f}" in lost for f in PAYLOAD_FILES)
+    ]
 
 
 def missing(
@@ -52,9 +64,9 @@ def missing(
 def loses_server(release: Path, repo: Path) -> str:
     """Return the previous version if it has an update server and ``release`` has none, or ""."""
     new = load((release / MANIFEST).read_bytes())
-    if new.inputs.get("update server") != "disabled" or not (repo / "metadata").is_dir():
+    if new.inputs.get("update server") != "disabled":
         return ""
-    versions = (parse(one.version) for one in repository.list_versions(repo) if not one.withdrawn)
+    versions = (parse(one.version) for one in listed(repo) if not one.withdrawn)
     previous = max((version for version in versions if version < new.version), default="")
     files = repo.glob(f"targets/{previous}/*.{MANIFEST}")
     servers = {load(file.read_bytes()).inputs.get("update server", "disabled") for file in files}

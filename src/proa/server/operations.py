@@ -11,7 +11,17 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from proa.server.cluster import admin as clusters
-from proa.server.fleet import channels, inventory, machines, reboots, rollouts, tokens, why
+from proa.server.fleet import (
+    channels,
+    inventory,
+    machines,
+    publications,
+    reboots,
+    releases,
+    rollouts,
+    tokens,
+    why,
+)
 from proa.server.fleet.tokens import Scope
 
 PREFIX = "/api/v1"
@@ -37,6 +47,10 @@ ROUTES: dict[Callable[..., Any], Route] = {
     rollouts.stop_rollout: Route("POST", "/rollouts/{channel}/stop", _OPERATE),
     rollouts.continue_rollout: Route("POST", "/rollouts/{channel}/continue", _OPERATE),
     rollouts.take_back: Route("POST", "/rollouts/{channel}/back", _OPERATE),
+    releases.list_releases: Route("GET", "/releases", _VIEW),
+    releases.compare_releases: Route("GET", "/releases/changes", _VIEW),
+    publications.destination: Route("GET", "/publications/destination", Scope.PUBLISH),
+    publications.submit_draft: Route("POST", "/publications", Scope.PUBLISH),
     channels.list_channels: Route("GET", "/channels", _VIEW),
     channels.set_channel: Route("PUT", "/channels/{channel}", _OPERATE),
     channels.list_groups: Route("GET", "/groups", _VIEW),

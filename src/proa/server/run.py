@@ -18,6 +18,7 @@ import uvicorn
 
 from proa.server import tasks
 from proa.server.catalogue import Reader
+from proa.server.fleet.context import Publisher
 from proa.server.fleet.pace import Load
 from proa.server.store import settings as stored
 from proa.server.store.database import Location, Store
@@ -44,6 +45,7 @@ class Settings:
     port: int = 8080
     public_url: str | None = None
     refresh: tasks.Refresh | None = None
+    publisher: Publisher | None = None
     load: Load = field(default_factory=Load)
     webhook: str = field(default="", repr=False)
     clock: Callable[[], datetime] = lambda: datetime.now(UTC)
@@ -78,6 +80,7 @@ def create(
     ):
         public_url = settings.public_url.rstrip("/") if settings.public_url else None
         site = Site(store, Reader(settings.repository), settings.clock, public_url)
+        site.publisher = settings.publisher
         url = _url(settings.host, listener)
         if site.public_url or settings.host not in _ANY:
             with store.write() as db:
@@ -104,6 +107,7 @@ def _tasks(site: Site, settings: Settings) -> list[_Job]:
     supervise = tasks.supervise(site, settings.load)
     supervise()  # so that the first machines get the right pace
     jobs = [(supervise, "supervise rollouts", 2.0)]
+    jobs.append((tasks.clean_uploads(site), "delete unfinished uploads", 3600))
     if settings.refresh:
         refresh = tasks.keep_fresh(site, settings.refresh)
         jobs.append((refresh, "renew the repository's signatures", 60))

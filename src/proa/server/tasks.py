@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from datetime import datetime
 
+from proa.server import uploads
 from proa.server.fleet import webhook
 from proa.server.fleet.pace import Load
 from proa.server.fleet.supervisor import Supervisor
@@ -36,6 +37,16 @@ def keep_fresh(site: Site, refresh: Refresh) -> Task:
         now = site.clock()
         # Check the clock often: timers do not advance while the host is suspended.
         return min(max((refresh(now) - now).total_seconds(), 1), 60)
+
+    return task
+
+
+def clean_uploads(site: Site) -> Task:
+    """Return the task that deletes abandoned uploads."""
+
+    def task() -> float:
+        uploads.clean(site.reader.repository, site.clock())
+        return 3600
 
     return task
 

@@ -119,6 +119,8 @@ def rotate(
         root.version += 1
         root.expires = expiry(now, lifetime)
         if role is not None:
+            # A workstation that publishes to a server need not have the online keys.
+            _key_file(directory, role).parent.mkdir(0o700, exist_ok=True)
             _add_key(root, role, _next_key_file(directory, role), passphrase)
             for key_id in before.roles[role].keyids:
                 root.revoke_key(key_id, role)
@@ -203,6 +205,12 @@ def signers(
     return list(matching.values())
 
 
+def key_ids(directory: Path, role: str) -> list[str]:
+    """Return the IDs of the keys that ``directory`` has for an online role."""
+    files = _candidates(directory, role)
+    return [CryptoSigner(_load(file, None)).public_key.keyid for file in files]
+
+
 def sign(signed: _Signed, keys: Iterable[CryptoSigner]) -> Metadata[_Signed]:
     """Return metadata with the signatures of ``keys``."""
     metadata = Metadata(signed)
@@ -238,6 +246,7 @@ def _complete_rotation(directory: Path, passphrase: bytes | None) -> Root:
         key_id = CryptoSigner(_load(new_file, passphrase)).public_key.keyid
         if key_id in newest.signed.roles[role].keyids:
             if current.exists():
+                (current.parent / "retired").mkdir(0o700, exist_ok=True)
                 name = f"{role}-before-root-{newest.signed.version}.pem"
                 atomic.rename(current, current.parent / "retired" / name)
             atomic.rename(new_file, current)

@@ -43,6 +43,7 @@ from proa.factory.signing.signer import (
     Signer,
     next_metadata,
     sign_all,
+    unseen_version,
 )
 from proa.factory.signing.storage import (
     copy_target,
@@ -113,6 +114,7 @@ def publish(
     passphrase: bytes | None = None,
     payloads: Sequence[Path] = (),
     back_until: datetime | None = None,
+    draft: bool = False,
     dry_run: bool = False,
     lock_seconds: float = 30,
     report: Report = lambda _: None,
@@ -122,7 +124,8 @@ def publish(
     ``payloads`` are published together with the release. With ``dry_run``, everything is checked
     and nothing is written. Raises :class:`PublishError` if the release or a payload is damaged, if
     the version has other content in the repository, or if another command holds the lock for more
-    than ``lock_seconds``. Until ``back_until``, machines may go back from the release.
+    than ``lock_seconds``. Until ``back_until``, machines may go back from the release. A
+    ``draft`` is signed only with the offline key, and is not current until a server accepts it.
     """
     report("verifying the release")
     contents, release_targets = verify_release(release)
@@ -153,7 +156,7 @@ def publish(
             if back_until:
                 allow_back(targets, name, back_until)
             set_withdrawn(targets, {k: v for k, v in withdrawn.items() if k != name})
-            metadata = sign_all(targets, state, roots, keys_dir, now, lifetimes, passphrase)
+            metadata = sign_all(targets, state, roots, keys_dir, now, lifetimes, passphrase, draft)
             if not dry_run:
                 atomic.sweep(repository)
                 for source, target in additions.items():
@@ -179,16 +182,21 @@ def resign(
     passphrase: bytes | None = None,
     withdraw: str | None = None,
     change: Callable[[Targets], None] = lambda _: None,
+    draft: bool = False,
+    after_restore: bool = False,
 ) -> None:
     """Renew all signatures, and add new roots to the repository.
 
     The version ``withdraw`` is removed from the signed metadata, so that machines no longer install
     it. Its files stay on disk for downloads that are in progress. ``change`` edits the metadata.
+    ``after_restore`` skips the version numbers that machines may have seen since a backup.
     """
     with locked(repository, must_exist=True):
         roots = keys.roots(keys_dir)
         state = current_state(repository, roots)
         targets = next_metadata(Targets, state)
+        if after_restore:
+            targets.version = max(targets.version, unseen_version(now))
         change(targets)
         if withdraw is not None:
             if f"{withdraw}/{MANIFEST}" not in targets.targets:
@@ -197,7 +205,7 @@ def resign(
             set_withdrawn(targets, {**withdrawn_versions(targets), withdraw: digest})
             for path in [path for path in targets.targets if version_of(path) == withdraw]:
                 del targets.targets[path]
-        metadata = sign_all(targets, state, roots, keys_dir, now, lifetimes, passphrase)
+        metadata = sign_all(targets, state, roots, keys_dir, now, lifetimes, passphrase, draft)
         write_metadata(repository, metadata)
     for extension in _extensions(repository):
         published = {listed.version for listed in list_versions(extension)}
@@ -208,6 +216,8 @@ def resign(
             lifetimes=lifetimes,
             passphrase=passphrase,
             withdraw=withdraw if withdraw in published else None,
+            draft=draft,
+            after_restore=after_restore,
         )
 
 
@@ -238,9 +248,20 @@ def refresh(
     return signatures(repository)
 
 
+def skip_ahead(repository: Path, online_keys: Path, now: datetime) -> None:
+    """Renew a restored repository's snapshot and timestamp, with versions that no machine saw."""
+    for part in (repository, *_extensions(repository)):
+        with locked(part, must_exist=True):
+            state = current_state(part)
+            signer = Signer(online_keys, keys.ONLINE, [state.root], now, DEFAULT_LIFETIMES)
+            signer.sign_online(state.snapshot.meta["targets.json"], state, unseen_version(now))
+            write_metadata(part, signer.files)
+
+
 def _extensions(repository: Path) -> list[Path]:
     """Return the repositories of extensions, which have the same keys."""
-    return [path.parent for path in sorted(repository.glob(f"{EXTENSIONS}/*/metadata"))]
+    found = repository.glob(f"{EXTENSIONS}/*/metadata/timestamp.json")
+    return [path.parents[1] for path in sorted(found)]
 
 
 def list_versions(repository: Path) -> list[Listed]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from tuf.api.metadata import (
@@ -31,6 +31,16 @@ class Lifetimes:
 
 
 DEFAULT_LIFETIMES = Lifetimes()
+
+_EPOCH = datetime(2026, 1, 1, tzinfo=UTC)
+
+
+def unseen_version(now: datetime) -> int:
+    """Return a version number for metadata that is higher than any that was used before ``now``.
+
+    It counts seconds, because a restored repository does not know which numbers came after it.
+    """
+    return int((now - _EPOCH).total_seconds())
 
 
 def next_metadata(kind: type[Role], state: State | None) -> Role:
@@ -70,6 +80,16 @@ class Signer:
         self.files.append((f"{number}{role}.json", data))
         return MetaFile.from_data(signed.version, data, ["sha256"])
 
+    def sign_online(self, targets: MetaFile, state: State | None, at_least: int = 0) -> None:
+        """Sign the snapshot and the timestamp that make the metadata ``targets`` current."""
+        snapshot, timestamp = next_metadata(Snapshot, state), next_metadata(Timestamp, state)
+        # They follow the targets metadata when it skips version numbers.
+        for signed in (snapshot, timestamp):
+            signed.version = max(signed.version, targets.version, at_least)
+        snapshot.meta = {"targets.json": targets}
+        timestamp.snapshot_meta = self.sign(snapshot)
+        self.sign(timestamp)
+
 
 def sign_all(
     targets: Targets,
@@ -79,26 +99,38 @@ def sign_all(
     now: datetime,
     lifetimes: Lifetimes,
     passphrase: bytes | None,
+    draft: bool = False,
 ) -> list[tuple[str, bytes]]:
-    """Return the metadata files that publish ``targets``, in the order to write them."""
+    """Return the metadata files that publish ``targets``, in the order to write them.
+
+    A ``draft`` has only the targets metadata: a server signs the rest.
+    """
     newest = roots[-1].signed
     if newest.expires <= now:
         raise keys.KeysError(
             f"cannot sign: the root in {keys_dir} expired on {newest.expires:%Y-%m-%d}",
             hint="Renew it with `proa keys renew`.",
         )
-    # After a rotation, the published root and the new ones accept the signatures.
-    accepted = roots[state.root.version - 1 :] if state else roots[-1:]
-    roles = (Targets.type, *keys.ONLINE)
-    accepted_roots = [root.signed for root in accepted]
-    signer = Signer(keys_dir, roles, accepted_roots, now, lifetimes, passphrase)
-    snapshot = next_metadata(Snapshot, state)
-    snapshot.meta = {"targets.json": signer.sign(targets)}
-    timestamp = next_metadata(Timestamp, state)
-    timestamp.snapshot_meta = signer.sign(snapshot)
-    signer.sign(timestamp)
+    roles = (Targets.type, *(() if draft else keys.ONLINE))
+    signer = Signer(keys_dir, roles, accepted_roots(state, roots), now, lifetimes, passphrase)
+    reference = signer.sign(targets)
+    if draft:
+        return signer.files
+    signer.sign_online(reference, state)
+    return with_roots(signer.files, state, roots)
+
+
+def accepted_roots(state: State | None, roots: Sequence[Metadata[Root]]) -> list[Root]:
+    """Return the roots that must accept new signatures: the published one, and newer ones."""
+    return [root.signed for root in (roots[state.root.version - 1 :] if state else roots[-1:])]
+
+
+def with_roots(
+    files: Sequence[tuple[str, bytes]], state: State | None, roots: Sequence[Metadata[Root]]
+) -> list[tuple[str, bytes]]:
+    """Return metadata files and the roots that are not published, in the order to write them."""
     new_roots = [
         (f"{root.signed.version}.root.json", keys.dump(root))
         for root in roots[state.root.version if state else 0 :]
     ]
-    return [*signer.files, *new_roots] if state else [*new_roots, *signer.files]
+    return [*files, *new_roots] if state else [*new_roots, *files]

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Protocol
 
 from sqlalchemy import Connection
 
@@ -20,12 +21,24 @@ from proa.server.store.database import Location, Store
 from proa.wire import version
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME
+from proa.wire.publication import Draft, Receipt
 from proa.wire.text import printable
 
 USAGE_EXIT = 2
 UNKNOWN_EXIT = 7
 WRONG_CHANNEL_EXIT = 12
 STATE_EXIT = 14
+
+
+class Publisher(Protocol):
+    """Signs with the online keys. This is part of the factory, which the server may not import."""
+
+    @property
+    def online_keys(self) -> Path: ...
+
+    def key_ids(self) -> tuple[str, ...]: ...
+
+    def accept(self, extension: str, draft: Draft, now: datetime) -> Receipt: ...
 
 
 @dataclass(frozen=True)
@@ -36,6 +49,7 @@ class Fleet:
     reader: Reader
     actor: str
     now: datetime
+    publisher: Publisher | None = None
 
     @property
     def repository(self) -> Path:

@@ -25,6 +25,7 @@ from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet
 from proa.server.fleet.tokens import Denied, Scope
 from proa.server.operations import Route
 from proa.server.store.database import DATABASE_EXIT, Unavailable
+from proa.server.web import transfers
 from proa.server.web.site import Site
 from proa.wire.errors import UserError
 from proa.wire.text import printable
@@ -76,6 +77,7 @@ def create(site: Site) -> FastAPI:
             description=f"{details}\n\nScope: `{route.scope}`.".strip(),
             tags=[route.path.split("/")[1]],
         )
+    app.include_router(transfers.router(lambda scope: caller(site, scope)))
 
     async def failed(_: Request, error: Exception) -> JSONResponse:
         if isinstance(error, Unavailable):

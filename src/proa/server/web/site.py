@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 
 from proa.server.catalogue import Catalogue, Reader
-from proa.server.fleet.context import Fleet
+from proa.server.fleet.context import Fleet, Publisher
 from proa.server.store.database import Store
 from proa.wire.errors import UserError
 
@@ -29,11 +29,12 @@ class Site:
     public_url: str | None = None
     checks: Counter[str] = field(default_factory=Counter)
     """The requests of machines by result, for ``metrics``."""
+    publisher: Publisher | None = None
     _logged: tuple[str, datetime] | None = None
 
     def fleet(self, actor: str) -> Fleet:
         """Return the context for an operation."""
-        return Fleet(self.store, self.reader, actor, self.clock())
+        return Fleet(self.store, self.reader, actor, self.clock(), self.publisher)
 
     def catalogue(self) -> Catalogue:
         """Return the published releases, or none if the repository cannot be read."""

@@ -1,0 +1,108 @@
+"""Choose between a repository on this computer and that of a server, and talk to the server."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+from collections.abc import Generator, Iterator, Sequence
+from pathlib import Path
+
+import httpx
+
+from proa import paths
+from proa.cli import options, target
+from proa.cli.client import Client
+from proa.factory.progress import Report
+from proa.factory.remote import mirror as mirrors
+from proa.factory.remote.mirror import Mirror
+from proa.factory.remote.transfer import NETWORK_EXIT, Link
+from proa.factory.signing.signer import DEFAULT_LIFETIMES
+from proa.server.fleet import publications
+from proa.wire.errors import UserError
+from proa.wire.publication import Destination, Receipt
+from proa.wire.text import printable
+
+# The server copies its database before it sends the first byte.
+_BACKUP_SECONDS = 1800
+_LOCAL_OPTIONS = ("repo", "online_keys", "db")
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add ``--repo`` and ``--server``."""
+    options.add(parser, "--repo", "--server")
+    parser.set_defaults(repo=None)
+
+
+@contextlib.contextmanager
+def connect(args: argparse.Namespace) -> Iterator[Client | None]:
+    """Yield the server that a command is for, or None. This sets the default of ``args.repo``."""
+    local = [name for name in _LOCAL_OPTIONS if getattr(args, name, None)]
+    if local and args.server not in (None, target.LOCAL):
+        raise UserError(f"--{local[0].replace('_', '-')} and --server exclude each other", code=2)
+    args.repo = args.repo or paths.data_dir() / "repository"
+    if local or not target.server_url(args):
+        yield None
+    else:
+        with target.connect(args) as server:
+            yield server.client
+
+
+class _Server:
+    """What a mirror needs of a server."""
+
+    def __init__(self, client: Client) -> None:
+        self._client = client
+        self.url, self.link = client.url, Link(client.url, client.http, client.check)
+
+    def destination(self) -> Destination:
+        return self._client.call(publications.destination)
+
+    def submit(self, extension: str, draft: str) -> Receipt:
+        return self._client.call(publications.submit_draft, draft, extension)
+
+
+@contextlib.contextmanager
+def mirror(server: Client | None, args: argparse.Namespace) -> Iterator[Mirror | None]:
+    """Yield the mirror in which to sign for a server, or None without a server."""
+    if server is None:
+        yield None
+        return
+    for role in ("snapshot", "timestamp"):
+        if getattr(args, f"expires_{role}") != getattr(DEFAULT_LIFETIMES, role):
+            message = f"--expires-{role} needs --repo: a server signs the {role} itself"
+            raise UserError(message, code=2)
+    with mirrors.opened(_Server(server), args.keys, paths.cache_dir(), Path(args.repo)) as opened:
+        yield opened
+
+
+def download_backup(server: Client, releases: bool) -> Generator[bytes, None, None]:
+    """Yield the bytes of a server's backup."""
+    timeout = httpx.Timeout(_BACKUP_SECONDS, connect=10)
+    try:
+        with server.http.stream(
+            "POST", "/backup", params={"releases": releases}, timeout=timeout
+        ) as response:
+            if not response.is_success:
+                response.read()
+                server.check(response)
+            yield from response.iter_bytes()
+    except httpx.HTTPError as error:
+        raise UserError(
+            f"cannot download the backup from {server.url}: {error or type(error).__name__}",
+            hint="Repeat the command. If it fails again, see the server's log.",
+            code=NETWORK_EXIT,
+        ) from None
+
+
+def warn_of_losses(receipt: Receipt, report: Report) -> None:
+    """Report the published files that a server lacks."""
+    if receipt.lost:
+        report(describe_losses(sorted({upload.path.partition("/")[0] for upload in receipt.lost})))
+
+
+def describe_losses(versions: Sequence[str]) -> str:
+    """Return the warning that the files of some releases are missing."""
+    return (
+        f"warning: the repository lacks files of {printable(', '.join(versions))}\n"
+        "  Machines cannot install a release without its files. Publish it again, or withdraw it."
+    )

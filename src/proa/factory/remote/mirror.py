@@ -1,0 +1,287 @@
+"""A partial copy of a server's repository, in which the workstation signs drafts.
+
+It has the server's current metadata and manifests, and the releases that deltas start from. It is
+in the cache, and never shares metadata with the local repository, which has the lab's releases.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from tuf.api.metadata import Metadata, TargetFile, Targets
+
+from proa.factory import atomic, cache, publish
+from proa.factory.progress import Report
+from proa.factory.remote.transfer import NETWORK_EXIT, Link
+from proa.factory.signing import keys
+from proa.factory.signing.errors import LOCKED_EXIT, REPOSITORY_EXIT, PublishError
+from proa.factory.signing.storage import State, load_state, target_path
+from proa.factory.signing.targets import version_of
+from proa.wire import publication, version
+from proa.wire.errors import UserError
+from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES
+from proa.wire.publication import Destination, Draft, Receipt, Upload
+
+# Payloads are made from three old releases by default.
+_KEPT_RELEASES = 3
+# The server deletes a damaged upload and asks for it again.
+_ROUNDS = 4
+
+_T = TypeVar("_T")
+
+
+class Server(Protocol):
+    """The operations of a server that publishing needs."""
+
+    @property
+    def url(self) -> str: ...
+
+    @property
+    def link(self) -> Link: ...
+
+    def destination(self) -> Destination: ...
+
+    def submit(self, extension: str, draft: str) -> Receipt: ...
+
+
+class Outdated(PublishError):
+    """Somebody else has changed the server's repository since the mirror was fetched."""
+
+
+@contextlib.contextmanager
+def opened(server: Server, keys_dir: Path, cache_dir: Path, local: Path) -> Iterator[Mirror]:
+    """Yield the locked mirror of a server. Files in the repository ``local`` save downloads."""
+    name = hashlib.sha256(server.url.encode() + keys.dump(keys.roots(keys_dir)[0])).hexdigest()
+    directory = cache_dir / "servers" / name[:16]
+    busy = PublishError(
+        f"another command on this computer is changing {server.url}",
+        hint="Retry when it has finished. Nothing was changed.",
+        code=LOCKED_EXIT,
+    )
+    with atomic.lock(directory.with_suffix(".lock"), seconds=30, busy=lambda: busy):
+        for stale in (directory / "metadata", *directory.glob(f"{EXTENSIONS}/*/metadata")):
+            cache.remove(stale)
+        mirror = Mirror(server, keys_dir, directory, local, server.destination())
+        mirror.check_online_keys()
+        try:
+            yield mirror
+        except UserError as error:
+            error.message = error.message.replace(str(directory), f"{server.url}/repository")
+            raise
+
+
+def retrying(attempt: Callable[[], _T], report: Report) -> _T:
+    """Repeat an attempt to change the server while other publishers get ahead of it."""
+    for _ in range(_ROUNDS):
+        try:
+            return attempt()
+        except Outdated as error:
+            report(f"{error.message}; trying again")
+    return attempt()
+
+
+@dataclass
+class Mirror:
+    """The copy in ``directory``. An empty ``extension`` means the repository of the system."""
+
+    server: Server
+    keys_dir: Path
+    directory: Path
+    local: Path
+    destination: Destination
+    _states: dict[str, State | None] = field(default_factory=dict)
+
+    def check_online_keys(self) -> None:
+        """Raise an error unless the server can sign for the newest root."""
+        root = keys.roots(self.keys_dir)[-1].signed
+        for role in keys.ONLINE:
+            if set(root.roles[role].keyids).isdisjoint(self.destination.online_keys):
+                raise keys.KeysError(
+                    f"{self.server.url} does not have the {role} key of root {root.version} "
+                    f"in {self.keys_dir}",
+                    hint=f"If you have replaced this key, copy {self.keys_dir / 'online'} over the "
+                    "server's --online-keys, and repeat the command. Otherwise, check --keys.",
+                )
+
+    def fetch(self, extension: str, *, restored: bool = False) -> None:
+        """Replace the metadata with the server's, and verify it.
+
+        Unless the server was ``restored``, it must not be older than before: signing old metadata
+        again would bring withdrawn releases back.
+        """
+        part = publish.part(self.directory, extension)
+        cache.remove(part / "metadata")
+        self._fetch_metadata(extension, part / "metadata")
+        try:
+            state = self._states[extension] = load_state(part, keys.roots(self.keys_dir))
+        except PublishError as error:
+            error.hint = "Pass the keys that it was created with, and their newest root (--keys)."
+            raise
+        if state and not restored:
+            self._check_not_older(extension, state.targets.version)
+
+    def _fetch_metadata(self, extension: str, folder: Path) -> None:
+        def get(name: str) -> bytes | None:
+            if (data := self.server.link.read(f"{_prefix(extension)}metadata/{name}")) is not None:
+                folder.mkdir(parents=True, exist_ok=True)
+                (folder / name).write_bytes(data)
+            return data
+
+        # What is missing or invalid here is reported when the files are verified.
+        with contextlib.suppress(ValueError, KeyError, TypeError):
+            data = get("timestamp.json")
+            for role in ("snapshot", "targets"):
+                number = int(json.loads(data or b"")["signed"]["meta"][f"{role}.json"]["version"])
+                data = get(f"{number}.{role}.json")
+        # One more than the workstation has shows that its keys are outdated.
+        for number in range(1, len(keys.roots(self.keys_dir)) + 2):
+            if get(f"{number}.root.json") is None:
+                break
+
+    def _check_not_older(self, extension: str, number: int) -> None:
+        seen = publish.part(self.directory, extension) / "seen"
+        if seen.exists() and number < int(seen.read_text()):
+            raise PublishError(
+                f"the repository on {self.server.url} is older than when you last used it",
+                hint="If you have restored a backup, run `proa repo resign --after-restore`.",
+                code=REPOSITORY_EXIT,
+            )
+        atomic.write(seen, b"%d\n" % number)
+
+    def lost(self, extension: str) -> set[str]:
+        """Return the published targets that are not on the server's disk."""
+        prefix = _prefix(extension)
+        return {one.removeprefix(prefix) for one in self.destination.lost if one.startswith(prefix)}
+
+    def provide_manifests(self, extension: str) -> None:
+        """Download the manifests of all published releases."""
+        paths = [path for path in self._targets(extension) if path.endswith(f"/{MANIFEST}")]
+        self._provide(extension, paths, lambda _: None)
+
+    def provide_release(self, extension: str, name: str, report: Report) -> None:
+        """Download the files of a published release that a delta needs."""
+        paths = {f"{name}/{file}" for file in (MANIFEST, *PAYLOAD_FILES)}
+        self._provide(extension, sorted(paths & self._targets(extension).keys()), report)
+
+    def payload_file(self, release: Path, origin: str) -> Path:
+        """Return where a payload is kept until it is published, so that its upload can resume."""
+        folder = self.directory / "payloads" / atomic.digest(release / MANIFEST).sha256
+        folder.mkdir(parents=True, exist_ok=True)
+        return folder / (f"from-{origin}.payload" if origin else "full.payload")
+
+    def forget_payloads(self) -> None:
+        """Remove the files of :meth:`payload_file`."""
+        cache.remove(self.directory / "payloads")
+
+    def _targets(self, extension: str) -> dict[str, TargetFile]:
+        state = self._states[extension]
+        return state.targets.targets if state else {}
+
+    def _provide(self, extension: str, paths: Iterable[str], report: Report) -> None:
+        part = publish.part(self.directory, extension)
+        for target in (self._targets(extension)[path] for path in paths):
+            file, sha256 = target_path(part, target), target.hashes["sha256"]
+            local = target_path(publish.part(self.local, extension), target)
+            if _matches(file, target.length, sha256):
+                continue
+            file.unlink(missing_ok=True)
+            if _matches(local, target.length, sha256):
+                file.parent.mkdir(parents=True, exist_ok=True)
+                file.symlink_to(local.absolute())
+            else:
+                counter = _Counter(f"downloading {target.path}", target.length, report)
+                url = file.relative_to(self.directory).as_posix()
+                self.server.link.download(url, file, target.length, sha256, counter.show)
+
+    def push(self, extension: str, sources: Sequence[Path], report: Report) -> Receipt:
+        """Publish the newest targets metadata on the server, with the files that it lacks.
+
+        These are taken from the mirror, or from ``sources``.
+        """
+        part, state = publish.part(self.directory, extension), self._states[extension]
+        newest = max(part.glob("metadata/*.targets.json"), key=lambda p: int(p.name.split(".")[0]))
+        roots = tuple(keys.dump(root).decode() for root in keys.roots(self.keys_dir))
+        draft = Draft(state.targets.version if state else 0, newest.read_text(), roots)
+        (part / "draft.json").write_bytes(publication.dump(draft))
+        targets = Metadata[Targets].from_file(str(newest)).signed
+        for _ in range(_ROUNDS):
+            receipt = self._submit(extension, part / "draft.json", report)
+            files = dict(_find(receipt, part, sources))
+            if receipt.outcome != "incomplete" and not files:
+                atomic.write(part / "seen", b"%d\n" % targets.version)
+                _prune(part, targets)
+                return receipt
+            self._upload(files, report)
+        raise PublishError(
+            f"{self.server.url} keeps asking for {(*receipt.missing, *receipt.lost)[0].path}",
+            hint="The uploads arrive damaged. Check the proxies on the way, and the server's disk.",
+            code=NETWORK_EXIT,
+        )
+
+    def _submit(self, extension: str, draft: Path, report: Report) -> Receipt:
+        report("waiting for the server")
+        sha256 = atomic.digest(draft).sha256
+        self.server.link.upload(draft, sha256)
+        receipt = self.server.submit(extension, sha256)
+        if receipt.outcome == "outdated":
+            raise Outdated(
+                f"somebody else has just changed the repository on {self.server.url}",
+                hint="Repeat the command.",
+                code=LOCKED_EXIT,
+            )
+        return receipt
+
+    def _upload(self, files: dict[Upload, Path], report: Report) -> None:
+        counter = _Counter("uploading", sum(upload.size for upload in files), report)
+        for upload, file in files.items():
+            self.server.link.upload(file, upload.sha256, counter.show)
+            counter.finished += upload.size
+
+
+@dataclass
+class _Counter:
+    """Reports the progress of a transfer. ``finished`` is the size of the earlier files."""
+
+    stage: str
+    total: int
+    report: Report
+    finished: int = 0
+
+    def show(self, received: int) -> None:
+        unit, name = (10**6, "MB") if self.total >= 10**7 else (10**3, "kB")
+        done, total = (-(-size // unit) for size in (self.finished + received, self.total))
+        self.report(f"{self.stage}: {done} of {total} {name}")
+
+
+def _prefix(extension: str) -> str:
+    return f"{EXTENSIONS}/{extension}/" if extension else ""
+
+
+def _matches(file: Path, size: int, sha256: str) -> bool:
+    return file.is_file() and file.stat().st_size == size and atomic.digest(file).sha256 == sha256
+
+
+def _find(receipt: Receipt, part: Path, sources: Sequence[Path]) -> Iterator[tuple[Upload, Path]]:
+    """Yield the uploads that a receipt asks for, with their files, as far as these are here."""
+    for upload in (*receipt.missing, *receipt.lost):
+        target = TargetFile(upload.size, {"sha256": upload.sha256}, upload.path)
+        for file in (target_path(part, target), *sources):
+            if _matches(file, upload.size, upload.sha256):
+                yield upload, file
+                break
+
+
+def _prune(part: Path, targets: Targets) -> None:
+    """Remove the large files, except those that the next deltas start from."""
+    names = sorted({version_of(path) for path in targets.targets}, key=version.parse)
+    kept = {f"{name}/{file}" for name in names[-_KEPT_RELEASES:] for file in PAYLOAD_FILES}
+    kept |= {f"{name}/{MANIFEST}" for name in names}
+    wanted = {target_path(part, targets.targets[path]) for path in kept}
+    for file in set(part.glob("targets/*/*")) - wanted:
+        cache.remove(file)

@@ -1,0 +1,130 @@
+"""Choose the files of the repository and the online keys for a backup, and restore them."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from proa.server import metadata
+from proa.server.backup import archive
+from proa.server.backup.archive import ONLINE, REPOSITORY, Archive
+from proa.server.metadata import REPOSITORY_EXIT, TIMESTAMP, Current
+from proa.wire.errors import UserError
+from proa.wire.manifest import EXTENSIONS, MANIFEST
+
+LOCKED_EXIT = 6
+# Never the offline keys, even if the directory has them.
+_ONLINE_KEY = re.compile(r"(snapshot|timestamp)[A-Za-z0-9-]*\.pem(\.next)?")
+
+
+def of_repository(repository: Path, releases: bool) -> Iterator[tuple[str, Path | bytes]]:
+    """Yield one state of a repository. Without ``releases``, its only targets are manifests.
+
+    This needs no lock, because published files never change and are never deleted.
+    """
+    for part in metadata.parts(repository).values():
+        prefix = REPOSITORY / part.directory.relative_to(repository)
+        yield from ((f"{prefix}/metadata/{name}", data) for name, data in part.files.items())
+        paths = [path for path in part.targets if releases or path.endswith(f"/{MANIFEST}")]
+        files = [part.file(path) for path in paths]
+        files += [part.file(f"{name}/{MANIFEST}", sha) for name, sha in part.withdrawn.items()]
+        for file in filter(Path.is_file, files):
+            yield f"{REPOSITORY}/{file.relative_to(repository)}", file
+
+
+def of_keys(directory: Path) -> Iterator[tuple[str, bytes]]:
+    """Yield the online keys in a directory, or in its subdirectory ``online``."""
+    folder = directory / "online" if (directory / "online").is_dir() else directory
+    for file in sorted([*folder.glob("*"), *folder.glob("retired/*")]):
+        if _ONLINE_KEY.fullmatch(file.name):
+            yield f"{ONLINE}/{file.relative_to(folder)}", file.read_bytes()
+
+
+def unpack_metadata(backup: Archive, scratch: Path) -> dict[str, Current]:
+    """Return the state of the backup's repository, after unpacking its metadata."""
+    for name in backup.below(REPOSITORY):
+        if not archive.signed_digest(name):
+            (scratch / name).parent.mkdir(parents=True, exist_ok=True)
+            (scratch / name).write_bytes(b"".join(backup.chunks(name)))
+    return metadata.parts(scratch / REPOSITORY)
+
+
+def check_same_keys(saved: dict[str, Current], repository: Path) -> None:
+    """Raise an error if the repository belongs to other keys than the backup."""
+    for name, part in saved.items():
+        for file, data in part.files.items():
+            path = _part(repository, name) / "metadata" / file
+            if file.endswith(".root.json") and path.exists() and path.read_bytes() != data:
+                raise UserError(
+                    f"{repository} has other keys than the backup: {path} differs",
+                    hint="Move that directory away, or choose another --repo. Nothing was changed.",
+                    code=REPOSITORY_EXIT,
+                )
+
+
+def restore_repository(backup: Archive, saved: dict[str, Current], repository: Path) -> bool:
+    """Add what the repository lacks. Return True if it was newer, and has kept its metadata."""
+    for name in backup.below(REPOSITORY):
+        path = repository / Path(name).relative_to(REPOSITORY)
+        if (digest := archive.signed_digest(name)) and _digest(path) != digest:
+            archive.write(path, backup.chunks(name))
+    # Extensions come first, as in a publication.
+    names = sorted(saved, reverse=True)
+    return any([_restore_metadata(saved[name], _part(repository, name)) for name in names])  # noqa: C419
+
+
+def _restore_metadata(saved: Current, directory: Path) -> bool:
+    present = None
+    with contextlib.suppress(UserError):  # a damaged repository is replaced
+        present = metadata.read(directory)
+    if present and _versions(present) >= _versions(saved):
+        return _versions(present)[0] > _versions(saved)[0]
+    for name in sorted(saved.files, key=lambda name: name == TIMESTAMP):
+        archive.write(directory / "metadata" / name, [saved.files[name]])
+    return False
+
+
+def _versions(part: Current) -> tuple[int, ...]:
+    return tuple(part.signed[role]["version"] for role in ("targets", "root", "timestamp"))
+
+
+def restore_keys(backup: Archive, directory: Path) -> None:
+    """Add the backup's online keys. A different key in the directory may be newer, and stays."""
+    if (directory / "online").is_dir():
+        directory /= "online"
+    for name in sorted(backup.below(ONLINE), key=lambda name: name.count("/")):
+        path, data = directory / Path(name).relative_to(ONLINE), b"".join(backup.chunks(name))
+        if path.exists() and path.read_bytes() != data:
+            # Signing finds keys by their ID, also among the retired ones.
+            role = re.split(r"[.-]", path.name)[0]
+            path = directory / "retired" / f"{role}-backup-{backup.created:%Y%m%d%H%M%S}.pem"
+        archive.write(path, [data], 0o600)
+
+
+@contextlib.contextmanager
+def locked(repository: Path) -> Iterator[None]:
+    """Hold the lock of the commands that publish."""
+    repository.mkdir(parents=True, exist_ok=True)
+    with (repository / ".lock").open("a") as file:
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            message = f"another command is changing {repository}"
+            hint = "Retry when it has finished. Nothing was changed."
+            raise UserError(message, hint=hint, code=LOCKED_EXIT) from None
+        yield
+
+
+def _part(repository: Path, extension: str) -> Path:
+    return repository / EXTENSIONS / extension if extension else repository
+
+
+def _digest(path: Path) -> str:
+    if not path.is_file():
+        return ""
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -1,0 +1,18 @@
+"""Operations that show the published releases."""
+
+from __future__ import annotations
+
+from proa.server import changes, listing
+from proa.server.changes import Changes
+from proa.server.fleet.context import Fleet
+from proa.server.listing import Listing
+
+
+def list_releases(fleet: Fleet) -> Listing:
+    """List the published releases, the oldest first, and when the signatures expire."""
+    return listing.read(fleet.repository)
+
+
+def compare_releases(fleet: Fleet, old: str, new: str) -> Changes:
+    """Show what an update from `old` to `new` changes: packages, download, and reboot."""
+    return changes.compare(fleet.repository, old, new)

@@ -1,0 +1,96 @@
+"""List the releases in a repository, and when its signatures expire."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+
+from proa.server import metadata
+from proa.server.metadata import Current
+from proa.wire import back
+from proa.wire.back import WayBack
+from proa.wire.version import parse
+
+_ROLES = ("root", "targets", "snapshot", "timestamp")
+
+
+@dataclass(frozen=True)
+class PublishedPayload:
+    """A payload. A delta starts from the root hash ``source`` of the version ``origin``."""
+
+    name: str
+    size: int
+    source: str
+    origin: str
+    encoder: str
+
+
+@dataclass(frozen=True)
+class PublishedRelease:
+    """A version. ``size`` is in bytes without payloads, and 0 if it is withdrawn.
+
+    It is ``incomplete`` if files of it or of its extensions are missing on the disk.
+    """
+
+    version: str
+    size: int
+    withdrawn: bool
+    payloads: tuple[PublishedPayload, ...] = ()
+    extensions: tuple[str, ...] = ()
+    incomplete: bool = False
+
+
+@dataclass(frozen=True)
+class Listing:
+    """The versions, oldest first, and the permissions to go ``back`` from them.
+
+    ``expires`` has the earliest expiry of each role's signatures, also in extensions. It is empty
+    before the first publication.
+    """
+
+    versions: tuple[PublishedRelease, ...]
+    back: dict[str, WayBack]
+    expires: dict[str, datetime]
+
+
+def read(repository: Path) -> Listing:
+    """Return the content of a repository."""
+    parts = metadata.parts(repository)
+    if (system := parts.get("")) is None:
+        return Listing((), {}, {})
+    incomplete = {name for part in parts.values() for name in _versions(part.lost())}
+    content = {extension: _versions(part.targets) for extension, part in parts.items()}
+    versions = [PublishedRelease(name, 0, withdrawn=True) for name in system.withdrawn]
+    for name in content.pop(""):
+        extensions = tuple(extension for extension, names in content.items() if name in names)
+        versions.append(_release(system, name, extensions, name in incomplete))
+    return Listing(
+        tuple(sorted(versions, key=lambda one: parse(one.version))),
+        back.load(system.signed["targets"]),
+        {
+            role: min(datetime.fromisoformat(one.signed[role]["expires"]) for one in parts.values())
+            for role in _ROLES
+        },
+    )
+
+
+def _versions(paths: Iterable[str]) -> set[str]:
+    return {path.partition("/")[0] for path in paths}
+
+
+def _release(
+    system: Current, name: str, extensions: tuple[str, ...], incomplete: bool
+) -> PublishedRelease:
+    size, payloads = 0, []
+    for path, target in system.targets.items():
+        version, _, file = path.partition("/")
+        if version == name and file.endswith(".payload"):
+            details = (target["custom"]["proa"][key] for key in ("source", "from", "encoder"))
+            payloads.append(PublishedPayload(file, target["length"], *details))
+        elif version == name:
+            size += target["length"]
+    # The full payload, then the deltas, from the newest source to the oldest.
+    payloads.sort(key=lambda one: (not one.source, parse(one.origin or "0.0.0")), reverse=True)
+    return PublishedRelease(name, size, False, tuple(payloads), extensions, incomplete)

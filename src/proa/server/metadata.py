@@ -1,0 +1,106 @@
+"""Read the current metadata of a repository, without a lock and without checking signatures."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from proa.wire.errors import UserError
+from proa.wire.manifest import EXTENSIONS
+
+REPOSITORY_EXIT = 8
+TIMESTAMP = "timestamp.json"
+
+
+@dataclass(frozen=True)
+class Current:
+    """A consistent state of the repository in ``directory``.
+
+    ``files`` has the content of its metadata files by name, and ``signed`` their signed part by
+    role.
+    """
+
+    directory: Path
+    files: Mapping[str, bytes]
+    signed: Mapping[str, Any]
+
+    @property
+    def targets(self) -> Mapping[str, Any]:
+        """Return the published files by their path, ``VERSION/FILE``."""
+        targets: Mapping[str, Any] = self.signed["targets"]["targets"]
+        return targets
+
+    @property
+    def withdrawn(self) -> Mapping[str, str]:
+        """Return the withdrawn versions with the sha256 of their manifests."""
+        withdrawn: Mapping[str, str] = self.signed["targets"].get("x-proa-withdrawn", {})
+        return withdrawn
+
+    def file(self, path: str, sha256: str = "") -> Path:
+        """Return the file of a target. For a withdrawn one, pass its ``sha256``."""
+        version, _, name = path.partition("/")
+        sha256 = sha256 or self.targets[path]["hashes"]["sha256"]
+        return self.directory / "targets" / version / f"{sha256}.{name}"
+
+    def lost(self) -> list[str]:
+        """Return the targets whose files are missing or incomplete."""
+        return [
+            path
+            for path, target in self.targets.items()
+            if not self.file(path).is_file() or self.file(path).stat().st_size != target["length"]
+        ]
+
+
+def extensions(repository: Path) -> list[str]:
+    """Return the names of the published extensions."""
+    found = repository.glob(f"{EXTENSIONS}/*/metadata/{TIMESTAMP}")
+    return sorted(path.parents[1].name for path in found)
+
+
+def parts(repository: Path) -> dict[str, Current]:
+    """Return the state of the system's repository, as "", and that of each extension by name."""
+    # In this order, no release lacks its extensions, because they are published before it.
+    found = {"": read(repository)}
+    found |= {name: read(repository / EXTENSIONS / name) for name in extensions(repository)}
+    return {name: current for name, current in found.items() if current}
+
+
+def read(directory: Path) -> Current | None:
+    """Return the state of a repository, or None if nothing is published."""
+    folder = directory / "metadata"
+    if not (folder / TIMESTAMP).exists():
+        return None
+    try:
+        while True:
+            roots = _roots(folder)
+            files, signed = _follow_timestamp(folder)
+            if roots == _roots(folder):  # otherwise, a key was replaced in between
+                signed["root"] = json.loads(roots[f"{len(roots)}.root.json"])["signed"]
+                return Current(directory, roots | files, signed)
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        why = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else repr(error)
+        raise UserError(
+            f"cannot read the repository {directory}: {why}",
+            hint="Restore it from a backup.",
+            code=REPOSITORY_EXIT,
+        ) from None
+
+
+def _roots(folder: Path) -> dict[str, bytes]:
+    roots: dict[str, bytes] = {}
+    while (path := folder / f"{len(roots) + 1}.root.json").exists():
+        roots[path.name] = path.read_bytes()
+    return roots
+
+
+def _follow_timestamp(folder: Path) -> tuple[dict[str, bytes], dict[str, Any]]:
+    files, signed, name = {}, {}, TIMESTAMP
+    for role, following in (("timestamp", "snapshot"), ("snapshot", "targets"), ("targets", "")):
+        files[name] = (folder / name).read_bytes()
+        signed[role] = json.loads(files[name])["signed"]
+        if following:
+            name = f"{signed[role]['meta'][f'{following}.json']['version']:d}.{following}.json"
+    return files, signed

@@ -1,0 +1,68 @@
+"""The routes of the REST API that carry files: uploads and backups."""
+
+import itertools
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Annotated
+
+from fastapi import APIRouter, Body, Depends, Path, Query
+from fastapi.responses import StreamingResponse
+
+from proa.server import uploads
+from proa.server.backup import create
+from proa.server.fleet.context import Fleet
+from proa.server.fleet.tokens import Scope
+from proa.wire.publication import SHA256
+
+_BYTES, _TAR = "application/octet-stream", "application/x-tar"
+_Size = Annotated[int, Query(ge=0, le=1 << 40)]
+
+
+@dataclass(frozen=True)
+class Received:
+    """How many bytes of an upload the server has. The next chunk starts there."""
+
+    received: int
+
+
+def router(caller: Callable[[Scope], Callable[..., Fleet]]) -> APIRouter:
+    """Return the routes. ``caller`` makes the dependency that checks a scope."""
+    routes = APIRouter()
+
+    @routes.put(
+        "/uploads/{sha256}",
+        operation_id="upload",
+        summary="Append a chunk to an upload, if the server has `offset` bytes of it.",
+        tags=["publications"],
+    )
+    def upload(
+        fleet: Annotated[Fleet, Depends(caller(Scope.PUBLISH))],
+        sha256: Annotated[str, Path(pattern=f"^{SHA256.pattern}$")],
+        size: _Size,
+        offset: _Size,
+        data: Annotated[bytes, Body(media_type=_BYTES)] = b"",
+    ) -> Received:
+        """Scope: `publish`."""
+        return Received(uploads.append(fleet.repository, sha256, size, offset, data))
+
+    @routes.post(
+        "/backup",
+        operation_id="backup",
+        summary="Download a backup. Without `releases`, it lacks their large files.",
+        tags=["backup"],
+        response_class=StreamingResponse,
+        responses={200: {"content": {_TAR: {}}}},
+    )
+    def backup(
+        fleet: Annotated[Fleet, Depends(caller(Scope.ADMIN))], releases: bool = True
+    ) -> StreamingResponse:
+        """Scope: `admin`."""
+        with fleet.store.write() as db:
+            fleet.log(db, "backup", "server", "downloaded a backup, with the private keys")
+        keys = fleet.publisher.online_keys if fleet.publisher else None
+        chunks = create.stream(fleet.store, fleet.repository, keys, fleet.now, releases=releases)
+        first = next(chunks)  # most errors occur here, while they can still be reported
+        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+        return StreamingResponse(itertools.chain([first], chunks), headers=headers, media_type=_TAR)
+
+    return routes

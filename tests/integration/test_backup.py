@@ -1,0 +1,210 @@
+"""Back up a server, and restore it."""
+
+import contextlib
+import shutil
+import sqlite3
+import tarfile
+import threading
+from datetime import UTC, datetime, timedelta
+
+import httpx
+import pytest
+from tuf.api.exceptions import BadVersionNumberError
+
+from proa.factory.signing import repository
+from proa.server.backup import archive
+from proa.wire import omaha
+from support import postgres, released
+from support.hosts import Host
+from support.releases import make_release
+from support.tuf_client import Client
+
+
+@pytest.fixture
+def server(tmp_path):
+    """Return a host with all keys, two releases and a cluster."""
+    host = Host(tmp_path / "server")
+    host.ok("keys init")
+    host.publish("1.0.0", "lxc")
+    host.publish("1.1.0", "lxc")
+    host.ok("channel set stable 1.0.0")
+    host.ok("cluster new web --url http://127.0.0.1:1")
+    return host
+
+
+def rows(path, table):
+    with contextlib.closing(sqlite3.connect(path)) as db:
+        return db.execute(f"SELECT * FROM {table}").fetchall()  # noqa: S608
+
+
+def workstation(server, url):
+    alice = Host(server.home.with_name("alice"))
+    shutil.copytree(server.home / "keys", alice.home / "keys")
+    alice.log_in(server, url)
+    return alice
+
+
+def test_a_backup_from_a_workstation_restores_a_server_on_a_new_host(server, tmp_path):
+    file, new = tmp_path / "backup", Host(tmp_path / "new")
+    with server.serving() as url:
+        check = omaha.AppRequest(
+            omaha.DEFAULT_APP_ID, "1.0.0", "stable", "boot", "a" * 32, update_check=True
+        )
+        httpx.post(f"{url}/v1/update/", content=omaha.dump_request(omaha.Request((check,))))
+        server.ok("machines approve --all")
+        server.ok("rollout start stable 1.1.0")
+        shown = workstation(server, url).ok(f"backup {file}")
+        assert "the database, 2 releases and the online keys" in shown.out
+        assert server.run(f"restore {file} --force").status == 6
+    assert file.stat().st_mode & 0o777 == 0o600
+    assert server.json("activity")[0]["actor"] == "alice-admin"
+    assert "Stopped the rollout on stable" in new.ok(f"restore {file}").out
+    assert rows(new.home / "server.db", "cluster") == rows(server.home / "server.db", "cluster")
+    assert new.json("repo list")["versions"] == server.json("repo list")["versions"]
+    assert sorted(path.name for path in new.home.rglob("*.pem")) == [
+        "snapshot.pem",
+        "timestamp.pem",
+    ]
+    assert (new.home / "server.db").stat().st_mode & 0o777 == 0o600
+
+
+def test_data_is_replaced_only_with_force_and_a_newer_repository_stays(server, tmp_path):
+    server.ok(f"backup {tmp_path}/backup")
+    server.ok("repo withdraw 1.1.0")
+    server.ok("keys rotate timestamp")
+    server.ok("repo resign")
+    server.ok("cluster new db --url http://127.0.0.1:1")
+    assert server.run(f"restore {tmp_path}/backup").status == 5
+    restored = server.json(f"restore {tmp_path}/backup --force")
+    assert restored["kept_newer_repository"] and server.versions() == ["1.0.0"]
+    assert len(rows(restored["old_database"], "cluster")) == 2
+    assert len(rows(server.home / "server.db", "cluster")) == 1
+    server.ok("repo refresh")
+
+    stranger = Host(tmp_path / "stranger")
+    stranger.ok("keys init")
+    stranger.publish("1.0.0")
+    assert stranger.run(f"restore {tmp_path}/backup").status == 8
+    assert not (stranger.home / "server.db").exists()
+
+
+def test_a_damaged_database_is_replaced_and_kept(server, tmp_path):
+    server.ok(f"backup {tmp_path}/backup")
+    (server.home / "server.db").write_bytes(b"garbage" * 1000)
+    assert server.run(f"backup {tmp_path}/backup").status == 9
+    assert server.json(f"restore {tmp_path}/backup --force")["old_database"]
+    assert rows(server.home / "server.db", "cluster")
+
+
+def test_a_damaged_backup_changes_nothing(server, tmp_path):
+    server.ok(f"backup {tmp_path}/backup")
+    data, new = (tmp_path / "backup").read_bytes(), Host(tmp_path / "new")
+    misplaced = archive.pack([("server.db", b""), ("online/../x", b"")], datetime.now(UTC))
+    flipped = data.replace(b"PRIVATE KEY", b"PRIVATE KEX", 1)
+    for damaged in (b"", data[: len(data) // 2], data[:-2000], flipped, b"".join(misplaced)):
+        (tmp_path / "damaged").write_bytes(damaged)
+        assert new.run(f"restore {tmp_path}/damaged").status == 4
+        assert not new.home.exists()
+
+
+def test_machines_accept_a_repository_that_is_older_than_what_they_have_seen(server, tmp_path):
+    def lose_and_restore():
+        shutil.rmtree(server.repository)
+        server.ok(f"restore {tmp_path}/backup --force")
+
+    root = server.home / "keys/root.json"
+    system = Client(tmp_path / "system", root, server.repository)
+    lxc = Client(tmp_path / "lxc", root, server.repository / "extensions/lxc")
+    with server.serving() as url:
+        alice = workstation(server, url)
+    server.ok(f"backup {tmp_path}/backup")
+    for _ in range(3):
+        server.ok("repo refresh")
+    assert system.fetch("1.1.0/usr.erofs") and lxc.fetch("1.1.0/usr.erofs")
+    lose_and_restore()
+    assert system.fetch("1.1.0/usr.erofs") and lxc.fetch("1.1.0/usr.erofs")
+
+    port = int(url.rpartition(":")[2])
+    with server.serving(port):
+        alice.publish("1.2.0", "lxc")
+        alice.publish("1.3.0", "lxc")
+    assert system.fetch("1.3.0/usr.erofs") and lxc.fetch("1.3.0/usr.erofs")
+    # As time would: the versions count seconds.
+    with pytest.MonkeyPatch.context() as patch:
+        later = repository.unseen_version(datetime.now(UTC) + timedelta(hours=1))
+        patch.setattr(repository, "unseen_version", lambda _: later)
+        lose_and_restore()
+        with pytest.raises(BadVersionNumberError):
+            system.fetch("1.1.0/usr.erofs")
+        with server.serving(port):
+            assert "--after-restore" in alice.run("repo resign").err
+            alice.ok("repo resign --after-restore")
+            assert system.fetch("1.1.0/usr.erofs") and lxc.fetch("1.1.0/usr.erofs")
+            alice.publish("1.3.0", "lxc")
+    assert system.fetch("1.3.0/usr.erofs") and lxc.fetch("1.3.0/usr.erofs")
+
+
+def test_releases_that_a_backup_left_out_can_be_published_again(server, tmp_path):
+    server.ok(f"backup {tmp_path}/backup --no-releases")
+    new = Host(tmp_path / "new")
+    assert "lacks files of 1.0.0, 1.1.0" in new.ok(f"restore {tmp_path}/backup").err
+    with new.serving() as url:
+        alice = Host(server.home)
+        alice.log_in(new, url)
+        assert "lacks files of 1.0.0\n" in alice.publish("1.1.0", "lxc").err
+        alice.ok("repo withdraw 1.0.0")
+        assert "warning" not in alice.ok("repo list").err
+    client = Client(tmp_path / "machine", server.home / "keys/root.json", new.repository)
+    assert client.fetch("1.1.0/usr.erofs")
+
+
+def test_a_backup_is_consistent_while_somebody_publishes(server, tmp_path):
+    def publish():
+        for number in range(20):
+            release = make_release(tmp_path / f"2.0.{number}", f"2.0.{number}")
+            repository.publish(release, server.repository, server.home / "keys", datetime.now(UTC))
+
+    publisher = threading.Thread(target=publish)
+    publisher.start()
+    while publisher.is_alive():
+        assert server.json(f"backup {tmp_path}/backup")["incomplete"] == []
+
+
+@pytest.mark.slow
+def test_a_server_moves_to_postgresql_and_back(server, tmp_path):
+    server.ok(f"backup {tmp_path}/first")
+    with postgres.running() as running:
+        large = Host(tmp_path / "large", {"PROA_DB": running.new_database()})
+        large.ok(f"restore {tmp_path}/first")
+        large.ok("channel set alpha 1.1.0")  # numbers a new row of the activity log
+        with large.serving() as url:
+            assert large.run(f"restore {tmp_path}/first --force").status == 6
+            alice = Host(tmp_path / "alice")
+            alice.log_in(large, url)
+            alice.ok(f"backup {tmp_path}/second")
+        refused = large.run(f"restore {tmp_path}/first")
+        assert refused.status == 5 and "secret" not in refused.err
+        assert rows(large.json(f"restore {tmp_path}/first --force")["old_database"], "token")
+        large.ok(f"backup {tmp_path}/third")
+    small = Host(tmp_path / "small")
+    small.ok(f"restore {tmp_path}/second")
+    assert rows(small.home / "server.db", "cluster") == rows(server.home / "server.db", "cluster")
+    assert "1.1.0" in rows(small.home / "server.db", "channel WHERE name = 'alpha'")[0]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", released.COMMITS)
+def test_the_database_of_a_released_proa_is_saved_as_it_is(commit, tmp_path):
+    old = Host(tmp_path / "old")
+    database = old.home / "server.db"
+    command = ("group", "set", "web", "--channel", "beta", "--db", database)
+    released.python(released.sources(commit), "-m", "proa.cli", *command)
+    before = database.read_bytes()
+    old.ok(f"backup {tmp_path}/backup")
+    assert database.read_bytes() == before and not list(old.home.glob("*.schema-*"))
+    with tarfile.open(tmp_path / "backup") as tar:
+        (tmp_path / "saved.db").write_bytes(tar.extractfile("server.db").read())
+    assert rows(tmp_path / "saved.db", "schema_version") == rows(database, "schema_version")
+    new = Host(tmp_path / "new")
+    assert "Upgrading" not in new.ok(f"restore {tmp_path}/backup").err
+    assert "web" in new.ok("group list").out
