@@ -9,8 +9,12 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from cryptography.hazmat.primitives import hashes, serialization
+from cryptography.hazmat.primitives.asymmetric import ec
+
 from proa.factory.signing import keys, repository
 from proa.server.catalogue import Reader
+from proa.server.cluster import admin, joining, reports
 from proa.server.fleet import channels, checks, inventory, rollouts
 from proa.server.fleet.checks import Check
 from proa.server.fleet.context import Fleet
@@ -18,7 +22,8 @@ from proa.server.fleet.pace import Load
 from proa.server.fleet.supervisor import Supervisor
 from proa.server.store import machines
 from proa.server.store.database import Store
-from proa.wire import omaha
+from proa.wire import cluster_state, join, omaha
+from proa.wire.cluster_state import GroupState, Instance, Machine, Service, Summary
 from proa.wire.omaha import AppRequest, Request
 from proa.wire.report import Signed
 from support.releases import make_release
@@ -114,3 +119,71 @@ def app(machine_id: str = "m1", version: str = "1.0.0", **changes) -> AppRequest
     """Return an update check of the group alpha."""
     check = AppRequest(omaha.DEFAULT_APP_ID, version, "alpha", "{boot}", machine_id, ping=True)
     return replace(check, **{"update_check": True, **changes})
+
+
+HEALTHY_CLUSTER = Summary(
+    quorum=True,
+    machines=(
+        Machine("web-1", "leader", True),
+        Machine("web-2", "member", True),
+        Machine("web-3", "member", True),
+        Machine("web-4", "client", True),
+    ),
+    services=(
+        Service("database", 1, (Instance("web-4", "10.0.0.4:5432"),)),
+        Service("shop", 3, tuple(Instance(f"web-{n}", f"10.0.0.{n}:8080") for n in (1, 2, 3))),
+    ),
+    groups=(GroupState("stable", 7, "Applied on 4 of 4 machines.", True),),
+)
+DEGRADED_CLUSTER = Summary(
+    quorum=True,
+    machines=tuple(replace(one, healthy=one.name != "web-3") for one in HEALTHY_CLUSTER.machines),
+    services=(
+        HEALTHY_CLUSTER.services[0],
+        Service("shop", 2, HEALTHY_CLUSTER.services[1].instances[:2]),
+    ),
+    groups=(GroupState("stable", 8, "Stopped: it has failed on web-2.", False),),
+)
+
+
+class Cluster:
+    """A cluster that the machines web-1 to web-4 have joined, with real keys."""
+
+    def __init__(self, fleet: Fleet, name: str = "shop") -> None:
+        invitation = admin.create_cluster(fleet, name, url="http://u")
+        self.token, secret = invitation.token, invitation.join.partition("#")[2]
+        self.keys = {f"web-{n}": ec.generate_private_key(ec.SECP256R1()) for n in (1, 2, 3, 4)}
+        self._number = 0
+        for n, one in enumerate(self.keys, 1):
+            body = join.dump(join.Request(one, f"10.0.0.{n}", f"{name}-{n}", self._public(one), 1))
+            headers = {
+                join.SIGNATURE: join.sign(secret, body),
+                join.KEY_SIGNATURE: self._sign(one, body),
+            }
+            joining.answer(fleet.store, self.token, body, headers, fleet.now)
+
+    def signed(self, summary: Summary, by: str = "web-1") -> tuple[bytes, str]:
+        """Return the body and the signature of a machine's next report."""
+        self._number += 1
+        report = cluster_state.Report(self._public(by), self._number, summary)
+        body = cluster_state.dump(report).encode()
+        return body, self._sign(by, cluster_state.message(body))
+
+    def report(self, fleet: Fleet, summary: Summary, by: str = "web-1") -> None:
+        reports.receive(fleet.store, self.token, *self.signed(summary, by), fleet.now)
+
+    def _public(self, machine: str) -> str:
+        form = (serialization.Encoding.PEM, serialization.PublicFormat.SubjectPublicKeyInfo)
+        return self.keys[machine].public_key().public_bytes(*form).decode()
+
+    def _sign(self, machine: str, message: bytes) -> str:
+        return self.keys[machine].sign(message, ec.ECDSA(hashes.SHA256())).hex()
+
+
+def reported_cluster(fleet: Fleet, name: str = "shop", *, degraded: bool = False) -> Cluster:
+    """Create a cluster with a report. If it is ``degraded``, web-3 is down and a group is stuck."""
+    cluster = Cluster(fleet, name)
+    cluster.report(fleet, HEALTHY_CLUSTER)
+    if degraded:
+        cluster.report(fleet, DEGRADED_CLUSTER)
+    return cluster

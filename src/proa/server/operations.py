@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from proa.server.cluster import admin as clusters
+from proa.server.cluster import state
 from proa.server.fleet import (
     channels,
     inventory,
@@ -21,6 +22,7 @@ from proa.server.fleet import (
     rollouts,
     tokens,
     why,
+    workload,
 )
 from proa.server.fleet.tokens import Scope
 
@@ -63,6 +65,7 @@ ROUTES: dict[Callable[..., Any], Route] = {
     inventory.list_machines: Route("GET", "/machines", _VIEW),
     inventory.failure_log: Route("GET", "/machines/log", _VIEW),
     why.explain: Route("GET", "/machines/why", _VIEW),
+    workload.workload: Route("GET", "/machines/workload", _VIEW),
     machines.label_machine: Route("POST", "/machines/label", _OPERATE),
     machines.pin_machines: Route("POST", "/machines/pin", _OPERATE),
     machines.unpin_machines: Route("POST", "/machines/unpin", _OPERATE),
@@ -71,6 +74,7 @@ ROUTES: dict[Callable[..., Any], Route] = {
     machines.approve_all: Route("POST", "/machines/approve-all", _ADMIN),
     machines.revoke_machines: Route("POST", "/machines/revoke", _ADMIN),
     clusters.list_clusters: Route("GET", "/clusters", _VIEW),
+    state.list_states: Route("GET", "/cluster-states", _VIEW),
     clusters.create_cluster: Route("POST", "/clusters", _ADMIN),
     clusters.delete_cluster: Route("DELETE", "/clusters/{cluster}", _ADMIN),
     clusters.invite: Route("POST", "/clusters/{cluster}/tokens", _ADMIN),

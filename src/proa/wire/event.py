@@ -13,7 +13,8 @@ class Event:
     """Something that happened on a machine. ``errorcode`` may have flags (``omaha.mask_error``).
 
     ``previous_version`` ran before the update. ``error_version`` is the version that failed,
-    ``reason`` says why, and ``log`` is the end of its log.
+    ``reason`` says why, and ``log`` is the end of its log. With a verdict, ``compared`` has the
+    conditions before and after, in the format of ``wire.comparison``.
     """
 
     type: int
@@ -23,3 +24,4 @@ class Event:
     reason: str | None = None
     error_version: str | None = None
     log: str | None = None
+    compared: str | None = None

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from xml.parsers import expat
 
+from proa.wire import comparison
 from proa.wire.event import Event as Event
 from proa.wire.text import printable
 
@@ -282,6 +283,7 @@ def _dump_app_request(app: AppRequest) -> str:
             errorversion=event.error_version,
             reason=None if event.reason is None else event.reason[:MAX_REASON],
             log=event.log,
+            compared=event.compared,
         )
     return _xml(
         "app",
@@ -348,7 +350,7 @@ def _load_app_request(app: _Element) -> AppRequest:
 
 
 def _load_event(event: _Element) -> Event:
-    reason = event.attributes.get("reason")
+    reason, compared = event.attributes.get("reason"), event.attributes.get("compared")
     return Event(
         type=event.number("eventtype"),
         result=event.number("eventresult"),
@@ -357,6 +359,7 @@ def _load_event(event: _Element) -> Event:
         reason=None if reason is None else reason[:MAX_REASON],
         error_version=event.optional("errorversion"),
         log=event.attributes.get("log", "")[-MAX_LOG:] or None,
+        compared=compared if compared and len(compared) <= comparison.MAX_LENGTH else None,
     )
 
 

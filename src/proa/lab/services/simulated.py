@@ -10,9 +10,10 @@ import enum
 import hashlib
 import math
 import uuid
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
-from proa.wire import omaha
+from proa.wire import comparison, omaha
+from proa.wire.health import Finding, Role, State
 from proa.wire.omaha import AppRequest, AppResponse, ErrorCode, Event, EventResult, EventType
 from proa.wire.version import VersionError, parse
 
@@ -23,6 +24,14 @@ systemd[1]: Started proa-container-shop.service - Container shop.
 shop[812]: ls: /zones/Europe/Berlin: No such file or directory
 systemd[1]: proa-container-shop.service: Main process exited, code=exited, status=1/FAILURE
 proactl[655]: container shop keeps restarting"""
+_BEFORE = {
+    "container shop": Finding(State.HEALTHY, role=Role.PERMANENT),
+    "container database": Finding(State.HEALTHY, role=Role.PERMANENT),
+    "unit metrics.service": Finding(State.RUNNING, role=Role.PERMANENT),
+    "check disk-space": Finding(State.HEALTHY),
+}
+_BROKEN = {**_BEFORE, "container shop": Finding(State.BROKEN, WORSE, Role.PERMANENT)}
+_GOOD, _BAD = comparison.dump(_BEFORE, _BEFORE), comparison.dump(_BEFORE, _BROKEN)
 _RETRY_SECONDS = 10.0
 
 
@@ -194,6 +203,8 @@ class Machine:
         else:
             self.version = new
             event = Event(EventType.UPDATE_COMPLETE, EventResult.SUCCESS_REBOOT, None, old)
+        if not self.behaviour.legacy:
+            event = replace(event, compared=_GOOD if self.version == new else _BAD)
         self.phase, self.target, self._events = Phase.IDLE, "", (event,)
 
     def _follow(self, answer: AppResponse) -> None:

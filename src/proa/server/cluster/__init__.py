@@ -1,2 +1,2 @@
-"""Clusters: ``joining`` lets machines join, ``authority`` signs their certificates, and ``admin``
-has the operations of commands and the API."""
+"""Clusters: ``joining`` lets machines join, ``authority`` signs their certificates, and ``reports``
+receives their state. ``admin`` and ``state`` have the operations of commands and the API."""

@@ -227,6 +227,7 @@ class _Batch:
                     error_version=status.version,
                     reason=event.reason or "",
                     log=event.log or "",
+                    compared=event.compared or "",
                 )
             )
             if reason := progress.reason(event):

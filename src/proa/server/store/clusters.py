@@ -70,8 +70,8 @@ def save_cluster(db: Connection, new: Cluster, now: datetime) -> None:
 
 
 def delete_cluster(db: Connection, name: str) -> None:
-    """Delete a cluster with its machines and tokens."""
-    for table in (cluster_machine, join_token):
+    """Delete a cluster with its machines, tokens and reports."""
+    for table in (tables.cluster_state, tables.cluster_reporter, cluster_machine, join_token):
         db.execute(table.delete().where(table.c.cluster == name))
     db.execute(tables.cluster.delete().where(tables.cluster.c.name == name))
 

@@ -20,7 +20,8 @@ _c = event.c
 _OWN = _c.machine_id == sa.bindparam("machine")
 _LAST_KEPT = sa.select(_c.id).where(_OWN).order_by(_c.id.desc()).limit(1).offset(KEPT)
 _TRIM = event.delete().where(_OWN, _c.id <= _LAST_KEPT.scalar_subquery())
-_DROP_LOGS = event.update().where(_OWN, _c.log != "").values(log="")
+_LARGE = ("log", "compared")
+_DROP = {name: event.update().where(_OWN, _c[name] != "").values({name: ""}) for name in _LARGE}
 _GOOD = _c.result == int(EventResult.SUCCESS_REBOOT)
 _ERROR = _c.result == int(EventResult.ERROR)
 _ROLLBACK, _BACKOFF = int(ErrorCode.ROLLBACK), int(ErrorCode.UPDATE_DEFERRED_FOR_BACKOFF)
@@ -45,6 +46,7 @@ class Entry(NamedTuple):
     error_version: str
     reason: str
     log: str
+    compared: str = ""
 
 
 class Report(NamedTuple):
@@ -57,14 +59,13 @@ class Report(NamedTuple):
 
 
 def add(db: Connection, entries: Sequence[Entry]) -> None:
-    """Store events. Only the latest log of each machine is kept."""
+    """Store events. Only the latest log and the latest comparison of each machine are kept."""
     if not entries:
         return
-    logs = {entry.machine_id: entry for entry in entries if entry.log}
-    if logs:
-        db.execute(_DROP_LOGS, [{"machine": one} for one in logs])
-    rows = (one if logs.get(one.machine_id) is one else one._replace(log="") for one in entries)
-    db.execute(event.insert(), [row._asdict() for row in rows])
+    rows = [entry._asdict() for entry in entries]
+    for name in _LARGE:
+        _keep_latest(db, rows, name)
+    db.execute(event.insert(), rows)
     db.execute(_TRIM, [{"machine": one} for one in {entry.machine_id for entry in entries}])
 
 
@@ -75,12 +76,15 @@ def last_failures(db: Connection, ids: Collection[str]) -> dict[str, Failure]:
 
 def last_outcomes(db: Connection, ids: Collection[str]) -> dict[str, Outcome]:
     """Return the verdict on the last version that each machine has tried."""
-    outcomes = {}
-    for row in _latest(db, ids, _GOOD | _NOT_GOOD):
-        verdict = _VERDICTS.get(row.result, Verdict.INCONCLUSIVE)
-        version = row.version if verdict is Verdict.GOOD else row.error_version
-        outcomes[row.machine_id] = Outcome(row.at, version, verdict, row.reason)
-    return outcomes
+    return {row.machine_id: _outcome(row) for row in _latest(db, ids, _GOOD | _NOT_GOOD)}
+
+
+def last_comparison(db: Connection, machine_id: str) -> tuple[Outcome, str] | None:
+    """Return the last verdict of a machine, with the unchecked text of its comparison or ""."""
+    for row in _latest(db, [machine_id], _GOOD | _NOT_GOOD):
+        text = db.execute(sa.select(_c.compared).where(_c.id == row.id)).scalar()
+        return _outcome(row), text or ""
+    return None
 
 
 def last_log(db: Connection, machine_id: str) -> tuple[Failure, str] | None:
@@ -124,10 +128,27 @@ def reports(db: Connection, group: str, version: str, after: int, *, pending: bo
     ]
 
 
+def _keep_latest(db: Connection, rows: Sequence[dict[str, Any]], column: str) -> None:
+    """Empty a column in all stored and new rows of a machine but the last new one that has it."""
+    filled = [row for row in rows if row[column]]
+    latest = {row["machine_id"]: row for row in filled}
+    if latest:
+        db.execute(_DROP[column], [{"machine": one} for one in latest])
+    for row in filled:
+        if latest[row["machine_id"]] is not row:
+            row[column] = ""
+
+
 def _latest(db: Connection, ids: Collection[str], kind: sa.ColumnElement[bool]) -> Sequence[Any]:
     newest = sa.select(sa.func.max(_c.id)).where(_c.machine_id.in_(ids), kind)
-    columns = (column for column in _c if column is not _c.log)
+    columns = (column for column in _c if column.name not in _LARGE)
     return db.execute(sa.select(*columns).where(_c.id.in_(newest.group_by(_c.machine_id)))).all()
+
+
+def _outcome(row: Any) -> Outcome:
+    verdict = _VERDICTS.get(row.result, Verdict.INCONCLUSIVE)
+    version = row.version if verdict is Verdict.GOOD else row.error_version
+    return Outcome(row.at, version, verdict, row.reason)
 
 
 def _failure(row: Any) -> Failure:

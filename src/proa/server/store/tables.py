@@ -99,7 +99,7 @@ event = Table(
     _number("type"),
     _number("result"),
     _number("errorcode", null=True),
-    *map(_text, ("version", "previous_version", "error_version", "reason", "log")),
+    *map(_text, ("version", "previous_version", "error_version", "reason", "log", "compared")),
     Index("event_by_machine", "machine_id", "id"),
     Index("event_by_error", "error_version", "errorcode"),
     sqlite_autoincrement=True,
@@ -160,6 +160,20 @@ cluster_machine = Table(
     _number("position"),
     sa.UniqueConstraint("cluster", "public_key"),
     Index("cluster_machine_by_id", "machine_id"),
+)
+cluster_state = Table(
+    "cluster_state",
+    metadata,
+    _text("cluster", ForeignKey("cluster.name"), key=True),
+    *map(_text, ("at", "reporter", "summary", "lost")),
+)
+# The number of each machine's last report, so that nobody can send an old one again.
+cluster_reporter = Table(
+    "cluster_reporter",
+    metadata,
+    _text("cluster", ForeignKey("cluster.name"), key=True),
+    _text("name", key=True),
+    _number("number"),
 )
 
 

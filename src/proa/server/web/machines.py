@@ -1,4 +1,4 @@
-"""The routes for machines: update checks, joining a cluster, and the permission to reboot."""
+"""The routes for machines: update checks, clusters, and the permission to reboot."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
-from proa.server.cluster import joining
+from proa.server.cluster import joining, reports
 from proa.server.fleet import checks, reboots
 from proa.server.fleet.checks import Check
 from proa.server.fleet.enrolment import Replayed
 from proa.server.web.batching import Batcher
 from proa.server.web.site import Site
-from proa.wire import join, omaha, report
+from proa.wire import cluster_state, join, omaha, report
 from proa.wire.omaha import OmahaError
 
 _REPORT = report.HEADER.lower()
@@ -31,6 +31,7 @@ def routes(site: Site) -> list[Route]:
         Route("/v1/update/", handlers.update, methods=["POST"]),
         Route("/v1/update", handlers.update, methods=["POST"]),
         Route("/join/{token}", handlers.join, methods=["POST"]),
+        Route("/join/{token}" + cluster_state.PATH, handlers.cluster, methods=["POST"]),
         Route("/v1/pre-reboot", handlers.reboot, methods=["POST"]),
         Route("/v1/steady-state", handlers.reboot, methods=["POST"]),
     ]
@@ -83,6 +84,18 @@ class _Handlers:
         except joining.Refused as error:
             return PlainTextResponse(f"{error}\n", error.status)
         return Response(content, media_type="application/json", headers={join.SIGNATURE: signed})
+
+    async def cluster(self, request: Request) -> Response:
+        """Receive the state of a cluster."""
+        site, body = self._site, await read_body(request, cluster_state.MAX_BYTES)
+        token, signature = request.path_params["token"], request.headers.get(join.KEY_SIGNATURE, "")
+        try:
+            await run_in_threadpool(
+                reports.receive, site.store, token, body, signature, site.clock()
+            )
+        except joining.Refused as error:
+            return PlainTextResponse(f"{error}\n", error.status)
+        return Response()
 
     async def reboot(self, request: Request) -> Response:
         """Give or take back the permission to reboot, with the FleetLock protocol."""

@@ -1,0 +1,91 @@
+"""Receive the state of a cluster from its machines."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from datetime import datetime, timedelta
+
+from sqlalchemy import Connection
+
+from proa.server.cluster import authority
+from proa.server.cluster.joining import Refused
+from proa.server.model import stamp
+from proa.server.store import cluster_states, clusters
+from proa.server.store.cluster_states import Lost, Stored
+from proa.server.store.clusters import ClusterMachine
+from proa.server.store.database import Store
+from proa.wire import cluster_state
+from proa.wire.cluster_state import InvalidReport, Summary
+
+STALE = timedelta(seconds=2.5 * cluster_state.INTERVAL_SECONDS)
+# A cluster knows only healthy instances, so a failed one looks like one that was removed.
+_LOST = timedelta(hours=1)
+_MAX_LOST = 200
+
+
+def receive(store: Store, token_id: str, body: bytes, signature: str, now: datetime) -> None:
+    """Store a report for the cluster of a join token, or raise :class:`Refused`."""
+    try:
+        report = cluster_state.load(body)
+    except InvalidReport as error:
+        raise Refused(400, str(error)) from None
+    if not authority.is_signed(report.public_key, signature, cluster_state.message(body)):
+        raise Refused(403, "the signature of the machine's key is wrong")
+    with store.write() as db:
+        sender = _sender(db, token_id, report.public_key)
+        if not cluster_states.advance(db, sender.cluster, sender.name, report.number):
+            raise Refused(409, "this report was sent before")
+        last = cluster_states.get(db, sender.cluster)
+        cluster_states.save(db, sender.cluster, _merge(last, sender.name, report.summary, now))
+
+
+def is_stale(report: Stored, now: datetime) -> bool:
+    """Return whether the next report is overdue."""
+    return abs(now - datetime.fromisoformat(report.at)) > STALE
+
+
+def _sender(db: Connection, token_id: str, public_key: str) -> ClusterMachine:
+    # The token only names the cluster, so it may have expired.
+    token = next((token for token in clusters.tokens(db) if token.id == token_id), None)
+    for machine in clusters.machines(db, token.cluster) if token else ():
+        if machine.public_key == public_key and not machine.expelled:
+            return machine
+    raise Refused(403, "this machine is not in the cluster")
+
+
+def _merge(last: Stored | None, sender: str, summary: Summary, now: datetime) -> Stored:
+    """Return what is known about a cluster after a report."""
+    if last is None:
+        return Stored(stamp(now), sender, summary)
+    if summary.quorum:
+        return Stored(stamp(now), sender, summary, _lost(last, summary, now))
+    if _is_cut_off(sender, last) and not is_stale(last, now):
+        return last
+    known = replace(summary, services=last.summary.services, groups=last.summary.groups)
+    return Stored(stamp(now), sender, known, last.lost)
+
+
+def _is_cut_off(sender: str, last: Stored) -> bool:
+    """Return whether the other members have reported that they work without this one."""
+    is_missed = any(one.name == sender and not one.healthy for one in last.summary.machines)
+    return last.summary.quorum and last.reporter != sender and is_missed
+
+
+def _lost(last: Stored, summary: Summary, now: datetime) -> list[Lost]:
+    """Return the instances that were healthy recently, and are not now."""
+    before = [
+        Lost(service.name, one.machine, one.address, stamp(now))
+        for service in last.summary.services
+        for one in service.instances
+    ]
+    # By machine, because a container may get another port when it restarts.
+    healthy = {(each.name, one.machine) for each in summary.services for one in each.instances}
+    complete = {each.name: each.healthy <= len(each.instances) for each in summary.services}
+    has_all_services = len(summary.services) < cluster_state.MAX_SERVICES
+    return [
+        one
+        for one in (*before, *last.lost)
+        if (one.service, one.machine) not in healthy
+        and complete.get(one.service, has_all_services)
+        and one.since > stamp(now - _LOST)
+    ][:_MAX_LOST]
