@@ -21,6 +21,7 @@ from proa.server.fleet import (
     releases,
     rollouts,
     tokens,
+    users,
     why,
     workload,
 )
@@ -84,5 +85,11 @@ ROUTES: dict[Callable[..., Any], Route] = {
     tokens.create_token: Route("POST", "/tokens", _ADMIN),
     tokens.revoke_token: Route("DELETE", "/tokens/{token}", _ADMIN),
     tokens.whoami: Route("GET", "/whoami", _VIEW),
+    users.list_users: Route("GET", "/users", _ADMIN),
+    users.add_user: Route("POST", "/users", _ADMIN),
+    users.remove_user: Route("DELETE", "/users/{name}", _ADMIN),
+    users.set_role: Route("PUT", "/users/{name}/role", _ADMIN),
+    users.create_link: Route("POST", "/users/{name}/link", _ADMIN),
+    users.log_out_user: Route("POST", "/users/{name}/logout", _ADMIN),
     inventory.list_activity: Route("GET", "/activity", _VIEW),
 }

@@ -82,6 +82,11 @@ def is_valid(token: Token, now: datetime) -> bool:
     return not (token.revoked or has_expired or token.uses_left == 0)
 
 
+def includes(scope: Scope, needed: Scope) -> bool:
+    """Return whether a scope allows what ``needed`` allows."""
+    return needed in _INCLUDES.get(scope, ())
+
+
 def authorize(store: Store, text: str, needed: Scope, now: datetime) -> str:
     """Return the name of a token that has a scope, or raise :class:`Denied`."""
     token = None
@@ -89,12 +94,12 @@ def authorize(store: Store, text: str, needed: Scope, now: datetime) -> str:
         with store.read() as db:
             token = tokens.get(db, match[1])
     create = f"On the server, create one with `proa token create NAME --scope {needed}`."
-    if not (match and token and hmac.compare_digest(token.secret, _hash(match[2]))):
+    if not (match and token and hmac.compare_digest(token.secret, hash_secret(match[2]))):
         raise Denied(401, "the token is not valid" if text else "the request has no token", create)
     if not is_valid(token, now):
         state = "was revoked" if token.revoked else "has expired"
         raise Denied(401, f"the token {token.name} {state}", create)
-    if needed not in _INCLUDES.get(Scope(token.scope), ()):
+    if not includes(Scope(token.scope), needed):
         message = f"this needs the scope {needed}, but the token {token.name} has {token.scope}"
         raise Denied(403, message, create)
     return token.name
@@ -116,7 +121,7 @@ def create_token(
     if valid_seconds is not None and not 0 < valid_seconds <= _LONGEST:
         raise UserError("a token can be valid for a second to 100 years", code=USAGE_EXIT)
     secret = secrets.token_urlsafe(24)
-    stored = secret if scope is Scope.ENROL else _hash(secret)
+    stored = secret if scope is Scope.ENROL else hash_secret(secret)
     ends = stamp(fleet.now + timedelta(seconds=valid_seconds)) if valid_seconds else ""
     token = Token(secrets.token_hex(4), name, scope.value, stored, stamp(fleet.now), ends, uses)
     with fleet.store.write() as db:
@@ -152,6 +157,6 @@ def _listed(token: Token, now: datetime) -> ListedToken:
     return ListedToken(token.id, token.name, scope, token.created_at, ends, token.uses_left, valid)
 
 
-def _hash(secret: str) -> str:
-    """Secrets are random, so a fast hash is enough."""
+def hash_secret(secret: str) -> str:
+    """Return what is stored of a secret. Secrets are random, so a fast hash is enough."""
     return hashlib.sha256(secret.encode()).hexdigest()

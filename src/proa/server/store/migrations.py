@@ -50,6 +50,8 @@ def _add_rollouts(op: Operations, db: sa.Connection) -> None:
     new = (tables.machine, tables.cell, tables.label, tables.event, tables.rollout, tables.token)
     tables.metadata.create_all(db, new)
     tables.metadata.create_all(db, (tables.cluster_state, tables.cluster_reporter))
+    logins = (tables.account, tables.session, tables.login_link, tables.login_limit)
+    tables.metadata.create_all(db, logins)
     _copy(db, "old_machine", tables.machine, _new_fields(db))
     _copy(db, "old_event", tables.event, {"compared": sa.literal("")})
     op.drop_table("old_event")

@@ -13,6 +13,8 @@ from proa.server.store.tables import setting
 
 URL = "url"
 """The URL at which machines reach the server."""
+DASHBOARD_URL = "dashboard_url"
+"""The URL at which people reach the server."""
 
 _GET = sa.select(setting.c.value).where(setting.c.name == sa.bindparam("name"))
 

@@ -126,6 +126,28 @@ token = Table(
     _number("uses_left", null=True),
     _number("revoked"),
 )
+account = Table(
+    "account",
+    metadata,
+    _text("name", key=True),
+    *map(_text, ("role", "login", "created_at", "last_login_at", "password", "subject")),
+)
+session = Table(
+    "session",
+    metadata,
+    _text("hash", key=True),
+    _text("name", ForeignKey("account.name", ondelete="CASCADE")),
+    *map(_text, ("created_at", "expires_at", "browser")),
+)
+login_link = Table(
+    "login_link",
+    metadata,
+    _text("hash", key=True),
+    _text("name"),
+    _text("expires_at"),
+    _number("sets_password"),
+)
+login_limit = Table("login_limit", metadata, _text("name", key=True), _number("full_at"))
 
 cluster = Table(
     "cluster",

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from starlette.concurrency import run_in_threadpool
 from starlette.exceptions import HTTPException
@@ -57,7 +57,7 @@ class _Handlers:
             self._site.checks["invalid"] += 1
             return PlainTextResponse(f"{error.message}\n", 400)
         host = headers.get("host") or request.url.netloc
-        base = self._site.public_url or f"{_scheme(request, headers)}://{host}"
+        base = self._site.public_url or f"{scheme(request, headers)}://{host}"
         ip = (request.scope.get("client") or ("",))[0]
         try:
             answer = await self._batcher.submit(Check(parsed, base, ip, signed))
@@ -119,7 +119,7 @@ def _result(answer: omaha.Response | Replayed) -> str:
     return "offered" if app.update_check and app.update_check.version else "no-update"
 
 
-def _scheme(request: Request, headers: dict[str, str]) -> str:
+def scheme(request: Request, headers: Mapping[str, str]) -> str:
     """Return the scheme that the client has used, also behind a reverse proxy.
 
     Anybody can send these headers, but they change only the answer to their sender.

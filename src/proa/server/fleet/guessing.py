@@ -1,0 +1,113 @@
+"""Limit how fast passwords can be guessed. The limits are in the database, for all servers.
+
+Each limit is a token bucket. An attempt is counted before its password is checked, so that parallel
+attempts gain nothing. A browser that has logged in before has a limit of its own, so that strangers
+cannot lock its user out.
+"""
+
+from __future__ import annotations
+
+import hmac
+import secrets
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from sqlalchemy import Connection
+
+from proa.server.fleet.context import Fleet
+from proa.server.fleet.tokens import hash_secret
+from proa.server.fleet.words import count
+from proa.server.store import limits
+from proa.server.store.users import Account
+from proa.wire.errors import UserError
+
+
+class Limit(NamedTuple):
+    """Allows ``burst`` attempts at once, and then one every ``seconds``."""
+
+    name: str
+    burst: int
+    seconds: int
+
+
+class TooFast(UserError):
+    """The next attempt is possible in ``seconds``."""
+
+    status = 429
+
+    def __init__(self, seconds: int) -> None:
+        hint = f"Try again in {count(seconds, 'second')}."
+        super().__init__("there were too many failed logins", hint=hint)
+        self.seconds = seconds
+
+
+def for_stranger(name: str) -> list[Limit]:
+    """Return the limits of an unknown browser. They do not reveal whether the name exists."""
+    # People type passwords into the wrong field, so the name is not stored.
+    return [Limit(f"name {hash_secret(name)[:8]}", 5, 60), Limit("all", 20, 3)]
+
+
+def for_browser(secret: str) -> list[Limit]:
+    """Return the limits of a browser that has proved with ``secret`` that it was logged in."""
+    return [Limit(f"browser {hash_secret(secret)}", 5, 60)]
+
+
+def mark(account: Account) -> str:
+    """Return the proof that a browser has logged in. It is valid until the password changes."""
+    nonce = secrets.token_hex(8)
+    return f"{nonce}.{_signature(account, nonce)}"
+
+
+def is_marked(account: Account, proof: str) -> bool:
+    """Return whether a browser has logged in to an account before."""
+    nonce, _, signature = proof.partition(".")
+    is_signed = hmac.compare_digest(signature.encode(), _signature(account, nonce).encode())
+    return is_signed and bool(account.password)
+
+
+def attempt(fleet: Fleet, applying: Sequence[Limit]) -> None:
+    """Count an attempt, or raise :class:`TooFast`. Rejected attempts write nothing."""
+    now = int(fleet.now.timestamp())
+    with fleet.store.read() as db:
+        _check(db, applying, now)
+    with fleet.store.write() as db:
+        _check(db, applying, now)
+        for limit in applying:
+            _add(db, limit, now, 1)
+
+
+def forgive(fleet: Fleet, db: Connection, applying: Sequence[Limit]) -> None:
+    """Take back an attempt that has succeeded."""
+    for limit in applying:
+        _add(db, limit, int(fleet.now.timestamp()), -1)
+
+
+def is_first_this_hour(fleet: Fleet, db: Connection, name: str) -> bool:
+    """Return True once an hour for a name, so that strangers cannot flood the audit log."""
+    limit, now = Limit(f"logged {hash_secret(name)[:8]}", 1, 3600), int(fleet.now.timestamp())
+    if _debt(db, limit, now):
+        return False
+    _add(db, limit, now, 1)
+    return True
+
+
+def _check(db: Connection, applying: Sequence[Limit], now: int) -> None:
+    wait = max(_debt(db, one, now) - (one.burst - 1) * one.seconds for one in applying)
+    if wait > 0:
+        raise TooFast(wait)
+
+
+def _add(db: Connection, limit: Limit, now: int, attempts: int) -> None:
+    limits.save(db, limit.name, now + _debt(db, limit, now) + attempts * limit.seconds, now)
+
+
+def _debt(db: Connection, limit: Limit, now: int) -> int:
+    """Return the seconds until a limit has recovered."""
+    seconds = limits.full_at(db, limit.name) - now
+    # Much more than a whole burst means that the clock was set back.
+    return seconds if 0 < seconds <= limit.burst * limit.seconds + 300 else 0
+
+
+def _signature(account: Account, nonce: str) -> str:
+    # The hash of the password has a random salt, and never leaves the database.
+    return hmac.digest(account.password.encode(), nonce.encode(), "sha256").hex()

@@ -1,0 +1,187 @@
+"""Operations on the people who use the dashboard."""
+
+from __future__ import annotations
+
+import re
+import secrets
+from dataclasses import dataclass, replace
+from datetime import timedelta
+
+from sqlalchemy import Connection
+
+from proa.server.fleet.context import STATE_EXIT, UNKNOWN_EXIT, USAGE_EXIT, Fleet
+from proa.server.fleet.tokens import EXISTS_EXIT, hash_secret
+from proa.server.model import stamp
+from proa.server.store import settings, users
+from proa.server.store.users import Account, Link, Login
+from proa.server.store.users import Role as Role
+from proa.wire.errors import UserError
+from proa.wire.text import printable
+
+NAME = re.compile(r"[a-z0-9][a-z0-9._+@'-]{0,127}")
+LAB = "proa-up"
+"""The administrator that ``proa up`` logs in as."""
+
+INVITATION = timedelta(hours=24)
+SHORT = timedelta(minutes=15)
+"""How long links are valid that end up in logs, or that ask for nothing."""
+
+
+@dataclass(frozen=True)
+class User:
+    """A person who can log in. `sessions` is the number of browsers that are logged in."""
+
+    name: str
+    role: Role
+    login: Login
+    created_at: str
+    last_login_at: str | None
+    sessions: int
+
+
+@dataclass(frozen=True)
+class LoginLink:
+    """A link that works once. `path` is relative to the dashboard, whose URL may be unknown."""
+
+    path: str
+    url: str | None
+    expires_at: str
+
+
+@dataclass(frozen=True)
+class NewUser(User):
+    """A user, and the link to choose a password. Users of OpenID Connect need none."""
+
+    link: LoginLink | None
+
+
+def list_users(fleet: Fleet) -> list[User]:
+    """List the users of the dashboard."""
+    with fleet.store.read() as db:
+        return [_user(fleet, db, account) for account in users.listed(db)]
+
+
+def add_user(fleet: Fleet, name: str, role: Role, oidc: bool = False) -> NewUser:
+    """Add a user, and return a link to choose a password.
+
+    With `oidc`, the name is an e-mail address, and the user logs in with OpenID Connect.
+    """
+    login = Login.OIDC if oidc else Login.PASSWORD
+    with fleet.store.write() as db:
+        account = create(fleet, db, name, role, login)
+        link = None if oidc else _link(fleet, db, account.name, INVITATION, sets_password=True)
+        return NewUser(**vars(_user(fleet, db, account)), link=link)
+
+
+def create_link(fleet: Fleet, name: str, set_password: bool = True) -> LoginLink:
+    """Return a link that logs a user in once. It replaces the user's earlier link.
+
+    With `set_password`, the user chooses a new password first, which ends all other sessions.
+    """
+    with fleet.store.write() as db:
+        account = _find(db, name)
+        if account.login in (Login.OIDC, Login.OIDC_CLAIM):
+            hint = "To log in without the provider, add another user with `proa user add`."
+            message = f"{account.name} logs in with OpenID Connect"
+            raise UserError(message, hint=hint, code=STATE_EXIT)
+        fleet.log(db, "user", account.name, "login link created")
+        users.delete_links(db, account.name)
+        return _link(fleet, db, account.name, INVITATION if set_password else SHORT, set_password)
+
+
+def set_role(fleet: Fleet, name: str, role: Role) -> User:
+    """Change the role of a user. It applies to the user's next request."""
+    with fleet.store.write() as db:
+        account = _find(db, name)
+        if account.login is Login.OIDC_CLAIM:
+            hint = f"Change it there, and then run `proa user logout {account.name}`."
+            message = f"the OpenID provider decides the role of {account.name}"
+            raise UserError(message, hint=hint, code=STATE_EXIT)
+        save(db, replace(account, role=role))
+        fleet.log(db, "user", account.name, f"role changed from {account.role} to {role}")
+        return _user(fleet, db, replace(account, role=role))
+
+
+def log_out_user(fleet: Fleet, name: str) -> User:
+    """End all sessions of a user, and revoke the user's link."""
+    with fleet.store.write() as db:
+        account = _find(db, name)
+        users.end_sessions(db, account.name)
+        users.delete_links(db, account.name)
+        fleet.log(db, "user", account.name, "logged out everywhere")
+        return _user(fleet, db, account)
+
+
+def remove_user(fleet: Fleet, name: str) -> User:
+    """Remove a user, and end the user's sessions."""
+    with fleet.store.write() as db:
+        account = _find(db, name)
+        users.remove(db, account.name)
+        fleet.log(db, "user", account.name, "removed")
+        return _user(fleet, db, account)
+
+
+def first_link(fleet: Fleet) -> LoginLink | None:
+    """Return a link that creates the first administrator, or None if there is one."""
+    with fleet.store.write() as db:
+        if any(map(_is_administrator, users.listed(db))):
+            return None
+        return _link(fleet, db, "", SHORT, sets_password=True)
+
+
+def lab_link(fleet: Fleet) -> LoginLink:
+    """Return a link that logs in as ``LAB``, an administrator without a password."""
+    with fleet.store.write() as db:
+        if users.get(db, LAB) is None:
+            create(fleet, db, LAB, Role.ADMINISTER, Login.LINK)
+    return create_link(fleet, LAB, set_password=False)
+
+
+def create(fleet: Fleet, db: Connection, name: str, role: Role, login: Login) -> Account:
+    """Add an account, or raise :class:`UserError` if the name is invalid or taken."""
+    account = Account(name.strip().lower(), role, login, stamp(fleet.now))
+    if not NAME.fullmatch(account.name):
+        hint = "Use up to 128 letters, digits, dots, dashes and underscores, or an e-mail address."
+        raise UserError(f"{name[:200]!r} is not a valid user name", hint=hint, code=USAGE_EXIT)
+    if login is Login.OIDC and "@" not in account.name:
+        hint = "Use the address that the OpenID provider has verified."
+        raise UserError(f"{name!r} is not an e-mail address", hint=hint, code=USAGE_EXIT)
+    if users.get(db, account.name):
+        hint = f"Choose another name. `proa user link {account.name}` resets the password."
+        raise UserError(f"there is already a user {account.name}", hint=hint, code=EXISTS_EXIT)
+    save(db, account)
+    fleet.log(db, "user", account.name, f"added with the role {role}")
+    return account
+
+
+def save(db: Connection, account: Account) -> None:
+    """Store an account. An administrator invalidates the links of ``first_link`` for good."""
+    users.save(db, account)
+    if _is_administrator(account):
+        users.delete_links(db, "")
+
+
+def _is_administrator(account: Account) -> bool:
+    """The user of ``proa up`` does not count: it has no way to log in again."""
+    return account.role is Role.ADMINISTER and account.login is not Login.LINK
+
+
+def _find(db: Connection, name: str) -> Account:
+    if account := users.get(db, name.lower()):
+        return account
+    message = f"there is no user {printable(name)}"
+    raise UserError(message, hint="`proa user list` lists them.", code=UNKNOWN_EXIT)
+
+
+def _link(
+    fleet: Fleet, db: Connection, name: str, valid: timedelta, sets_password: bool
+) -> LoginLink:
+    code, ends = secrets.token_hex(16), stamp(fleet.now + valid)
+    users.save_link(db, Link(hash_secret(code), name, ends, sets_password), fleet.now)
+    path, base = f"welcome?code={code}", settings.get(db, settings.DASHBOARD_URL)
+    return LoginLink(path, f"{base}/{path}" if base else None, ends)
+
+
+def _user(fleet: Fleet, db: Connection, account: Account) -> User:
+    sessions, last = len(users.sessions(db, account.name, fleet.now)), account.last_login_at or None
+    return User(account.name, account.role, account.login, account.created_at, last, sessions)
