@@ -4,6 +4,7 @@ import contextlib
 import shutil
 import sqlite3
 import tarfile
+import tempfile
 import threading
 from datetime import UTC, datetime, timedelta
 
@@ -12,7 +13,7 @@ import pytest
 from tuf.api.exceptions import BadVersionNumberError
 
 from proa.factory.signing import repository
-from proa.server.backup import archive
+from proa.server.backup import archive, create
 from proa.wire import omaha
 from support import postgres, released
 from support.hosts import Host
@@ -144,6 +145,7 @@ def test_machines_accept_a_repository_that_is_older_than_what_they_have_seen(ser
     assert system.fetch("1.3.0/usr.erofs") and lxc.fetch("1.3.0/usr.erofs")
 
 
+@pytest.mark.slow
 def test_releases_that_a_backup_left_out_can_be_published_again(server, tmp_path):
     server.ok(f"backup {tmp_path}/backup --no-releases")
     new = Host(tmp_path / "new")
@@ -156,6 +158,16 @@ def test_releases_that_a_backup_left_out_can_be_published_again(server, tmp_path
         assert "warning" not in alice.ok("repo list").err
     client = Client(tmp_path / "machine", server.home / "keys/root.json", new.repository)
     assert client.fetch("1.1.0/usr.erofs")
+
+
+def test_an_unfinished_backup_leaves_no_copy_of_the_database(server, tmp_path, monkeypatch):
+    (tmp_path / "tmp").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path / "tmp"))
+    database, now = server.home / "server.db", datetime.now(UTC)
+    chunks = create.stream(database, server.repository, None, now, releases=True)
+    with contextlib.closing(chunks):
+        next(chunks)
+        assert not list((tmp_path / "tmp").iterdir())
 
 
 def test_a_backup_is_consistent_while_somebody_publishes(server, tmp_path):

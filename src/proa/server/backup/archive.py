@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
+import io
 import json
 import os
 import re
@@ -61,21 +62,29 @@ class Archive:
             yield chunk
 
 
-def pack(files: Iterable[tuple[str, Path | bytes]], now: datetime) -> Iterator[bytes]:
+def pack(files: Iterable[tuple[str, Path | IO[bytes] | bytes]], now: datetime) -> Iterator[bytes]:
     """Yield the bytes of an archive with these names and contents."""
     digests = {}
     for name, source in files:
         digest = hashlib.sha256()
-        size = len(source) if isinstance(source, bytes) else source.stat().st_size
-        yield _header(name, size, now)
-        for chunk in [source] if isinstance(source, bytes) else read(source):
-            digest.update(chunk)
-            yield chunk
+        with _readable(source) as file:
+            size = file.seek(0, os.SEEK_END)
+            file.seek(0)
+            yield _header(name, size, now)
+            while chunk := file.read(_CHUNK):
+                digest.update(chunk)
+                yield chunk
         yield bytes(-size % tarfile.BLOCKSIZE)
         digests[name] = digest.hexdigest()
     index = json.dumps({"format": FORMAT, "created": now.isoformat(), "files": digests}, indent=1)
     end = bytes(-len(index) % tarfile.BLOCKSIZE + 2 * tarfile.BLOCKSIZE)
     yield _header(INDEX, len(index), now) + index.encode() + end
+
+
+def _readable(source: Path | IO[bytes] | bytes) -> IO[bytes]:
+    if isinstance(source, Path):
+        return source.open("rb")
+    return io.BytesIO(source) if isinstance(source, bytes) else source
 
 
 def _header(name: str, size: int, now: datetime) -> bytes:

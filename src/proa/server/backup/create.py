@@ -7,6 +7,7 @@ from collections.abc import Generator, Iterator
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
+from typing import IO
 
 from proa.server.backup import archive, database, files
 from proa.server.backup.archive import DATABASE, ONLINE, Archive
@@ -36,8 +37,11 @@ def stream(
     # The database comes first, so that the repository has every release that it names.
     with tempfile.TemporaryDirectory(prefix="proa-backup-") as scratch:
         database.dump(source, Path(scratch, DATABASE))
-        content = [
-            (DATABASE, Path(scratch, DATABASE)),
+        # The copy has private keys. Without a name, it cannot outlive this process.
+        copy = Path(scratch, DATABASE).open("rb")  # noqa: SIM115
+    with copy:
+        content: list[tuple[str, Path | IO[bytes] | bytes]] = [
+            (DATABASE, copy),
             *files.of_repository(repository, releases),
             *(files.of_keys(online_keys) if online_keys else ()),
         ]

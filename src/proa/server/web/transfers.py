@@ -1,12 +1,15 @@
 """The routes of the REST API that carry files: uploads and backups."""
 
+import contextlib
 import itertools
-from collections.abc import Callable
+from collections.abc import Callable, Generator
 from dataclasses import dataclass
 from typing import Annotated
 
 from fastapi import APIRouter, Body, Depends, Path, Query
 from fastapi.responses import StreamingResponse
+from starlette.types import Receive, Send
+from starlette.types import Scope as Connection
 
 from proa.server import uploads
 from proa.server.backup import create
@@ -23,6 +26,20 @@ class Received:
     """How many bytes of an upload the server has. The next chunk starts there."""
 
     received: int
+
+
+class _Download(StreamingResponse):
+    """A stream that frees its files when the client goes away."""
+
+    def __init__(self, chunks: Generator[bytes, None, None]) -> None:
+        first = next(chunks)  # most errors occur here, while they can still be reported
+        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
+        super().__init__(itertools.chain([first], chunks), headers=headers, media_type=_TAR)
+        self._chunks = chunks
+
+    async def __call__(self, scope: Connection, receive: Receive, send: Send) -> None:
+        with contextlib.closing(self._chunks):
+            await super().__call__(scope, receive, send)
 
 
 def router(caller: Callable[[Scope], Callable[..., Fleet]]) -> APIRouter:
@@ -61,8 +78,6 @@ def router(caller: Callable[[Scope], Callable[..., Fleet]]) -> APIRouter:
             fleet.log(db, "backup", "server", "downloaded a backup, with the private keys")
         keys = fleet.publisher.online_keys if fleet.publisher else None
         chunks = create.stream(fleet.store, fleet.repository, keys, fleet.now, releases=releases)
-        first = next(chunks)  # most errors occur here, while they can still be reported
-        headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
-        return StreamingResponse(itertools.chain([first], chunks), headers=headers, media_type=_TAR)
+        return _Download(chunks)
 
     return routes
