@@ -11,6 +11,7 @@ import logging
 import sqlite3
 import tempfile
 import threading
+import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -31,10 +32,25 @@ _POSTGRESQL = {
     "tcp_user_timeout": 10_000,
     "keepalives_idle": 5,
     "keepalives_interval": 2,
-    # A server that is cut off in a transaction must not block the others.
-    "options": f"-c idle_in_transaction_session_timeout=10s -c lock_timeout={WAIT_SECONDS}s",
 }
+# A server that is cut off in a transaction must not block the others, or keep its connections.
+_SILENT_SECONDS = 10
+_SESSION = (
+    f"-c idle_in_transaction_session_timeout={_SILENT_SECONDS}s -c lock_timeout={WAIT_SECONDS}s "
+    "-c tcp_keepalives_idle=30 -c tcp_keepalives_interval=5"
+)
 _WRITERS = 0x70726F61  # the number of PostgreSQL's advisory lock: "proa"
+_LOCK = (
+    f"SET LOCAL lock_timeout = '2s'; SELECT pg_advisory_xact_lock({_WRITERS}); "
+    "SET LOCAL lock_timeout TO DEFAULT"
+)
+_LOCK_TIMEOUT = "55P03"
+# PostgreSQL has no timeout for a client that falls silent between the messages of a statement.
+_END_SILENT_WRITER = sa.text(
+    "SELECT pg_terminate_backend(pid) FROM pg_locks JOIN pg_stat_activity USING (pid) "
+    "WHERE locktype = 'advisory' AND objid = :lock AND granted AND datname = current_database() "
+    "AND wait_event_type = 'Client' AND state_change < now() - make_interval(secs => :seconds)"
+).bindparams(lock=_WRITERS, seconds=_SILENT_SECONDS)
 _log = logging.getLogger("proa.server")
 
 Location = Path | str
@@ -74,18 +90,22 @@ class Store:
     def read(self) -> Iterator[Connection]:
         """Yield a connection that sees one state of the database, and never waits for writers."""
         snapshot = "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ READ ONLY"
-        with self._transaction("BEGIN" if self.path else snapshot) as db:
+        with self._transaction("use") as db:
+            db.exec_driver_sql("BEGIN" if self.path else snapshot)
             yield db
 
     @contextlib.contextmanager
     def write(self) -> Iterator[Connection]:
         """Yield a connection whose changes are on disk afterwards, unless the body raises."""
-        lock = "BEGIN IMMEDIATE" if self.path else f"SELECT pg_advisory_xact_lock({_WRITERS})"
         # SQLite lets its writers poll, so the threads of this process queue here.
         if not self._writer.acquire(timeout=WAIT_SECONDS):
             raise Unavailable(f"cannot write the server database {self.name}: it is busy")
         try:
-            with self._transaction(lock, "write") as db:
+            with self._transaction("write") as db:
+                if self.path:
+                    db.exec_driver_sql("BEGIN IMMEDIATE")
+                else:
+                    _lock_postgresql(db)
                 yield db
         finally:
             self._writer.release()
@@ -103,15 +123,16 @@ class Store:
                 raise Unavailable(f"cannot copy the server database to {path}: {error}") from None
 
     @contextlib.contextmanager
-    def _transaction(self, first: str, verb: str = "use") -> Iterator[Connection]:
+    def _transaction(self, verb: str) -> Iterator[Connection]:
         try:
-            with self._engine.begin() as db:
-                db.exec_driver_sql(first)
+            with self._engine.connect() as db:
                 yield db
+                db.commit()
         except SQLAlchemyError as error:
             # SQLAlchemy's own message has the statement, and may have secrets.
             cause = str(error.orig if isinstance(error, DBAPIError) else type(error).__name__)
-            message = f"cannot {verb} the server database {self.name}: {cause.splitlines()[0]}"
+            first_line = cause.partition("\n")[0]
+            message = f"cannot {verb} the server database {self.name}: {first_line}"
             damaged = "not a database" in cause or "malformed" in cause
             hint = "Restore a backup with `proa restore`, or move the file away and start again."
             failure = Unavailable(message, hint if damaged else None)
@@ -193,7 +214,22 @@ def _sqlite(path: Path, create: bool) -> sa.Engine:
 def _postgresql(text: str) -> sa.Engine:
     url = sa.make_url(text).set(drivername="postgresql+psycopg")
     options = {name: value for name, value in _POSTGRESQL.items() if name not in url.query}
-    return sa.create_engine(url, connect_args=options, pool_pre_ping=True)
+    session = " ".join((_SESSION, *url.normalized_query.get("options", ())))
+    return sa.create_engine(url, connect_args={**options, "options": session}, pool_pre_ping=True)
+
+
+def _lock_postgresql(db: Connection) -> None:
+    """Wait for the turn to write. Take it from a server that has fallen silent."""
+    deadline = time.monotonic() + WAIT_SECONDS
+    while True:
+        try:
+            db.exec_driver_sql(_LOCK)
+            return
+        except OperationalError as error:
+            if getattr(error.orig, "sqlstate", "") != _LOCK_TIMEOUT or time.monotonic() > deadline:
+                raise
+        db.rollback()
+        db.execute(_END_SILENT_WRITER)
 
 
 def _shown(text: str) -> str:
