@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import ssl
+
 import httpx
+from sqlalchemy import Connection
 
 from proa.server.store import activity, settings
+from proa.server.store.activity import Entry
 from proa.server.store.database import Store
 from proa.wire.errors import UserError
 
 _SENT = "webhook"
 """The setting with the ID of the last entry that was sent."""
+_CLAIMED = "webhook-claimed"
+"""The setting with the time, on the server's clock, until which a server is sending an alert."""
 _SECONDS = 10
 
 
@@ -31,18 +37,45 @@ def begin(store: Store) -> None:
 
 
 def deliver(store: Store, url: str) -> None:
-    """Send the new alerts, or raise :class:`UserError`."""
-    with store.read() as db:
-        alerts = activity.alerts(db, int(settings.get(db, _SENT) or 0))
-    for alert in alerts:
-        # Slack, Mattermost and Rocket.Chat show the field "text".
-        text = f"Proa, channel {alert.subject}: {alert.text}"
-        document = {"id": alert.id, "at": alert.at, "channel": alert.subject, "text": text}
+    """Send the new alerts, unless another server is doing that, or raise :class:`UserError`."""
+    while alert := _claim(store):
+        sent = 0
         try:
-            status = httpx.post(url, json=document, timeout=_SECONDS).status_code
-        except httpx.HTTPError as error:
-            raise UserError(f"cannot reach the webhook: {type(error).__name__}") from None
-        if not httpx.codes.is_success(status):
-            raise UserError(f"the webhook has answered with status {status}")
-        with store.write() as db:
-            settings.save(db, _SENT, max(alert.id, int(settings.get(db, _SENT) or 0)))
+            _send(url, alert)
+            sent = alert.id
+        finally:
+            with store.write() as db:
+                settings.save(db, _SENT, max(sent, int(settings.get(db, _SENT) or 0)))
+                settings.save(db, _CLAIMED, 0)
+
+
+def _claim(store: Store) -> Entry | None:
+    """Return the next alert, and keep other servers from sending it for a while."""
+    with store.read() as db:
+        if _next(db) is None:
+            return None
+    with store.write() as db:
+        if alert := _next(db):
+            settings.save(db, _CLAIMED, settings.pulse(db).seconds + 3 * _SECONDS)
+        return alert
+
+
+def _next(db: Connection) -> Entry | None:
+    if int(settings.get(db, _CLAIMED) or 0) > settings.pulse(db).seconds:
+        return None
+    return next(iter(activity.alerts(db, int(settings.get(db, _SENT) or 0))), None)
+
+
+def _send(url: str, alert: Entry) -> None:
+    # Slack, Mattermost and Rocket.Chat show the field "text".
+    text = f"Proa, channel {alert.subject}: {alert.text}"
+    document = {"id": alert.id, "at": alert.at, "channel": alert.subject, "text": text}
+    # Trust this host's authorities, which may include that of a company.
+    trusted = ssl.create_default_context()
+    try:
+        with httpx.stream("POST", url, json=document, timeout=_SECONDS, verify=trusted) as answer:
+            status = answer.status_code
+    except (httpx.HTTPError, UnicodeError) as error:
+        raise UserError(f"cannot reach the webhook: {type(error).__name__}") from None
+    if not httpx.codes.is_success(status):
+        raise UserError(f"the webhook has answered with status {status}")
