@@ -186,8 +186,8 @@ class Rules:
     waves, ``approvals`` the waves that need one, and ``canaries`` the machines of the first wave.
     """
 
-    pass_percent: float = 90
-    stop_percent: float = 2
+    pass_percent: float = 90.0
+    stop_percent: float = 2.0
     healthy_seconds: int = 15 * 60
     silent_seconds: int = 30 * 60
     patience_seconds: int = 24 * 3600

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import functools
 import inspect
+import json
 import typing
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, is_dataclass
@@ -14,6 +16,7 @@ from fastapi.exceptions import RequestValidationError
 from fastapi.responses import JSONResponse
 from fastapi.security import HTTPAuthorizationCredentials, HTTPBearer
 from starlette.exceptions import HTTPException
+from starlette.routing import Match
 from starlette.types import ASGIApp, Message, Receive, Send
 from starlette.types import Scope as Connection
 
@@ -25,7 +28,7 @@ from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet
 from proa.server.fleet.tokens import Denied, Scope
 from proa.server.operations import Route
 from proa.server.store.database import DATABASE_EXIT, Unavailable
-from proa.server.web import transfers
+from proa.server.web import limits, transfers
 from proa.server.web.site import Site
 from proa.wire.errors import UserError
 from proa.wire.text import printable
@@ -63,6 +66,8 @@ def create(site: Site) -> FastAPI:
         docs_url=None,  # these pages would load scripts from another host
         redoc_url=None,
         redirect_slashes=False,
+        servers=[{"url": (site.public_url or "") + operations.PREFIX}],
+        root_path_in_servers=False,
         responses={code: {"model": Error, "description": text} for code, text in _ERRORS.items()},
     )
     for operation, route in operations.ROUTES.items():
@@ -79,14 +84,24 @@ def create(site: Site) -> FastAPI:
         )
     app.include_router(transfers.router(lambda scope: caller(site, scope)))
 
-    async def failed(_: Request, error: Exception) -> JSONResponse:
+    async def failed(request: Request, error: Exception) -> JSONResponse:
         if isinstance(error, Unavailable):
             site.complain(error.message)
+        if isinstance(error, HTTPException) and error.status_code == 405:
+            error.headers = {"Allow": _allowed(app, request)}
         return error_response(error)
 
     for kind in (UserError, RequestValidationError, HTTPException):
         app.add_exception_handler(kind, failed)
     app.add_middleware(_Limited)
+    generate = app.openapi
+
+    @functools.cache
+    def document() -> dict[str, Any]:
+        limits.add_to(generated := generate())
+        return generated
+
+    app.openapi = document  # type: ignore[method-assign]
     return app
 
 
@@ -147,12 +162,41 @@ def _endpoint(site: Site, operation: Callable[..., Any], route: Route) -> Callab
         else:
             parameters.append(parameter(name, Annotated[kind, Query()], default))
     if fields:
-        title, strict = operation.__name__.title().replace("_", ""), {"extra": "forbid"}
-        model = pydantic.create_model(title, __config__=strict, **fields)  # type: ignore[call-overload]
+        model = _body(operation.__name__.title().replace("_", ""), fields)
         is_optional = all(default is not ... for _, default in fields.values())
         parameters.append(parameter("body", *((model | None, None) if is_optional else (model,))))
     endpoint.__signature__ = inspect.Signature(parameters)  # type: ignore[attr-defined]
     return endpoint
+
+
+def _body(title: str, fields: dict[str, Any]) -> Any:
+    """Return the model of a body. It rejects unknown fields, and `true` or "1" for a number."""
+    plain = pydantic.create_model(title, __config__={"extra": "forbid"}, **fields)
+
+    def check(values: Any) -> Any:
+        # FastAPI validates Python objects, where the strict mode would reject lists for tuples.
+        if isinstance(values, dict):
+            same = json.loads(json.dumps(values), parse_float=_number)
+            plain.model_validate_json(json.dumps(same), strict=True)
+        return values
+
+    validators: dict[str, Any] = {"check": pydantic.model_validator(mode="before")(check)}
+    return pydantic.create_model(title, __base__=plain, __validators__=validators)
+
+
+def _number(text: str) -> float:
+    """In JSON Schema, 1.0 is an integer."""
+    return int(number) if (number := float(text)).is_integer() else number
+
+
+def _allowed(app: FastAPI, request: Request) -> str:
+    """Return the methods for a path. Starlette names only those of its first route."""
+
+    def has_route(method: str) -> bool:
+        asked = {**request.scope, "method": method}
+        return any(route.matches(asked)[0] is Match.FULL for route in app.routes)
+
+    return ", ".join(filter(has_route, ("GET", "POST", "PUT", "DELETE")))
 
 
 def _texts(value: Any) -> Iterator[str]:
