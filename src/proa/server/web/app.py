@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import re
+
 from starlette.applications import Starlette
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
@@ -23,8 +25,10 @@ def create(site: Site) -> Starlette:
         try:
             versions, known = len(site.reader.read().releases), supervisor.probe(site.store)
         except UserError as error:
-            # Anybody can ask, so the answer does not name the database.
-            reason = error.message.replace(f" {site.store.name}", "")
+            site.complain(error.message)
+            # Anybody can ask, so this names no database. PostgreSQL's errors have host and user.
+            reason, _name, cause = error.message.partition(f" {site.store.name}")
+            reason += cause if site.store.path else ""
             return JSONResponse({"status": "failing", "reason": reason}, 503)
         return JSONResponse({"status": "ok", "versions": versions, "machines": known})
 
@@ -32,13 +36,16 @@ def create(site: Site) -> Starlette:
         site.complain(str(error))
         return PlainTextResponse("the server's database is not available; retry later\n", 503)
 
+    rest = Mount(operations.PREFIX, api.create(site))
+    # The API also explains what is wrong with a name that has a line break.
+    rest.path_regex = re.compile(rest.path_regex.pattern, re.DOTALL)
     return Starlette(
         routes=[
             *machines.routes(site),
             *files.routes(site.reader.repository),
             Route("/healthz", health),
             *metrics.routes(site),
-            Mount(operations.PREFIX, api.create(site)),
+            rest,
         ],
         exception_handlers={Unavailable: unavailable},
     )

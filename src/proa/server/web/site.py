@@ -30,7 +30,7 @@ class Site:
     checks: Counter[str] = field(default_factory=Counter)
     """The requests of machines by result, for ``metrics``."""
     publisher: Publisher | None = None
-    _logged: tuple[str, datetime] | None = None
+    _logged: dict[str, datetime] = field(default_factory=dict)
 
     def fleet(self, actor: str) -> Fleet:
         """Return the context for an operation."""
@@ -46,7 +46,8 @@ class Site:
 
     def complain(self, message: str) -> None:
         """Log an error, but the same one only once a minute: every request may run into it."""
-        entry = (message, self.clock().replace(second=0, microsecond=0))
-        if entry != self._logged:
-            self._logged = entry
+        minute = self.clock().replace(second=0, microsecond=0)
+        if self._logged.get(message) != minute:
+            recent = {text: at for text, at in self._logged.items() if at == minute}
+            self._logged = recent | {message: minute}
             _log.error("%s", message)
