@@ -33,7 +33,7 @@ class Client:
 
     def __init__(self, url: str, token: str) -> None:
         self.url = url
-        host = parse_url(url).host
+        parsed = parse_url(url)
         if not report.TOKEN.fullmatch(token):
             hint = "Use the whole line that `proa token create` has printed."
             raise UserError("this is not a token", hint=hint, code=DENIED_EXIT)
@@ -42,8 +42,8 @@ class Client:
             headers={"Authorization": f"Bearer {token}"},
             timeout=httpx.Timeout(_TIMEOUT, connect=10),
             # Trust this computer's authorities, which may include that of a company.
-            verify=ssl.create_default_context() if url.startswith("https") else False,
-            trust_env=not is_loopback(host),
+            verify=ssl.create_default_context() if parsed.scheme == "https" else False,
+            trust_env=not is_loopback(parsed.host),
         )
 
     def close(self) -> None:
@@ -75,8 +75,8 @@ class Client:
         try:
             answer = self.http.request(method, path, **options)
         except httpx.HTTPError as error:
-            message = f"cannot reach the server {self.url}: {error or type(error).__name__}"
-            hint = "For the database on this host, add --server local."
+            cause = printable(str(error) or type(error).__name__)
+            message, hint = f"cannot reach the server {self.url}: {cause}", _hint(method, error)
             raise UserError(message, hint=hint, code=UNREACHABLE_EXIT) from None
         self.check(answer)
         return answer
@@ -90,12 +90,20 @@ class Client:
             message, hint, code = printable(error["message"]), error["hint"], int(error["code"])
         except (ValueError, KeyError, TypeError, AttributeError):
             raise self._unexpected(answer) from None
+        if answer.status_code in (404, 405) and code == 1:  # the route is unknown
+            raise self._unexpected(answer)
         raise UserError(message, hint=hint and printable(str(hint)), code=code or 1)
 
     def _unexpected(self, answer: httpx.Response) -> UserError:
         message = f"unexpected answer from {self.url}: HTTP status {answer.status_code}"
         hint = "Check the URL, and whether the server runs the same version of proa."
-        if answer.is_redirect:
+        if answer.status_code == 404:
+            hint = "Check the URL. If it is right, upgrade proa on the server: it lacks this API."
+        elif answer.status_code in (502, 503, 504):
+            hint = (
+                "The server is overloaded, or its proxy cannot reach it. Is `proa serve` running?"
+            )
+        elif answer.is_redirect:
             hint = printable(f"It redirects to {answer.headers.get('location')}.")
         return UserError(message, hint=hint, code=UNREACHABLE_EXIT)
 
@@ -116,6 +124,14 @@ def is_loopback(host: str) -> bool:
     return host in ("localhost", "::1") or (
         host.replace(".", "").isdecimal() and host[:4] == "127."
     )
+
+
+def _hint(method: str, error: httpx.HTTPError) -> str:
+    if "CERTIFICATE_VERIFY_FAILED" in str(error):
+        return "To trust a private authority, set SSL_CERT_FILE to the file with its certificate."
+    if method != "GET" and not isinstance(error, httpx.ConnectError | httpx.ConnectTimeout):
+        return "The change may have been made. `proa activity` shows that."
+    return "Check the URL and the server. For the database on this host, use --server local."
 
 
 def _segment(name: str) -> str:

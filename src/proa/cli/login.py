@@ -41,7 +41,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    url = args.url.rstrip("/").removesuffix("/v1/update")
+    url = target.base_url(args.url)
     parsed = client.parse_url(url)
     if parsed.scheme == "http" and not client.is_loopback(parsed.host) and not args.insecure:
         raise UserError(

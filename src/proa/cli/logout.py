@@ -24,7 +24,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     logins = target.read_logins()
-    url = (args.url or logins.current).rstrip("/")
+    url = target.base_url(args.url or logins.current)
     others = {one: token for one, token in logins.tokens.items() if one != url}
     was_known = others != logins.tokens
     if was_known:

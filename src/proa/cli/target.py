@@ -56,7 +56,7 @@ class Target:
             options.show_json(result)
         else:
             print(*map(printable, text.splitlines()), sep="\n", flush=True)
-            print(f"Changed {self.name}.", file=sys.stderr)
+        print(f"Changed {self.name}.", file=sys.stderr)
 
 
 def add_options(
@@ -73,8 +73,9 @@ def connect(
 ) -> Iterator[Target]:
     """Yield the target of a command. ``create`` and ``reading`` are for a database on this host."""
     if url := server_url(args):
-        from proa.cli.client import Client  # its libraries take long to import
+        from proa.cli.client import Client, parse_url  # its libraries take long to import
 
+        parse_url(url)  # before a message shows it
         with contextlib.closing(Client(url, _token(url))) as client:
             yield Target(f"the server {url}", args.json, client=client)
         return
@@ -98,7 +99,12 @@ def server_url(args: argparse.Namespace) -> str:
             raise UserError("--db and --server exclude each other", code=2)
         return ""
     url = args.server or os.environ.get("PROA_SERVER") or read_logins().current
-    return "" if url == LOCAL else url.rstrip("/")
+    return "" if url == LOCAL else base_url(url)
+
+
+def base_url(text: str) -> str:
+    """Return the URL of a server, also from that of its update checks or its API."""
+    return text.rstrip("/").removesuffix("/v1/update").removesuffix("/api/v1")
 
 
 @dataclass(frozen=True)
@@ -136,7 +142,10 @@ def save_logins(logins: Logins) -> None:
 
 
 def _token(url: str) -> str:
-    if token := os.environ.get("PROA_TOKEN") or read_logins().tokens.get(url):
+    # With PROA_SERVER, PROA_TOKEN belongs to that server, and no other may see it.
+    is_meant = base_url(os.environ.get("PROA_SERVER") or url) == url
+    given = os.environ.get("PROA_TOKEN", "").strip() if is_meant else ""
+    if token := given or read_logins().tokens.get(url):
         return token
-    hint = f"Run `proa login {url}`, or set PROA_TOKEN."
+    hint = f"Run `proa login {url}`, or set PROA_SERVER and PROA_TOKEN."
     raise UserError(f"you are not logged in to {url}", hint=hint, code=DENIED_EXIT)
