@@ -31,6 +31,7 @@ from proa.server.web import connection
 from proa.wire import manifest, omaha
 from proa.wire.errors import UserError
 from proa.wire.omaha import AppRequest, Event, Request
+from support.nodes import new_database
 from support.releases import make_release
 from support.server import running
 
@@ -42,13 +43,14 @@ APP = AppRequest(
 
 @dataclass
 class Site:
-    """Keys, a repository with 1.0.0 and 1.1.0, and the path of the server's database."""
+    """Keys, a repository with 1.0.0 and 1.1.0, and the server's database."""
 
     path: Path
+    database: Path | str
 
     @property
     def settings(self) -> run.Settings:
-        return run.Settings(self.path / "repository", self.path / "server.db", port=0)
+        return run.Settings(self.path / "repository", self.database, port=0)
 
     def publish(self, name: str, content: bytes = b"") -> Path:
         release = make_release(self.path / name, name, content=content)
@@ -67,13 +69,17 @@ class Site:
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
+def site(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Site]:
     keys.init(tmp_path / "keys", NOW)
-    new_site = Site(tmp_path)
-    for name in ("1.0.0", "1.1.0"):
-        new_site.publish(name)
-    new_site.point_alpha_to("1.1.0")
-    return new_site
+    with new_database(request, getattr(request, "param", "sqlite")) as database:
+        new_site = Site(tmp_path, database)
+        for name in ("1.0.0", "1.1.0"):
+            new_site.publish(name)
+        new_site.point_alpha_to("1.1.0")
+        yield new_site
+
+
+both_databases = pytest.mark.parametrize("site", ["sqlite", "postgresql"], indirect=True)
 
 
 @pytest.fixture
@@ -118,6 +124,7 @@ def test_an_offered_release_can_be_downloaded_and_verified(
     )
 
 
+@both_databases
 def test_a_channel_can_change_while_the_server_runs(url: str, site: Site) -> None:
     site.publish("1.2.0")
     site.point_alpha_to("1.2.0")
@@ -128,6 +135,7 @@ def test_a_channel_can_change_while_the_server_runs(url: str, site: Site) -> Non
     assert check is not None and check.status == "noupdate"
 
 
+@both_databases
 def test_a_failed_update_is_listed_with_its_reason(url: str, site: Site) -> None:
     failure = Event(3, 0, 0x1000002C, error_version="1.1.0", reason="etcd did not answer")
     ask(url, replace(APP, update_check=False, events=(failure,)))
@@ -374,6 +382,7 @@ def test_two_servers_cannot_listen_on_one_port(site: Site, url: str) -> None:
         pass
 
 
+@both_databases
 def test_concurrent_machines_are_all_stored(url: str, site: Site) -> None:
     def machine(number: int) -> None:
         for _ in range(5):
@@ -388,6 +397,7 @@ def test_concurrent_machines_are_all_stored(url: str, site: Site) -> None:
     assert [report.id for report in reports] == [f"m{n}" for n in range(8)]
 
 
+@both_databases
 def test_machines_ask_the_server_before_they_reboot(url: str) -> None:
     update = Reboot("1.0.0", "1.1.0", 0)
     machines = [FleetLock(url, "my_web", name) for name in ("a", "b")]
@@ -404,6 +414,7 @@ def test_machines_ask_the_server_before_they_reboot(url: str) -> None:
     asyncio.run(reboot())
 
 
+@both_databases
 def test_no_machine_reboots_into_a_version_that_has_failed_on_another_one(url: str) -> None:
     rolled_back = Event(3, 0, 44, reason="port 80 does not answer", error_version="1.1.0")
     ask(url, replace(APP, events=(rolled_back,)))
@@ -416,12 +427,14 @@ def test_no_machine_reboots_into_a_version_that_has_failed_on_another_one(url: s
     )
 
 
+@both_databases
 def test_the_operator_sees_what_a_reboot_waits_for(url: str, site: Site) -> None:
     ask(url, replace(APP, next_version="1.1.0", waits_for="web-2 is rebooting"))
     (report,) = site.listed()
     assert report.status_text == "1.1.0 staged; web-2 is rebooting"
 
 
+@both_databases
 def test_the_operator_sees_the_log_of_a_failed_boot(
     url: str, site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:
