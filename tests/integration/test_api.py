@@ -87,6 +87,13 @@ def test_every_route_rejects_tokens_outside_their_scope(node, routes, scope):
         assert (answer.status_code == 403) == (needed not in ALLOWED[scope]), (method, path)
 
 
+def test_a_leaked_token_can_be_revoked_without_its_name(node):
+    token = node.new_token("leaked", "view")
+    assert node.ok("DELETE", f"/tokens/{token}")["name"] == "leaked"
+    assert node.request("GET", "/whoami", token).status_code == 401
+    assert token[9:] not in node.request("DELETE", f"/tokens/00000000{token[8:]}").text
+
+
 def test_no_route_that_changes_something_has_the_scope_view(routes):
     assert [path for method, path, scope in routes if method != "GET" and scope == "view"] == []
 

@@ -141,10 +141,12 @@ def list_tokens(fleet: Fleet) -> list[ListedToken]:
 
 def revoke_token(fleet: Fleet, token: str) -> ListedToken:
     """Revoke a token by its name or ID. Machines that have enrolled with it stay enrolled."""
+    # After a leak, the whole token may be all that one has. Its secret must not be shown.
+    shown = whole[1] if (whole := report.TOKEN.fullmatch(token)) else token
     with fleet.store.write() as db:
-        found = [one for one in tokens.listed(db) if token in (one.id, one.name)]
+        found = [one for one in tokens.listed(db) if one.id == shown or one.name == token]
         if not found:
-            message, hint = f"there is no token {printable(token)}", "`proa token list` lists them."
+            message, hint = f"there is no token {printable(shown)}", "`proa token list` lists them."
             raise UserError(message, hint=hint, code=UNKNOWN_EXIT)
         for one in found:
             tokens.save(db, replace(one, revoked=True))
