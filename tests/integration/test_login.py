@@ -144,9 +144,8 @@ def test_commands_do_the_same_on_the_host_and_from_a_workstation(
         assert comparable(own) == comparable(said), line
         if form and status == "0":
             json.loads(there.out)
-    # The commands for releases have their own tests.
-    routes = operations.ROUTES.items()
-    assert called >= {one for one, to in routes if not to.path.startswith(("/rel", "/pub"))}
+    changing = {one: route for one, route in operations.ROUTES.items() if route.method != "GET"}
+    assert {changing[one].scope for one in changing.keys() - called} == {Scope.PUBLISH}
 
 
 def test_login_saves_the_token_for_its_owner_and_logout_forgets_it(proa, remote, tmp_path):

@@ -11,6 +11,7 @@ from typing import Any
 from proa.server.fleet.inventory import MAX_PAGE
 from proa.wire import join
 from proa.wire.manifest import CHANNEL_NAME
+from proa.wire.publication import SHA256
 
 Schema = dict[str, Any]
 
@@ -49,6 +50,7 @@ _LIMITS: dict[str, dict[str, Schema]] = {
         "size": {"enum": [1, *range(3, 10)]},
         **_INVITATION,
     },
+    "SubmitDraft": {"draft": {"pattern": f"^{SHA256.pattern}$"}},
     "Invite": _INVITATION,
     "Rules": {
         "pass_percent": {"exclusiveMinimum": 0, "maximum": 100},
