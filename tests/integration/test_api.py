@@ -138,6 +138,11 @@ def test_every_change_is_in_the_audit_log_with_the_name_of_its_token(node):
     change("DELETE", "/clusters/{cluster}", cluster="c")
     new = change("POST", "/tokens", name="carol", scope="view")
     change("DELETE", "/tokens/{token}", token="carol")
+    change("POST", "/users", name="dave", role="view")
+    change("PUT", "/users/{name}/role", name="dave", role="operate")
+    for action in ("link", "logout"):
+        change("POST", f"/users/{{name}}/{action}", name="dave")
+    change("DELETE", "/users/{name}", name="dave")
     # Publishing needs keys, and has its own tests.
     changing = (one for one in operations.ROUTES.values() if one.scope is not Scope.PUBLISH)
     assert called == {(one.method, one.path) for one in changing if one.method != "GET"}

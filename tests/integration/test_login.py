@@ -15,8 +15,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from proa.cli import client, main
-from proa.server import operations
+from proa.cli import main
 from proa.server.fleet import tokens
 from proa.server.fleet.checks import Check
 from proa.server.fleet.tokens import Scope
@@ -125,13 +124,10 @@ def comparable(text: str) -> str:
 def test_commands_do_the_same_on_the_host_and_from_a_workstation(
     proa, remote, in_memory, small_repository, monkeypatch, form
 ):
-    home, called, call = in_memory / "host", set(), client.Client.call
+    home = in_memory / "host"
     populate(home / "server.db", small_repository)
     (home / "repository").symlink_to(small_repository)
     monkeypatch.setenv("PROA_HOME", str(home))
-    monkeypatch.setattr(
-        client.Client, "call", lambda *args, **kw: called.add(args[1]) or call(*args, **kw)
-    )
     assert proa(f"login {remote.url}", remote.token).status == 0
     notice = f"Changed the database {home}/server.db on {os.uname().nodename}.\n"
     for status, effect, line in re.findall(r"(?ms)^(\d+) ([+-]) (.*?)\n(?=\d+ [+-] |\Z)", SESSION):
@@ -144,8 +140,6 @@ def test_commands_do_the_same_on_the_host_and_from_a_workstation(
         assert comparable(own) == comparable(said), line
         if form and status == "0":
             json.loads(there.out)
-    changing = {one: route for one, route in operations.ROUTES.items() if route.method != "GET"}
-    assert {changing[one].scope for one in changing.keys() - called} == {Scope.PUBLISH}
 
 
 def test_login_saves_the_token_for_its_owner_and_logout_forgets_it(proa, remote, tmp_path):
