@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import gc
 import re
 import resource
 import signal
@@ -66,6 +67,9 @@ def parse_listen(text: str) -> tuple[str, int]:
 def serve(settings: Settings, ready: Callable[[str], None]) -> None:
     """Serve until SIGINT or SIGTERM. Call ``ready`` with the URL when the server is up."""
     with create(settings, ready) as (server, listener):
+        # By default, the objects of waiting requests are searched for cycles again and again.
+        gc.freeze()
+        gc.set_threshold(20_000)
         server.run(sockets=[listener])
 
 

@@ -203,12 +203,17 @@ def _sqlite(path: Path, create: bool) -> sa.Engine:
             # Readers do not wait for writers. A power cut loses no transaction.
             for pragma in ("journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON"):
                 driver.execute(f"PRAGMA {pragma}")
+            # Each update check changes another page, and fewer checkpoints write them faster.
+            driver.execute("PRAGMA wal_autocheckpoint = 4000")
         except sqlite3.Error:
             driver.close()
             raise
         return driver
 
-    return sa.create_engine("sqlite://", creator=connect, poolclass=sa.QueuePool)
+    # A connection loses its cache when another one writes, so the last one is used again.
+    return sa.create_engine(
+        "sqlite://", creator=connect, poolclass=sa.QueuePool, pool_use_lifo=True
+    )
 
 
 def _postgresql(text: str) -> sa.Engine:

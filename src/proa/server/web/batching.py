@@ -9,6 +9,7 @@ from typing import Generic, TypeVar
 from proa.server.store.database import Unavailable
 
 _MAX_BATCH = 256
+_TURNS = 3  # of the event loop, from a request on a socket to its item
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -32,8 +33,20 @@ class Batcher(Generic[Item, Result]):
 
     async def _drain(self) -> None:
         while self._waiting:
+            await self._gather()
             batch, self._waiting = self._waiting[:_MAX_BATCH], self._waiting[_MAX_BATCH:]
             await self._run(batch)
+
+    async def _gather(self) -> None:
+        """Let the event loop read the requests that have arrived.
+
+        Otherwise, it would take turns with the thread at each row, which slows both of them.
+        """
+        known = 0
+        while known < len(self._waiting) < _MAX_BATCH:
+            known = len(self._waiting)
+            for _ in range(_TURNS):
+                await asyncio.sleep(0)
 
     async def _run(self, batch: list[tuple[Item, asyncio.Future[Result]]]) -> None:
         try:

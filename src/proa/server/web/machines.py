@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import re
 from collections.abc import Mapping, Sequence
 
@@ -22,6 +23,8 @@ from proa.wire.omaha import OmahaError
 
 _REPORT = report.HEADER.lower()
 _PROTO = re.compile(r'\bproto="?(\w+)', re.IGNORECASE)
+# Most machines get the same answer.
+_dump = functools.lru_cache(maxsize=64)(omaha.dump_response)
 
 
 def routes(site: Site) -> list[Route]:
@@ -67,7 +70,7 @@ class _Handlers:
         self._site.checks[_result(answer)] += 1
         if isinstance(answer, Replayed):
             return PlainTextResponse(f"{answer}\n", 409, {report.LAST_NUMBER: str(answer.last)})
-        return Response(omaha.dump_response(answer), media_type="text/xml")
+        return Response(_dump(answer), media_type="text/xml")
 
     def _answer(self, batch: Sequence[Check]) -> list[omaha.Response | Replayed]:
         site = self._site
