@@ -84,7 +84,7 @@ def update(db: Connection, which: sa.ColumnElement[bool], **values: Any) -> int:
 
 def change(db: Connection, ids: Collection[str], **values: Any) -> None:
     """Change machines to the same values."""
-    for part in chunks(ids):
+    for part in chunks(sorted(ids)):  # neighbours are in the same page of the table
         update(db, machine.c.machine_id.in_(part), **values)
 
 

@@ -73,7 +73,8 @@ machine = Table(
     "machine",
     metadata,
     *(_field(name, key=name == "machine_id") for name in Machine._fields),
-    Index("machine_by_cell", *Cell._fields, "alias", "machine_id"),
+    # With the hash, machines are ranked for a rollout without reading their rows.
+    Index("machine_by_cell", *Cell._fields, "alias", "machine_id", "hash"),
     Index("machine_by_alias", "alias"),
     Index("machine_by_ip", "ip"),
     sqlite_with_rowid=False,
