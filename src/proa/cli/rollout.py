@@ -186,10 +186,12 @@ def _text(rollout: Overview) -> str:
 
 def _row(wave: Wave, rollout: Overview) -> tuple[str, ...]:
     numbers = (wave.number, wave.machines, wave.committed, wave.on_trial, wave.failed, wave.silent)
-    is_halted = wave.state == "open" and rollout.state is not State.RUNNING
-    return *(f"{n:,}" for n in numbers), rollout.state.replace(
-        "-", " "
-    ) if is_halted else wave.state
+    state = wave.state
+    if state == "open" and rollout.state is not State.RUNNING:
+        state = rollout.state.replace("-", " ")
+    elif state == "waiting" and rollout.state in (State.TAKEN_BACK, State.REPLACED):
+        state = "cancelled"
+    return *(f"{n:,}" for n in numbers), state
 
 
 def _who(example: str, machines: int) -> str:

@@ -23,7 +23,7 @@ _ONGOING = {
     Stage.OFFERED: "downloading",
     Stage.STAGED: "staged",
     Stage.ON_TRIAL: "on trial",
-    Stage.COMMITTED: "healthy for less",
+    Stage.COMMITTED: "healthy for a shorter time",
     Stage.UNREACHABLE: "unreachable",
 }
 
