@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import time
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -14,6 +16,7 @@ from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour
 from proa.machine.system import etcd_settings
 from proa.server.cluster import authority
+from proa.server.cluster.state import ClusterState, list_states
 from proa.server.store import clusters
 from support import nspawn, steps
 
@@ -23,6 +26,25 @@ pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 @pytest.mark.parametrize("step", cluster.STEPS, ids=lambda step: str(step.name))
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
+
+
+def reported(stage: Tour, matches: Callable[[ClusterState], object]) -> ClusterState:
+    """Wait for a report, for less time than passes between two reports without a change."""
+    end = time.monotonic() + 90
+    while True:
+        with stage.site.fleet() as fleet:
+            (state,) = list_states(fleet)
+        if matches(state):
+            return state
+        assert time.monotonic() < end, state
+        time.sleep(0.5)
+
+
+def test_the_server_knows_the_members_services_and_groups(stage: Tour, machines: Cluster) -> None:
+    members = ["web-1", "web-3", "web-4"]
+    state = reported(stage, lambda now: now.healthy and [m.name for m in now.members] == members)
+    assert state.members[0].machine_id == machines.run("web-1", "cat /etc/machine-id")
+    assert state.services and [group.name for group in state.groups] == ["stable"], state
 
 
 def test_other_machines_need_a_certificate(machines: Cluster) -> None:
@@ -108,7 +130,7 @@ def _url(stage: Tour) -> str:
     return f"http://10.0.2.2:{stage.server_port}"
 
 
-def test_a_member_alone_is_healthy_but_stores_nothing(machines: Cluster) -> None:
+def test_a_member_alone_is_healthy_but_stores_nothing(stage: Tour, machines: Cluster) -> None:
     """The next test needs this one: the other members are gone."""
     for name in ("web-3", "web-4"):
         machines.remove(name)
@@ -116,6 +138,7 @@ def test_a_member_alone_is_healthy_but_stores_nothing(machines: Cluster) -> None
     assert machines.run("web-1", "sudo proactl health") == "healthy"
     read = "etcdctl get --consistency=s --print-value-only greeting"
     assert machines.run("web-1", read) == "hello"
+    assert reported(stage, lambda state: "no quorum" in state.summary).reported_by == "web-1"
 
 
 def test_the_last_member_continues_alone(machines: Cluster) -> None:

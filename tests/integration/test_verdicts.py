@@ -2,7 +2,8 @@
 
 import asyncio
 import json
-from dataclasses import replace
+from dataclasses import astuple, replace
+from unittest.mock import ANY
 
 import pytest
 
@@ -14,6 +15,7 @@ from proa.machine.system.machine import running
 from proa.machine.update import judging, settings
 from proa.machine.update.server import Server
 from proa.machine.update.state import Event, Store
+from proa.server.fleet import context, workload
 from proa.wire import manifest
 from support.machine import make_release
 from support.updater import world_at
@@ -48,11 +50,19 @@ def shown(world, capsys):
     return status, capsys.readouterr().out
 
 
+def compared(world):
+    """Return the verdict and the most important part that the server has."""
+    with context.opened(world.database, world.repository) as fleet:
+        found = workload.workload(fleet, world.system.text("/etc/machine-id"))
+    return found.verdict, *astuple(found.parts[0])
+
+
 def test_what_was_already_broken_is_named_and_the_version_is_committed(world, capsys):
     world.machine.failed_units = BACKUP
     world.machine.boot_until_stable()
     sentence = "1.1.0 is good: nothing is worse than before; already broken: unit backup.service"
     assert all(sentence in text for text in shown(world, capsys))
+    assert compared(world) == ("good", "unit backup.service", "failed", "failed", ANY, False)
 
 
 def test_the_status_shows_a_problem_for_as_long_as_it_lasts(world, capsys):
@@ -83,6 +93,7 @@ def test_a_version_that_cannot_update_is_rolled_back(world, capsys, damage):
     assert "1.1.0" in state(world).failed
     assert trusted.read_bytes() == world.anchor.read_bytes()
     assert all("the machine cannot update" in text for text in shown(world, capsys))
+    assert compared(world) == ("bad", "updater", "healthy", ANY, ANY, True)
 
 
 def test_an_update_server_that_goes_down_is_not_the_versions_fault(world):
@@ -111,6 +122,7 @@ def test_an_inconclusive_version_gets_three_attempts_and_its_damage_keeps_counti
         sentence = "1.1.0 is inconclusive: unit backup.service failed, also after the rollback"
         sentence += f" (attempt {attempt} of 3)"
         assert all(sentence in text for text in shown(world, capsys))
+        assert compared(world) == ("inconclusive", "unit backup.service", ANY, "failed", ANY, True)
         assert world.proactl("update", "--scheduled") == code
         assert (state(world).candidate, state(world).failed) == (None, {})
         world.machine.now += 4 * 3600

@@ -142,7 +142,11 @@ DEGRADED_CLUSTER = Summary(
         HEALTHY_CLUSTER.services[0],
         Service("shop", 2, HEALTHY_CLUSTER.services[1].instances[:2]),
     ),
-    groups=(GroupState("stable", 8, "Stopped: it has failed on web-2.", False),),
+    groups=(
+        GroupState(
+            "stable", 8, "Stopped after it failed on web-2; applied on 0 of 3 machines.", False
+        ),
+    ),
 )
 
 

@@ -22,6 +22,7 @@ from proa.machine.cluster.tasks import (
     presence,
     reboots,
     registration,
+    reporting,
 )
 from proa.machine.system import etcd_settings
 from proa.machine.system.errors import MachineError
@@ -37,6 +38,7 @@ _TASKS = (
     dns.run,
     configuration.run,
     reboots.run,
+    reporting.run,
 )
 _RETRY_SECONDS = 30.0
 

@@ -223,6 +223,13 @@ class Etcd:
         found = dict(_entry(item) for item in answer.get("kvs", ()))
         return found, int(answer["header"]["revision"])
 
+    async def fingerprint(self, prefix: str) -> str:
+        """Return a short text that changes whenever a key that starts with ``prefix`` does."""
+        newest = {"sort_target": "MOD", "sort_order": "DESCEND", "limit": "1", "keys_only": True}
+        answer = await self.call("/v3/kv/range", {**_range(prefix), **newest}, seconds=4)
+        changed = [item.get("mod_revision") for item in answer.get("kvs", ())]
+        return f"{answer.get('count', 0)} {changed}"
+
     async def read(self, *ranges: Range) -> tuple[list[dict[str, Entry]], int]:
         """Return the keys in all ranges at the same moment, and the current revision."""
         operations = [{"requestRange": one.request} for one in ranges]

@@ -89,14 +89,13 @@ def ask(
         name=socket.gethostname().partition(".")[0],
         address=address or own_address(settings),
         machine_id=system.text("/etc/machine-id"),
-        public_key=_public_key(system),
-        number=_next_number(system),
+        public_key=public_key(system),
+        number=next_number(system, "requests"),
         members=tuple(members),
     )
     body = join.dump(request)
     signature = join.sign(settings.secret, body)
-    by_key = openssl("dgst", "-sha256", "-sign", str(system.path(KEY)), stdin=body).hex()
-    headers = {join.SIGNATURE: signature, join.KEY_SIGNATURE: by_key}
+    headers = {join.SIGNATURE: signature, join.KEY_SIGNATURE: key_signature(system, body)}
     try:
         with http.request("POST", settings.url, headers, body, seconds=15) as response:
             content = response.read(join.MAX_BYTES)
@@ -159,15 +158,16 @@ def tls(system: System, protocol: str = "http/1.1") -> ssl.SSLContext:
     return context
 
 
-def _next_number(system: System) -> int:
-    path = system.path(f"{DIRECTORY}/requests")
+def next_number(system: System, counter: str) -> int:
+    """Increase a counter of messages, and return it."""
+    path = system.path(f"{DIRECTORY}/{counter}")
     # A disk from a backup has an old counter. The time lets it catch up at once.
     number = max(int(path.read_text()) + 1 if path.exists() else 1, int(system.now() * 1000))
     system.files.replace(path, str(number))
     return number
 
 
-def _public_key(system: System) -> str:
+def public_key(system: System) -> str:
     """Return this machine's public key. Create the key if there is none."""
     key = system.path(KEY)
     if not key.exists():
@@ -178,6 +178,11 @@ def _public_key(system: System) -> str:
         made = openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
         system.files.replace(key, made)
     return openssl("pkey", "-in", str(key), "-pubout").decode()
+
+
+def key_signature(system: System, message: bytes) -> str:
+    """Return this machine's signature of a message for the server."""
+    return openssl("dgst", "-sha256", "-sign", str(system.path(KEY)), stdin=message).hex()
 
 
 def sign(system: System, document: Mapping[str, object]) -> str:

@@ -17,7 +17,7 @@ from dataclasses import dataclass, replace
 from typing import Any, Literal
 
 from proa.machine.cluster import joining
-from proa.machine.cluster.etcd import Etcd, EtcdError
+from proa.machine.cluster.etcd import Etcd, EtcdError, Unavailable
 from proa.machine.system import etcd_settings
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -207,6 +207,21 @@ class Health:
     machines: Sequence[MachineHealth]
     quorum: bool
     alarms: Sequence[str]
+
+
+async def diagnose(system: System, etcd: Etcd) -> Health:
+    """Return the state of this machine's cluster, also if no member answers."""
+    try:
+        try:
+            await etcd.choose(1)  # a member that is cut off has old data
+        except Unavailable:
+            await etcd.choose(2, leader=False)
+        return await health(etcd)
+    except Unavailable as error:
+        answer = joining.joined(system)
+        if answer is None or "SSL" in str(error):  # a certificate is the problem
+            raise
+        return await health_without_etcd(answer.members)
 
 
 async def health(etcd: Etcd) -> Health:

@@ -131,25 +131,10 @@ def _agent_status(system: System) -> str:
     return done.output.strip() if done.code == 0 else ""
 
 
-async def _health(system: System, etcd: Etcd) -> Health:
-    from proa.machine.cluster import joining, members
-    from proa.machine.cluster.etcd import Unavailable
-
-    try:
-        try:
-            await etcd.choose(1)  # a member that is cut off has old data
-        except Unavailable:
-            await etcd.choose(2, leader=False)
-        return await members.health(etcd)
-    except Unavailable as error:
-        answer = joining.joined(system)
-        if answer is None or "SSL" in str(error):  # a certificate is the problem
-            raise
-        return await members.health_without_etcd(answer.members)
-
-
 async def _status(system: System, etcd: Etcd, options: argparse.Namespace) -> int:
-    health = await _health(system, etcd)
+    from proa.machine.cluster import members
+
+    health = await members.diagnose(system, etcd)
     print(json.dumps(asdict(health), indent=1) if options.json else as_text(health, time.time()))
     if not health.quorum:
         return NO_QUORUM

@@ -261,8 +261,10 @@ class State:
         return dataclasses.replace(self, candidate=candidate, before="", after="")
 
     def with_events(self, *events: Event) -> State:
-        """Queue messages for the server. Only the newest one keeps its log."""
-        waiting = (dataclasses.replace(event, log=None) for event in self.events)
+        """Queue messages for the server. Only the newest log and comparison are kept."""
+        waiting = [dataclasses.replace(event, log=None) for event in self.events]
+        if any(event.compared for event in events):
+            waiting = [dataclasses.replace(event, compared=None) for event in waiting]
         return dataclasses.replace(self, events=(*waiting, *events)[-_MAX_EVENTS:])
 
     def allowing(self, version: str) -> State:

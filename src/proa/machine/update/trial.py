@@ -37,6 +37,7 @@ from proa.machine.update.state import (
     State,
     Store,
 )
+from proa.wire import health
 from proa.wire.event import Event
 from proa.wire.health import Judgement, Verdict, listed
 
@@ -100,12 +101,22 @@ class Moment:
 # --- What a transition records ------------------------------------------------------------------
 
 
+def _compare(state: State, condition: str) -> str | None:
+    """Return the conditions before and during a trial for the server, if both are recorded."""
+    from proa.wire import comparison  # not at every boot
+
+    before, after = health.load(state.before), health.load(condition)
+    return None if before is None or after is None else comparison.dump(before, after)
+
+
 def _commit(state: State, tried: Candidate, now: Moment) -> State:
     previous = tried.previous_version
     if not tried.passed_in:
         judged = now.judged or Judgement(Verdict.GOOD, {}, {})
         note = judged.sentence[:MAX_REASON] if judged.already else None
         event = Event(_UPDATE_COMPLETE, _SUCCESS_REBOOT, previous_version=previous, reason=note)
+        if state.baseline and state.baseline.version == now.version:
+            event = dataclasses.replace(event, compared=_compare(state, state.baseline.condition))
         outcome = Outcome(now.time, now.version, Verdict.GOOD, judged.sentence)
         state = state.with_events(event).allowing(now.version)
         state = dataclasses.replace(state, outcome=outcome, inconclusive={})
@@ -160,6 +171,7 @@ def _roll_back(state: State, tried: Candidate, now: Moment) -> State:
         reason=reason,
         error_version=version,
         log=now.log or None,
+        compared=_compare(state, state.after),
     )
     state, avoided = state.with_candidate(None), {version: Avoided(now.time, reason)}
     if tried.left_in:

@@ -67,8 +67,8 @@ def _merge(last: Stored | None, sender: str, summary: Summary, now: datetime) ->
 
 def _is_cut_off(sender: str, last: Stored) -> bool:
     """Return whether the other members have reported that they work without this one."""
-    is_missed = any(one.name == sender and not one.healthy for one in last.summary.machines)
-    return last.summary.quorum and last.reporter != sender and is_missed
+    was_healthy = any(one.name == sender and one.healthy for one in last.summary.machines)
+    return last.summary.quorum and last.reporter != sender and not was_healthy
 
 
 def _lost(last: Stored, summary: Summary, now: datetime) -> list[Lost]:

@@ -80,3 +80,10 @@ def test_old_messages_to_the_server_are_dropped() -> None:
         state = state.with_events(Event(3, number))
     assert len(state.events) == 50
     assert state.events[-1].result == 199
+
+
+def test_a_comparison_waits_for_the_server_until_there_is_a_newer_one():
+    state = State().with_events(Event(3, 0, compared="old")).with_events(Event(13, 1))
+    assert state.events[0].compared == "old"
+    state = state.with_events(Event(3, 2, compared="new"))
+    assert [event.compared for event in state.events] == [None, None, "new"]

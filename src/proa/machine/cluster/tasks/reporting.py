@@ -1,0 +1,51 @@
+"""Report the state of the cluster to the update server, after a change and at intervals.
+
+The leader reports for all machines. Another member reports only if it has no leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+
+from proa.machine.cluster import members
+from proa.machine.cluster.etcd import EtcdError
+from proa.machine.cluster.node import Node
+
+_PROGRAM = (sys.executable, "-I", "-m", "proa.machine.cluster.summary")
+_CHECK_SECONDS = 10.0
+_INTERVAL_SECONDS = 120.0  # as in wire.cluster_state, which the agent does not import
+_RETRY_SECONDS = 50.0
+_PROGRAM_SECONDS = 120
+
+
+async def run(node: Node) -> None:
+    """Check for changes every few seconds."""
+    reported, due, problem = "", 0.0, ""
+    while True:
+        await asyncio.sleep(_CHECK_SECONDS)
+        current = await _fingerprint(node)
+        if current == reported and not (current and node.system.monotonic() >= due):
+            continue
+        done = await asyncio.to_thread(node.system.run, _PROGRAM, _PROGRAM_SECONDS)
+        if done.code == 0:
+            reported, due, problem = current, node.system.monotonic() + _INTERVAL_SECONDS, ""
+            continue
+        if done.output != problem:
+            problem = done.output
+            print(f"cannot report the state of the cluster: {problem.strip()}", flush=True)
+        await asyncio.sleep(_RETRY_SECONDS)
+
+
+async def _fingerprint(node: Node) -> str:
+    """Return a text that changes with the state of the cluster, or "" if another one reports."""
+    if not node.is_member:
+        return ""
+    try:
+        status = await members.status(node.own_url, node.etcd.context)
+        leader = status.get("leader", "0")
+        if leader == status["header"]["member_id"]:
+            return f"{status.get('raftTerm')} {await node.etcd.fingerprint('/proa/')}"
+    except EtcdError:
+        return "no answer"
+    return "no leader" if leader == "0" else ""
