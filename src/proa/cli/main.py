@@ -53,6 +53,7 @@ COMMANDS = {
     "cluster": "create clusters, and let machines join them",
     "reboots": "show which machines reboot, and limit how many do",
     "machines": "list, approve, pin and label machines",
+    "user": "add people to the dashboard, and print their login links",
     "token": "create and revoke tokens for the API and for enrolling machines",
     "activity": "show who changed what on the update server",
     "backup": "save the server's database, repository and online keys",

@@ -5,11 +5,12 @@ from __future__ import annotations
 import argparse
 import logging
 import os
+import sys
 from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 
-from proa.cli import options, progress, target
+from proa.cli import login_options, options, progress, target
 from proa.factory.signing import repository
 from proa.factory.signing.accept import Publisher
 from proa.factory.signing.keys import KeysError
@@ -18,6 +19,7 @@ from proa.server import catalogue
 from proa.server import run as server
 from proa.server.fleet import webhook
 from proa.server.fleet.pace import Load
+from proa.server.fleet.users import LoginLink
 from proa.wire.errors import UserError
 
 EPILOG = """\
@@ -27,11 +29,16 @@ releases from URL/repository/.
 The server prints "listening on http://HOST:PORT" when it is up, and logs what changes to stderr.
 Stop it with Ctrl-C or SIGTERM; open requests are completed first.
 
+The dashboard is at URL/. Until it has an administrator, each start prints a link to create one.
+`proa user` adds more people.
+
 examples:
   proa serve
   proa serve --listen 0.0.0.0:8080 --public-url https://updates.example.org
   proa serve --repo /srv/proa --db /var/lib/proa/server.db --online-keys /etc/proa/online
   proa serve --db postgresql://proa@db.example.org/proa
+  proa serve --public-url https://updates.example.org --oidc-issuer https://login.example.org \\
+    --oidc-client-id proa --oidc-secret-file /etc/proa/oidc-secret --oidc-role sre=operate
 
 exit status:
    0  stopped by SIGINT or SIGTERM
@@ -82,6 +89,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="lengthen that interval to stay below this load (default: %(default)s)",
     )
+    login_options.add(parser)
 
 
 def run(args: argparse.Namespace) -> int:
@@ -115,9 +123,17 @@ def run(args: argparse.Namespace) -> int:
         publisher=Publisher(args.repo, args.online_keys) if args.online_keys else None,
         load=load,
         webhook=args.webhook,
+        dashboard_url=args.dashboard_url,
+        oidc=login_options.oidc(args),
+        welcome=_welcome,
     )
     server.serve(settings, lambda url: print(f"listening on {url}", flush=True))
     return 0
+
+
+def _welcome(link: LoginLink) -> None:
+    text = "The dashboard has no administrator yet. Open this link within 15 minutes to become one:"
+    print(f"{text}\n  {link.url}", file=sys.stderr, flush=True)
 
 
 def refresher(repo: Path, online_keys: Path) -> Callable[[datetime], datetime]:

@@ -75,6 +75,10 @@ def run(args: argparse.Namespace) -> int:
         f"updates      http://127.0.0.1:{record.server_port}/v1/update/"
         + ("" if server_runs else f" (not running; start it with: {paths.command()} up{name})")
     )
+    print(
+        f"dashboard    http://127.0.0.1:{record.server_port}/"
+        f" (for a login link: {paths.command()} up{name})"
+    )
     print(f"directory    {machine.directory}")
     if machine.is_running:
         silent = f"The machine does not answer over SSH. See: {paths.command()} console{name} --log"

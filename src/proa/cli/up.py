@@ -75,12 +75,13 @@ def run(args: argparse.Namespace) -> int:
             f"Machine {args.name!r} gets its updates only from `{proa} try`.\n"
             f"  for one that follows {up.CHANNEL}, run `{proa} down{name}` first"
         )
+    dashboard = up.dashboard_link(home, record)
     if args.json:
         names = ("name", "version", "firmware", "accelerator")
         ports = ("ssh_port", "application_port", "server_port")
         description = {name: getattr(record, name) for name in (*names, *ports)}
         description |= {"directory": str(machine.directory), "ran_already": was_running}
-        print(json.dumps(description))
+        print(json.dumps(description | {"dashboard_link": dashboard}))
         return 0
     if was_running:
         print(f"Machine {args.name!r} is already running.")
@@ -95,6 +96,9 @@ def run(args: argparse.Namespace) -> int:
   {proa} status{name}                 show the machine and its update server
   {proa} down{name}                   remove the machine
 
-  Port 8080 of the machine is http://127.0.0.1:{record.application_port}/ on this host."""
+  Port 8080 of the machine is http://127.0.0.1:{record.application_port}/ on this host.
+
+  Open the dashboard (the link works once; `{proa} up{name}` prints a new one):
+  {dashboard}"""
     )
     return 0

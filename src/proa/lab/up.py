@@ -399,6 +399,14 @@ def serve(home: Site, guest: Machine) -> process.Process:
     return server
 
 
+def dashboard_link(home: Site, record: Record) -> str:
+    """Return a link that opens the dashboard of a machine's update server, logged in."""
+    from proa.server.fleet import users  # SQLAlchemy would slow down `proa ssh`
+
+    with home.fleet() as fleet:
+        return f"http://127.0.0.1:{record.server_port}/{users.lab_link(fleet).path}"
+
+
 def _last_console_line(guest: Machine) -> str:
     """Return the last line on the machine's serial console, without control sequences."""
     output = guest.serial_since(max(0, guest.serial_size() - 2000))

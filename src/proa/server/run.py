@@ -19,8 +19,11 @@ import uvicorn
 
 from proa.server import tasks
 from proa.server.catalogue import Reader
+from proa.server.fleet import users
 from proa.server.fleet.context import Publisher
 from proa.server.fleet.pace import Load
+from proa.server.fleet.users import LoginLink
+from proa.server.oidc.config import Config
 from proa.server.store import settings as stored
 from proa.server.store.database import Location, Store
 from proa.server.web import app
@@ -48,6 +51,10 @@ class Settings:
     refresh: tasks.Refresh | None = None
     publisher: Publisher | None = None
     load: Load = field(default_factory=Load)
+    dashboard_url: str | None = None
+    oidc: Config | None = None
+    welcome: Callable[[LoginLink], None] | None = None
+    """Gets the link that creates the first administrator, if there is none."""
     webhook: str = field(default="", repr=False)
     clock: Callable[[], datetime] = lambda: datetime.now(UTC)
 
@@ -89,6 +96,8 @@ def create(
         if site.public_url or settings.host not in _ANY:
             with store.write() as db:
                 stored.save(db, stored.URL, site.public_url or url)
+        _prepare_logins(site, settings, listener)
+        link = users.first_link(site.fleet("the server")) if settings.welcome else None
         limit = _connection_limit()
         config = uvicorn.Config(
             app.create(site),
@@ -104,7 +113,25 @@ def create(
             backlog=max(128, limit // 4),
             ws="none",
         )
-        yield _Server(config, _tasks(site, settings), lambda: ready(url)), listener
+
+        def announce() -> None:
+            ready(url)
+            if link and settings.welcome:
+                settings.welcome(link)
+
+        yield _Server(config, _tasks(site, settings), announce), listener
+
+
+def _prepare_logins(site: Site, settings: Settings, listener: socket.socket) -> None:
+    """Store the dashboard's URL for login links, and set up OpenID Connect."""
+    host = socket.gethostname() if settings.host in _ANY else settings.host
+    url = (settings.dashboard_url or site.public_url or _url(host, listener)).rstrip("/")
+    with site.store.write() as db:
+        stored.save(db, stored.DASHBOARD_URL, url)
+    if settings.oidc:
+        from proa.server.oidc.provider import Provider  # Authlib takes long to import
+
+        site.provider = Provider(settings.oidc, url)
 
 
 def _tasks(site: Site, settings: Settings) -> list[_Job]:

@@ -18,6 +18,7 @@ from proa.wire.errors import UserError
 IN_USE_EXIT = 6
 # A server fills these when it starts for the first time.
 _DEFAULTS = {"schema_version", "setting", "channel", "machine_group", "sqlite_sequence"}
+_DEFAULTS |= {"login_link", "login_limit"}
 _BATCH = 2000
 _OTHER_CLIENTS = """
     SELECT count(*) FROM pg_stat_activity

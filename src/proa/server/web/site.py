@@ -7,11 +7,15 @@ from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from datetime import datetime
+from typing import TYPE_CHECKING
 
 from proa.server.catalogue import Catalogue, Reader
 from proa.server.fleet.context import Fleet, Publisher
 from proa.server.store.database import Store
 from proa.wire.errors import UserError
+
+if TYPE_CHECKING:
+    from proa.server.oidc.provider import Provider
 
 _log = logging.getLogger("proa.server")
 
@@ -30,6 +34,8 @@ class Site:
     checks: Counter[str] = field(default_factory=Counter)
     """The requests of machines by result, for ``metrics``."""
     publisher: Publisher | None = None
+    provider: Provider | None = None
+    """Where people can log in with OpenID Connect."""
     _logged: dict[str, datetime] = field(default_factory=dict)
 
     def fleet(self, actor: str) -> Fleet:

@@ -14,7 +14,7 @@ from proa.server.fleet.guessing import TooFast
 from proa.server.fleet.logins import Visitor
 from proa.server.fleet.tokens import Denied
 from proa.server.store.database import Unavailable
-from proa.server.web.dashboard import browser, render
+from proa.server.web.dashboard import browser, company, render
 from proa.server.web.dashboard.browser import Form, form_route, is_cross_site
 from proa.server.web.site import Site
 from proa.wire.errors import UserError
@@ -40,6 +40,7 @@ def routes(site: Site) -> list[Route]:
         form_route("/welcome", pages.welcome),
         Route("/account", pages.account_page),
         form_route("/account", pages.account),
+        *company.routes(site),
     ]
 
 
@@ -121,7 +122,8 @@ class _Pages:
 
     def _login_form(self, request: Request, form: Form, error: UserError | None = None) -> Response:
         wanted = browser.safe_page(form.get("next", ""))
-        return _page(request, "login.html", error, next=wanted, name=form.get("name", ""))
+        context = {"next": wanted, "name": form.get("name", ""), "provider": self.site.provider}
+        return _page(request, "login.html", error, **context)
 
 
 def _new_password(form: Form) -> str:

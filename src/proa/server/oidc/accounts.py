@@ -1,0 +1,68 @@
+"""Decide which account a user of the provider gets."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import replace
+
+from sqlalchemy import Connection
+
+from proa.server.fleet import guessing, logins, users
+from proa.server.fleet.context import Fleet
+from proa.server.fleet.tokens import Denied, hash_secret
+from proa.server.model import stamp
+from proa.server.oidc.config import Person
+from proa.server.store import users as stored
+from proa.server.store.users import Account, Login
+
+
+def log_in(fleet: Fleet, person: Person, browser: str) -> logins.Granted:
+    """Start a session, or raise :class:`Denied` if the person has no role."""
+    with fleet.store.write() as db:
+        if account := _added(db, person) or _by_claim(fleet, db, person):
+            return logins.start(fleet, db, account, browser, "OpenID Connect")
+        name = person.email if users.NAME.fullmatch(person.email) else _unique_name(person)
+        if guessing.is_first_this_hour(fleet, db, person.subject):
+            fleet.log(db, "login", name, "rejected: no role (logged at most once an hour)")
+    hint = "Ask an administrator to add you."
+    if not person.email:
+        hint += " Your provider has not sent a verified e-mail address, so you need a group."
+    raise Denied(403, f"the user {name} has no role on this server", hint)
+
+
+def _added(db: Connection, person: Person) -> Account | None:
+    """Return the account that an administrator has added for a person.
+
+    The first login binds it to the subject, because an address can pass to somebody else.
+    """
+    account = stored.with_subject(db, person.subject)
+    if account is None and users.NAME.fullmatch(person.email):
+        account = stored.get(db, person.email)
+    if account and account.login is Login.OIDC and account.subject in ("", person.subject):
+        return replace(account, subject=person.subject)
+    return None
+
+
+def _by_claim(fleet: Fleet, db: Connection, person: Person) -> Account | None:
+    """Return an account with the role that the provider gives. Remove one that has lost it."""
+    account = stored.with_subject(db, person.subject)
+    if person.role is None:
+        if account:
+            stored.remove(db, account.name)
+            fleet.log(db, "user", account.name, "removed: no longer has a role")
+        return None
+    if account is None:
+        is_free = users.NAME.fullmatch(person.email) and not stored.get(db, person.email)
+        name = person.email if is_free else _unique_name(person)
+        fleet.log(db, "user", name, f"added with the role {person.role}")
+        now = stamp(fleet.now)
+        return Account(name, person.role, Login.OIDC_CLAIM, now, subject=person.subject)
+    if account.role is not person.role:
+        fleet.log(db, "user", account.name, f"role changed from {account.role} to {person.role}")
+    return replace(account, role=person.role)
+
+
+def _unique_name(person: Person) -> str:
+    """People can choose their nickname, so it must not look like the name of another user."""
+    nickname = re.sub(r"[^a-z0-9._@-]", "", person.nickname.lower())[:64].lstrip(".-") or "user"
+    return f"{nickname}~{hash_secret(person.subject)[:12]}"

@@ -1,0 +1,79 @@
+"""The settings of OpenID Connect, and what a provider's claims mean. These functions are pure."""
+
+from __future__ import annotations
+
+import ipaddress
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any
+from urllib.parse import urlsplit
+
+from proa.server.store.users import Role
+
+Claims = Mapping[str, Any]
+
+
+@dataclass(frozen=True)
+class Config:
+    """``roles`` maps values of the ``claim`` to roles. A public client has no ``secret``."""
+
+    issuer: str
+    client_id: str
+    secret: str = field(default="", repr=False)
+    claim: str = "groups"
+    roles: Mapping[str, Role] = field(default_factory=dict)
+    scopes: Sequence[str] = ()
+
+    @property
+    def host(self) -> str:
+        return urlsplit(self.issuer).hostname or ""
+
+
+@dataclass(frozen=True)
+class Person:
+    """A user of the provider. Only ``subject`` is unique. ``email`` is verified, or empty."""
+
+    subject: str
+    email: str
+    nickname: str
+    role: Role | None
+
+
+def person(config: Config, sources: Sequence[Claims]) -> Person:
+    """Return who the claims describe. The first source is the ID token."""
+    subject = sources[0]["sub"]
+    email = next(filter(None, map(verified_email, sources)), "")
+    names = (one.get(key) for key in ("preferred_username", "email") for one in sources)
+    nickname = next((one for one in names if one and isinstance(one, str)), subject)
+    held = {config.roles.get(value) for one in sources for value in values(one, config.claim)}
+    role = next((role for role in reversed(Role) if role in held), None)
+    return Person(f"{config.issuer} {subject!a}", email, nickname, role)
+
+
+def verified_email(claims: Claims) -> str:
+    """Return the address in lower case if the provider has verified it, else ""."""
+    email, verified = claims.get("email"), claims.get("email_verified")
+    # Some letters outside ASCII become ASCII in lower case.
+    is_plain = isinstance(email, str) and email.isascii() and "@" in email
+    return str(email).lower() if is_plain and (verified is True or verified == "true") else ""
+
+
+def values(claims: Claims, name: str) -> list[str]:
+    """Return the strings in a claim. A name like ``realm_access.roles`` selects a nested one."""
+    found: Any = claims
+    for key in [name] if name in claims else name.split("."):
+        found = found.get(key) if isinstance(found, Mapping) else None
+    return [one for one in (found if isinstance(found, list) else [found]) if isinstance(one, str)]
+
+
+def is_protected(url: str) -> bool:
+    """Return whether a URL uses HTTPS, or stays on this host."""
+    try:
+        parts = urlsplit(url)
+        if parts.scheme == "https":
+            return bool(parts.hostname)
+        host = parts.hostname or ""
+        is_local = host == "localhost" or ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return False
+    return parts.scheme == "http" and is_local
