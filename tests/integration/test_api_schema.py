@@ -40,9 +40,11 @@ versions.values = ["1.0.0", "1.1.0", "1.2.0", "1.3.0"]
 
 # These reject some values for reasons that JSON Schema cannot express: a position that no page has
 # returned, a label that cannot be printed, uses of a token that is not for enrolment, a chunk
-# outside its file, or a user whose name is not an e-mail address for OpenID Connect.
+# outside its file, a draft that was not uploaded, or a user of OpenID Connect without an address.
 [[operations]]
-include-operation-id = ["list_machines", "label_machine", "create_token", "upload", "add_user"]
+include-operation-id = [
+    "list_machines", "label_machine", "create_token", "upload", "submit_draft", "add_user",
+]
 checks.positive_data_acceptance.expected-statuses = ["2xx", "404", "409", "422"]
 """
 
