@@ -6,7 +6,7 @@ import hashlib
 from pathlib import Path
 
 from proa.wire import manifest, version
-from proa.wire.manifest import File, Manifest
+from proa.wire.manifest import File, Manifest, Package
 from proa.wire.payload import format as form
 
 
@@ -18,6 +18,7 @@ def make_release(
     content: bytes = b"",
     size: int = 4096,
     channels: tuple[str, ...] = (),
+    packages: dict[str, str] | None = None,
 ) -> Path:
     """Write a release of version ``name``. Its files depend on ``content``."""
     directory.mkdir(parents=True, exist_ok=True)
@@ -34,6 +35,7 @@ def make_release(
         kernel="6.12.0-1-amd64",
         files=files,
         channels=channels,
+        packages=tuple(Package(n, v, architecture, n, v) for n, v in (packages or {}).items()),
     )
     (directory / manifest.MANIFEST).write_bytes(manifest.dump(contents))
     return directory

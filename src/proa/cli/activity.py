@@ -42,7 +42,10 @@ def run(args: argparse.Namespace) -> int:
     if args.json:
         options.show_json(entries)
         return 0
-    cells = ((str(one.id), one.at, one.actor or "-", one.subject, one.text) for one in entries)
+    cells = (
+        (str(one.id), one.at, one.actor or "-", one.name or one.subject, one.text)
+        for one in entries
+    )
     rows = [tuple(map(printable, row)) for row in cells]
     table = options.table(("ID", "TIME", "BY", "SUBJECT", "WHAT"), rows)
     print(table if rows else "Nothing has happened yet.")

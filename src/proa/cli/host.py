@@ -27,7 +27,7 @@ _BUILD = {
 _SSH = {"openssh-client": "ssh"}
 # Programs that the tests compare our own code with.
 _TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk", "gpg": "gpg"}
-_TEST |= {"postgresql": "/usr/lib/postgresql"}
+_TEST |= {"postgresql": "/usr/lib/postgresql", "chromium": "chromium", "npm": "npm"}
 NEEDS = {
     "build": _BUILD,
     "image": _BUILD,

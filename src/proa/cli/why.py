@@ -36,7 +36,7 @@ def run(args: argparse.Namespace) -> int:
     machine = found.machine
     headline = f"{machine.alias or machine.id} runs {machine.version}"
     facts = [
-        ("Runs", f"{headline}. It was last seen {options.relative(machine.last_seen)}."),
+        ("Now", f"{headline}. It was last seen {options.relative(machine.last_seen)}."),
         *(("" if number else "Why", line) for number, line in enumerate(found.why)),
         ("Next", found.next),
         *([("When", options.estimate(found.next_at))] if found.next_at else []),

@@ -226,6 +226,8 @@ class Rollout:
     forced: tuple[int, ...] = ()
     approved: int = 0
     was_done: bool = False
+    has_failed: bool = False
+    """Whether its rules have stopped it, and not a person."""
     final: tuple[dict[str, int], ...] = ()
 
     @property

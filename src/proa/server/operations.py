@@ -20,6 +20,7 @@ from proa.server.fleet import (
     reboots,
     releases,
     rollouts,
+    status,
     tokens,
     users,
     why,
@@ -45,6 +46,8 @@ class Route(NamedTuple):
 _VIEW, _OPERATE, _ADMIN = Scope.VIEW, Scope.OPERATE, Scope.ADMIN
 
 ROUTES: dict[Callable[..., Any], Route] = {
+    status.fleet_status: Route("GET", "/status", _VIEW),
+    status.version_history: Route("GET", "/history", _VIEW),
     rollouts.list_rollouts: Route("GET", "/rollouts", _VIEW),
     rollouts.start_rollout: Route("POST", "/rollouts/{channel}/start", _OPERATE),
     rollouts.stop_rollout: Route("POST", "/rollouts/{channel}/stop", _OPERATE),

@@ -20,6 +20,12 @@ def started_this_check() -> bool:
     return os.environ.get("TRIGGER_UNIT", "").startswith((_EVERY, _ONCE))
 
 
+def retry_seconds() -> int:
+    """Return when to repeat a check without an answer. The jitter adds up, so this grows."""
+    last = os.environ.get("TRIGGER_UNIT", "").partition("@")[2].removesuffix(".timer")
+    return max(int(last) if last.isdecimal() else 0, RETRY_SECONDS)
+
+
 def delays(interval: int) -> range:
     """Return the seconds that may pass until the next check: up to 10 % more than ``interval``."""
     seconds = min(max(interval, SHORTEST), LONGEST)

@@ -92,7 +92,7 @@ _REPORTED = {
     Code.DOWNLOAD_FAILED: ErrorCode.DOWNLOAD_TRANSFER,
 }
 
-_NO_ANSWER = (Code.SERVER_UNREACHABLE, Code.BAD_ANSWER, Code.CLOCK_NOT_SET, Code.UNEXPECTED)
+
 _HEALTH_SECONDS = 600
 """For so long, paced checks use the result of the last health check."""
 
@@ -419,8 +419,7 @@ class _Updater:
             interval = check.poll_interval if check else None
             pace.follow(self._system, interval, once=not self._options.scheduled)
         elif self._options.paced:
-            again = self._last_check is not None and self._last_check.code in _NO_ANSWER
-            pace.follow(self._system, None if again else pace.RETRY_SECONDS, once=True)
+            pace.follow(self._system, pace.retry_seconds(), once=True)
 
     def record_failure(self, error: MachineError) -> None:
         """Record why this run failed, and tell the server if it should know."""

@@ -116,7 +116,7 @@ class _Batch:
             status = "error-unknownApplication"
             return AppResponse(app.app_id, status, app.ping, update, len(app.events))
         before = self._changed.get(app.machine_id) or self._stored.get(app.machine_id)
-        genuine = before is None or enrolment.is_genuine(before, check.signed)
+        genuine = before is None or enrolment.is_genuine(before, check.signed, app.version)
         machine = self._reported(before, app, check.ip)
         channel = self._channels.get(machine.group_name)
         rollout = self._rollouts.get(channel.name) if channel else None

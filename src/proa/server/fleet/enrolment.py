@@ -9,6 +9,7 @@ from datetime import datetime
 from sqlalchemy import Connection
 
 from proa.server.cluster import authority
+from proa.server.fleet import waves
 from proa.server.fleet.tokens import Scope, is_valid
 from proa.server.model import Machine, Trust
 from proa.server.store import activity, clusters, tokens
@@ -24,18 +25,26 @@ class Replayed(Exception):
         self.last = last
 
 
-def is_genuine(machine: Machine, signed: Signed | None) -> bool:
-    """Return whether a request may change a machine, or raise :class:`Replayed`."""
+def is_genuine(machine: Machine, signed: Signed | None, version: str) -> bool:
+    """Return whether a request from ``version`` counts, or raise :class:`Replayed`."""
     has_key = signed is not None and signed.key == machine.public_key
     if signed and has_key and signed.number <= machine.number:
         raise Replayed(machine.number)
-    return has_key or machine.trust is not Trust.SIGNED
+    if has_key or machine.trust is not Trust.SIGNED:
+        return True
+    # It has signed that it goes back to this release, which may be unable to sign.
+    own = waves.running_version(version)
+    goes_back = own is not None and not waves.is_older(machine.version, version)
+    return signed is None and version == machine.next_version != machine.version and goes_back
 
 
 def enrol(db: Connection, machine: Machine, signed: Signed | None, now: datetime) -> Machine:
     """Return a machine with the key of a genuine request. Trust it if the request has a proof."""
     if signed and machine.trust is Trust.SIGNED:
         return machine._replace(number=signed.number)
+    if machine.trust is Trust.SIGNED:
+        _log(db, machine, "has gone back to a release that does not sign its reports", now)
+        machine = machine._replace(trust=Trust.UNSIGNED)
     # After a rollback, it might run a release that cannot sign.
     if signed is None or machine.waits_for == omaha.ON_TRIAL:
         return machine._replace(public_key="", number=0) if machine.public_key else machine
@@ -43,8 +52,12 @@ def enrol(db: Connection, machine: Machine, signed: Signed | None, now: datetime
     how = _by_cluster(db, machine, signed) or _by_token(db, machine, signed, now)
     if not how:
         return machine
-    activity.add(db, "machine", machine.machine_id, f"enrolled {how}", "server", now)
+    _log(db, machine, f"enrolled {how}", now)
     return machine._replace(trust=Trust.SIGNED)
+
+
+def _log(db: Connection, machine: Machine, text: str, now: datetime) -> None:
+    activity.add_reports(db, [(machine.machine_id, text)], now)
 
 
 def _by_cluster(db: Connection, machine: Machine, signed: Signed) -> str:

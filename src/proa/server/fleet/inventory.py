@@ -79,6 +79,7 @@ def list_machines(
     fleet: Fleet,
     *,
     query: str = "",
+    channel: str = "",
     group: str = "",
     version: str = "",
     status: Status | None = None,
@@ -108,6 +109,9 @@ def list_machines(
             return all(one in (None, other) for one, other in zip(wanted, actual, strict=True))
 
         found = machines.cells(db, [group] if group else None)
+        if channel:
+            groups = channels.followers(db, channel)
+            found = {cell: number for cell, number in found.items() if cell.group_name in groups}
         cells = {cell: number for cell, number in found.items() if matches(cell)}
         if query or labels:
             page = search.matching(db, cells, query, labels, start, limit + 1)

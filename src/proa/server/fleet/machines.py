@@ -122,5 +122,5 @@ def _save(
 ) -> list[ListedMachine]:
     stored.save(db, zip(before, after, strict=True))
     for one in after:
-        fleet.log(db, "machine", one.machine_id, f"{one.name} is {text}")
+        fleet.log(db, "machine", one.machine_id, text)
     return inventory.describe(db, after)

@@ -8,7 +8,7 @@ from datetime import timedelta
 
 from sqlalchemy import Connection
 
-from proa.server.fleet import membership, pace, policy, waves
+from proa.server.fleet import effects, membership, pace, policy, waves
 from proa.server.fleet.context import Fleet
 from proa.server.fleet.waves import Tally, among
 from proa.server.fleet.words import count, duration
@@ -19,7 +19,7 @@ from proa.server.store import channels, search, settings
 _INSTALL_SECONDS = 300
 _MAX_PROBLEMS = 10
 _ONGOING = {
-    Stage.WAITING: "not offered it yet",
+    Stage.WAITING: "about to check",
     Stage.OFFERED: "downloading",
     Stage.STAGED: "staged",
     Stage.ON_TRIAL: "on trial",
@@ -55,6 +55,7 @@ class Problem:
     reason: str
     machines: int
     example: str
+    example_id: str
 
 
 @dataclass(frozen=True)
@@ -62,6 +63,7 @@ class Overview:
     """A rollout. `previous` is the last good release, and `wave` the open wave.
 
     `summary` says how it is going, and `waits_for` what must happen next. `ends_at` is an estimate.
+    `effects` says what each possible action would do: `stop`, `continue`, `force` or `back`.
     `running` machines run the version. `unsigned` ones count although they do not sign their
     reports, and `unapproved` ones do not count.
     """
@@ -78,6 +80,7 @@ class Overview:
     waves: list[Wave]
     problems: list[Problem]
     notes: list[str]
+    effects: dict[str, str]
     running: int
     unsigned: int
     unapproved: int
@@ -100,6 +103,7 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
         n for cell, n in cells.items() if cell.version == rollout.version and not cell.pin
     )
     left = seconds_until(rollout, rollout.last_wave + 1, settings.pulse(db), slow=bool(unsigned))
+    may_return = policy.may_go_back(rollout, fleet.catalogue(), fleet.now)
     return Overview(
         id=rollout.id,
         channel=rollout.channel,
@@ -108,11 +112,12 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
         state=rollout.state,
         current=rollout.current,
         summary=summary(rollout),
-        waits_for=_waits_for(db, fleet, rollout, counts, running),
+        waits_for=_waits_for(db, rollout, counts, running, may_return),
         wave=rollout.wave,
         waves=[_wave(rollout, number, one) for number, one in enumerate(counts, start=1)],
         problems=_problems(db, counted, rollout),
         notes=list(_notes(rollout, counted, unsigned, unapproved)),
+        effects=effects.of(rollout, counts, running, may_return) if rollout.current else {},
         running=running,
         unsigned=unsigned,
         unapproved=unapproved,
@@ -174,7 +179,7 @@ _PASSED = (State.DONE, State.NEEDS_APPROVAL)
 
 
 def _waits_for(
-    db: Connection, fleet: Fleet, rollout: Rollout, counts: Sequence[Tally], running: int
+    db: Connection, rollout: Rollout, counts: Sequence[Tally], running: int, may_return: bool
 ) -> str:
     go_on, back = (f"`proa rollout {verb} {rollout.channel}`" for verb in ("continue", "back"))
     match rollout.state:
@@ -195,7 +200,7 @@ def _waits_for(
             return f"No more machines get it. Start a fixed release, or run {back} or {go_on}."
         case State.TAKEN_BACK if not running:
             return f"No machine runs {rollout.version} any more."
-        case State.TAKEN_BACK if policy.may_go_back(rollout, fleet.catalogue(), fleet.now):
+        case State.TAKEN_BACK if may_return:
             return f"{count(running)} still to return to {rollout.previous}."
         case State.TAKEN_BACK:
             sign = f"`proa repo allow-back {rollout.version} --to {rollout.previous}`"
@@ -232,10 +237,10 @@ def _problems(db: Connection, counted: Mapping[Cell, int], rollout: Rollout) -> 
     problems = []
     for stage in (Stage.BAD, *waves.DOUBTS, Stage.EXCUSED, Stage.STAGED):
         field = "waits_for" if stage is Stage.STAGED else "problem"
-        for reason, number, name in search.commonest(db, by_stage.get(stage, ()), field):
+        for reason, number, example in search.commonest(db, by_stage.get(stage, ()), field):
             if reason or stage is not Stage.STAGED:
                 reason = reason or "no report since it installed the version"
-                problems.append(Problem(stage, reason, number, name))
+                problems.append(Problem(stage, reason, number, *example))
     return problems[:_MAX_PROBLEMS]
 
 

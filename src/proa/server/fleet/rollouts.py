@@ -86,7 +86,7 @@ def continue_rollout(fleet: Fleet, channel: str, *, force: bool = False) -> Over
         rollout = _current(db, channel)
         _check_can_continue(fleet, rollout, force)
         after, seconds = (
-            replace(rollout, state=State.RUNNING, reason=""),
+            replace(rollout, state=State.RUNNING, reason="", has_failed=False),
             settings.pulse(db).seconds,
         )
         if rollout.state is State.NEEDS_APPROVAL:

@@ -20,7 +20,7 @@ from proa.server.fleet import membership, pace, waves
 from proa.server.fleet.pace import Load
 from proa.server.fleet.words import count
 from proa.server.model import Cell, Channel, Pulse, Rollout, State, stamp
-from proa.server.store import activity, channels, machines, settings
+from proa.server.store import activity, channels, history, machines, settings
 from proa.server.store.database import Store
 
 ACTOR = "server"
@@ -48,6 +48,7 @@ class Supervisor:
             self._seconds = max(self._seconds + min(self._last - before, _LONGEST_STEP), stored)
             machines.mark_missing(db, overdue, stored)
             settings.save_pulse(db, Pulse(int(self._seconds), *_intervals(db, self._load)))
+            history.record(db, now)
             for rollout in channels.current_rollouts(db).values():
                 _supervise(db, rollout, catalogue, now)
             return any(one.state in waves.LIVE for one in channels.current_rollouts(db).values())

@@ -145,15 +145,15 @@ def is_exhausted(rollout: Rollout, waves: Sequence[Tally]) -> bool:
 
 def step(rollout: Rollout, waves: Sequence[Tally], now: int) -> Rollout:
     """Return a rollout after it has stopped, paused, continued or advanced by at most one wave."""
+    counts = total(waves)
+    tried, bad = among(counts, TRIED), counts[Stage.BAD]
+    failure = f"{rollout.version} failed on {bad:,} of {count(tried)} that tried it"
+    if rollout.state is State.STOPPED and rollout.has_failed and bad:
+        return replace(rollout, reason=failure)  # machines that had started it report later
     if rollout.state not in (*LIVE, State.DONE):
         return rollout
-    counts = total(waves)
-    tried = among(counts, TRIED)
-    if counts[Stage.BAD] * 100 > rollout.rules.stop_percent * tried:
-        reason = (
-            f"{rollout.version} failed on {counts[Stage.BAD]:,} of {count(tried)} that tried it"
-        )
-        return replace(rollout, state=State.STOPPED, reason=reason)
+    if bad * 100 > rollout.rules.stop_percent * tried:
+        return replace(rollout, state=State.STOPPED, reason=failure, has_failed=True)
     if rollout.state is State.DONE:
         return rollout
     if reason := _doubt(rollout, waves):
@@ -166,7 +166,7 @@ def step(rollout: Rollout, waves: Sequence[Tally], now: int) -> Rollout:
         return replace(rollout, reached=None)
     # A failure takes longer than a success, so the last machines are the likeliest to fail.
     reached = now if rollout.reached is None else rollout.reached
-    could_fail = counts[Stage.BAD] + among(waves[rollout.wave - 1], UNDECIDED)
+    could_fail = bad + among(waves[rollout.wave - 1], UNDECIDED)
     is_early = now < reached + rollout.rules.silent_seconds
     if is_early and could_fail * 100 > rollout.rules.stop_percent * tried:
         return replace(rollout, reached=reached)

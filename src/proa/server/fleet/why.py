@@ -15,7 +15,7 @@ from proa.server.fleet import blocks, inventory, overview, pace, policy, waves
 from proa.server.fleet.context import Fleet, find_machine
 from proa.server.fleet.inventory import ListedMachine
 from proa.server.fleet.policy import Decision
-from proa.server.fleet.words import duration
+from proa.server.fleet.words import duration, time
 from proa.server.model import Channel, Machine, Pulse, Rollout, Stage, State, Status, Trust, stamp
 from proa.server.store import channels, settings
 from proa.wire import omaha
@@ -105,13 +105,14 @@ def _why(case: _Case) -> Iterator[str]:
         yield overview.summary(rollout) + wave
     if last and last.verdict is not Verdict.GOOD:
         doubt = "" if last.verdict is Verdict.BAD else ", and the result was inconclusive"
-        yield f"It rolled back from {last.version} at {last.at}{doubt}: {last.sentence}."
+        yield f"It rolled back from {last.version} at {time(last.at)}{doubt}: {last.sentence}."
     elif last and last.version == machine.version:
-        yield f"It committed {last.version} at {last.at}: {last.sentence or 'nothing got worse'}."
+        sentence = last.sentence or "nothing is worse than before"
+        yield f"It committed {last.version} at {time(last.at)}: {sentence}."
     elif machine.version == machine.aleph_version:
         yield f"It was installed with {machine.version}."
     if machine.status is Status.FAILED and (failure := case.listed.last_failure):
-        yield f"It could not install {failure.version} at {failure.at}: {failure.reason}."
+        yield f"It could not install {failure.version} at {time(failure.at)}: {failure.reason}."
     if case.listed.stage is Stage.UNHEALTHY:
         yield f"Since the commit, it has become unhealthy: {machine.problem}."
     if case.listed.stage is Stage.DELAYED:
@@ -137,6 +138,12 @@ def _next(case: _Case, progress: overview.Overview | None) -> tuple[str, float |
 
 def _after_offer(case: _Case, version: str) -> tuple[str, float | None]:
     machine = case.machine
+    if (
+        machine.waits_for
+        and not machine.next_version
+        and not waves.is_older(machine.version, version)
+    ):
+        return f"It does not go back to {version}: {machine.waits_for}.", None
     if case.blocked or (machine.status is Status.OFFERED and machine.waits_for):
         return f"Its group waits: {case.blocked or machine.waits_for}.", None
     if machine.next_version == version:
@@ -182,7 +189,7 @@ def _notes(case: _Case) -> Iterator[str]:
     machine = case.machine
     approve = f"`proa machines approve {machine.name}`"
     if machine.missing:
-        yield f"It should have reported by now. Its last report was at {machine.last_seen}."
+        yield f"It should have reported by now. Its last report was at {time(machine.last_seen)}."
     if machine.trust is Trust.PENDING:
         yield f"It is not approved, so rollouts ignore its reports. To approve it, run {approve}."
     elif machine.trust is Trust.UNSIGNED and machine.public_key:
@@ -191,6 +198,6 @@ def _notes(case: _Case) -> Iterator[str]:
         yield "It does not sign its reports, so anybody who knows its ID can report for it."
     if machine.rejected_at and machine.rejected_at >= machine.last_seen:
         yield (
-            f"A report without its signature was ignored at {machine.rejected_at}. If it has lost "
-            f"its key or runs an old release, run `proa machines revoke {machine.name}`."
+            f"A report without its signature was ignored at {time(machine.rejected_at)}. If it has "
+            f"lost its key, run `proa machines revoke {machine.name}`."
         )

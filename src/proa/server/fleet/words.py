@@ -21,3 +21,8 @@ def size(number: int) -> str:
     if number < 1000:
         return f"{number} B"
     return f"{number / 1e3:.0f} kB" if number < 999_500 else f"{number / 1e6:.1f} MB"
+
+
+def time(stamp: str) -> str:
+    """Return a stored time like ``2026-01-02 03:04 UTC``."""
+    return f"{stamp[:10]} {stamp[11:16]} UTC"

@@ -10,7 +10,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from proa.server.model import stamp
-from proa.server.store.tables import activity
+from proa.server.store.tables import activity, machine
 
 REPORT = "report"
 """The kind of the entries that machines cause. They are not part of the audit log."""
@@ -23,7 +23,10 @@ _c = activity.c
 
 @dataclass(frozen=True)
 class Entry:
-    """Something that ``actor`` did to the ``subject`` of some ``kind``, such as a channel."""
+    """Something that ``actor`` did to the ``subject`` of some ``kind``, such as a channel.
+
+    ``name`` is the alias of the subject, if that is a machine.
+    """
 
     id: int
     at: str
@@ -31,6 +34,7 @@ class Entry:
     subject: str
     text: str
     actor: str
+    name: str | None = None
 
 
 def add(db: Connection, kind: str, subject: str, text: str, actor: str, now: datetime) -> None:
@@ -51,7 +55,9 @@ def add_reports(db: Connection, reports: Sequence[tuple[str, str]], now: datetim
 
 def latest(db: Connection, limit: int, before: int | None, *, reports: bool) -> list[Entry]:
     """Return entries, the newest first."""
-    query = activity.select().order_by(_c.id.desc()).limit(limit)
+    is_machine = _c.kind.in_(("machine", REPORT)) & (machine.c.machine_id == _c.subject)
+    alias = sa.select(machine.c.alias).where(is_machine).scalar_subquery()
+    query = sa.select(activity, alias).order_by(_c.id.desc()).limit(limit)
     if before is not None:
         query = query.where(_c.id < before)
     return [Entry(*row) for row in db.execute(query if reports else query.where(_c.kind != REPORT))]

@@ -47,7 +47,15 @@ def _add_rollouts(op: Operations, db: sa.Connection) -> None:
         op.drop_index(index, if_exists=True)
     op.rename_table("machine", "old_machine")
     op.rename_table("event", "old_event")
-    new = (tables.machine, tables.cell, tables.label, tables.event, tables.rollout, tables.token)
+    new = (
+        tables.machine,
+        tables.cell,
+        tables.history,
+        tables.label,
+        tables.event,
+        tables.rollout,
+        tables.token,
+    )
     tables.metadata.create_all(db, new)
     tables.metadata.create_all(db, (tables.cluster_state, tables.cluster_reporter))
     logins = (tables.account, tables.session, tables.login_link, tables.login_limit)

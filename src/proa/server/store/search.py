@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import itertools
+from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
 
@@ -115,12 +116,14 @@ def lowest_ranks(db: Connection, cells: Iterable[Cell], version: str, limit: int
     return [one for _, _, one in itertools.islice(heapq.merge(*ranked), limit)]
 
 
-def commonest(db: Connection, cells: Iterable[Cell], field: str) -> list[tuple[str, int, str]]:
-    """Return the values of a field in some cells, each with its count and one machine's name."""
-    column, counts, names = machine.c[field], dict[str, int](), dict[str, str]()
+def commonest(
+    db: Connection, cells: Iterable[Cell], field: str
+) -> list[tuple[str, int, tuple[str, str]]]:
+    """Return a field's values in some cells, each with its count and a machine's name and ID."""
+    counts, examples = Counter[str](), dict[str, tuple[str, str]]()
     for cell in cells:
-        some = sa.select(column, *_NAME).where(in_cell(cell)).limit(MAX_MATCHES)
+        some = sa.select(machine.c[field], *_NAME).where(in_cell(cell)).limit(MAX_MATCHES)
         for value, alias, machine_id in db.execute(some):
-            counts[value] = counts.get(value, 0) + 1
-            names.setdefault(value, alias or machine_id)
-    return sorted(((one, n, names[one]) for one, n in counts.items()), key=lambda row: -row[1])
+            counts[value] += 1
+            examples.setdefault(value, (alias or machine_id, machine_id))
+    return [(value, number, examples[value]) for value, number in counts.most_common()]

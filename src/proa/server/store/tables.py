@@ -83,6 +83,8 @@ machine = Table(
 cell = Table(
     "cell", metadata, *(_field(name, key=True) for name in Cell._fields), _number("machines")
 )
+# How many machines have run each version at a time, as JSON.
+history = Table("history", metadata, _text("at", key=True), _text("versions"))
 label = Table(
     "label",
     metadata,

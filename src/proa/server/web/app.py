@@ -13,6 +13,7 @@ from proa.server import operations
 from proa.server.fleet import supervisor
 from proa.server.store.database import Unavailable
 from proa.server.web import api, files, machines, metrics
+from proa.server.web.dashboard import app as dashboard
 from proa.server.web.site import Site
 from proa.wire.errors import UserError
 
@@ -46,6 +47,7 @@ def create(site: Site) -> Starlette:
             Route("/healthz", health),
             *metrics.routes(site),
             rest,
+            *dashboard.routes(site),
         ],
         exception_handlers={Unavailable: unavailable},
     )

@@ -100,13 +100,13 @@ def test_the_owners_schedule_wins(
     assert bool(timers.active) == is_paced
 
 
-def test_one_failed_check_is_retried_soon(world: World, timers: Timers) -> None:
+def test_failed_checks_are_retried_soon(world: World, timers: Timers) -> None:
     check(world)
     world.wire.missing = "/v1/update/"
     assert check(world) == Code.BAD_ANSWER
     assert timers.seconds in pace.delays(pace.RETRY_SECONDS)
     assert check(world) == Code.BAD_ANSWER
-    assert not timers.active
+    assert pace.RETRY_SECONDS <= timers.seconds < 1.25 * pace.RETRY_SECONDS
 
 
 @pytest.mark.parametrize("nature", ["good", "unhealthy", "dies"])

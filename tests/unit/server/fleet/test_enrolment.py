@@ -116,3 +116,18 @@ def test_a_signature_covers_the_body_and_the_number(body, number):
     for forged in ((header, body + b" "), (renumbered, body), (header[1:], body)):
         with pytest.raises(report.ForgedError):
             report.verify(*forged)
+
+
+@pytest.mark.parametrize(("staged", "trust"), [("1.0.0", "unsigned"), ("", "signed")])
+def test_a_machine_can_announce_that_it_goes_back_to_a_release_without_keys(server, staged, trust):
+    enrol(server, new_token(server), version="1.1.0", next_version=staged)
+    server.ask(app(version="1.1.0"))
+    assert server.stored("m1").trust == "signed"
+    server.ask(app(version="1.0.0"))
+    assert server.stored("m1").trust == trust
+
+
+def test_a_staged_update_lets_nobody_else_report(server):
+    enrol(server, new_token(server), next_version="1.1.0")
+    server.ask(app(version="1.1.0"))
+    assert (server.stored("m1").trust, server.stored("m1").version) == ("signed", "1.0.0")

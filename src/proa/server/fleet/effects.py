@@ -1,0 +1,44 @@
+"""Say what each action would do to the machines of a rollout. Pure functions."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from proa.server.fleet import waves
+from proa.server.fleet.waves import Tally, among
+from proa.server.fleet.words import count
+from proa.server.model import Rollout, Stage, State
+
+_WITHOUT_IT = (*waves.NOT_STARTED, Stage.UNREACHABLE, Stage.STAGED)
+
+
+def of(rollout: Rollout, counts: Sequence[Tally], running: int, may_return: bool) -> dict[str, str]:
+    """Return the effects of the possible actions. ``running`` machines run the version."""
+    state, effects = rollout.state, {}
+    left = among(waves.total(counts), _WITHOUT_IT)
+    if state in waves.LIVE or (state is State.DONE and left):
+        kept = f" It stays on {count(running)}." if running else ""
+        effects["stop"] = f"{count(left)} will not get {rollout.version}.{kept}"
+    if state in (State.STOPPED, State.PAUSED, State.NEEDS_APPROVAL):
+        effects["continue"] = _continue(rollout, counts, left)
+    if state is State.RUNNING and rollout.wave < rollout.last_wave:
+        effects["force"] = f"Skips the wait for wave {rollout.wave}. {_open_next(rollout, counts)}"
+    if rollout.previous and state is not State.TAKEN_BACK:
+        unsigned = "" if may_return or not running else ", once you have signed that"
+        effects["back"] = f"Ends the rollout, and returns {count(running)} to {rollout.previous}"
+        effects["back"] += f"{unsigned}."
+    return effects
+
+
+def _continue(rollout: Rollout, counts: Sequence[Tally], left: int) -> str:
+    if rollout.state is State.NEEDS_APPROVAL:
+        return _open_next(rollout, counts)
+    failed = among(waves.total(counts), (Stage.BAD, *waves.DOUBTS))
+    ignores = f"Ignores the problems of {count(failed)}, and offers" if failed else "Offers"
+    how = "at once" if rollout.was_done or rollout.wave == rollout.last_wave else "wave by wave"
+    return f"{ignores} {rollout.version} to {count(left)}, {how}."
+
+
+def _open_next(rollout: Rollout, counts: Sequence[Tally]) -> str:
+    size = count(among(counts[rollout.wave], _WITHOUT_IT))
+    return f"Offers {rollout.version} to wave {rollout.wave + 1}, which has {size}."

@@ -1,0 +1,59 @@
+// Keep a page current with htmx, and say so when that fails.
+"use strict";
+
+const SILENCE = 15000;
+let heard = Date.now();
+let title = document.title;
+
+function setLost(isLost) {
+  document.body.classList.toggle("is-lost", isLost);
+  const banner = document.getElementById("lost");
+  if (isLost && banner.hidden) {
+    banner.querySelector("time").textContent = new Date(heard).toLocaleString();
+  }
+  banner.hidden = !isLost;
+  document.title = isLost ? "No connection · Proa" : title;
+}
+
+// This also covers a request that hangs, and a phone that has slept.
+function checkSilence() {
+  if (Date.now() - heard > SILENCE) setLost(true);
+}
+setInterval(checkSilence, 1000);
+document.addEventListener("visibilitychange", checkSilence);
+
+document.addEventListener("htmx:beforeSwap", (event) => {
+  const page = new DOMParser().parseFromString(event.detail.serverResponse, "text/html");
+  // A proxy may answer with a page of its own.
+  if (event.detail.isError || !page.getElementById("live")) {
+    event.detail.shouldSwap = false;
+    return setLost(true);
+  }
+  heard = Date.now();
+  title = page.title;
+  setLost(false);
+  // Screen readers announce a new answer, but not every update.
+  const before = document.querySelector("#live h1")?.textContent;
+  const after = page.querySelector("#live h1")?.textContent;
+  if (after && after !== before) document.getElementById("news").textContent = after;
+  // Do not take away what somebody is selecting or pressing.
+  event.detail.shouldSwap = getSelection().isCollapsed && !document.querySelector("#live :active");
+});
+
+// htmx restores the focus only by ID.
+let focused = -1;
+const controls = () => [...document.querySelectorAll("#live a, #live button")];
+const identity = (element) => element.getAttribute("href") ?? element.form.outerHTML;
+let wanted = null;
+document.addEventListener("htmx:beforeSwap", () => {
+  focused = controls().indexOf(document.activeElement);
+  wanted = focused < 0 ? null : identity(document.activeElement);
+});
+document.addEventListener("htmx:afterSwap", () => {
+  const same = controls().filter((element) => identity(element) === wanted);
+  (same.find((element) => element === controls()[focused]) ?? same[0])?.focus({ preventScroll: true });
+});
+
+for (const name of ["htmx:sendError", "htmx:timeout"]) {
+  document.addEventListener(name, () => setLost(true));
+}

@@ -1,0 +1,266 @@
+"""An operator's way through the dashboard, in Chromium. Each test needs those before it.
+
+With PROA_SCREENSHOTS=DIRECTORY, every page is saved on a desktop and a phone, light and dark.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import signal
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+
+import httpx
+import pytest
+
+from proa.lab.services import fleet as simulation
+from proa.lab.services.simulated import REASON, Behaviour, Fate, Machine
+from proa.server.fleet import machines
+from proa.server.fleet.pace import Load
+from proa.wire import omaha
+from proa.wire.omaha import Event
+from support import browser, fleet
+from support.hosts import Host
+
+pytestmark = pytest.mark.skipif(not shutil.which("chromium"), reason="needs Chromium")
+
+SIZE = 120
+PASSWORD = "correct horse battery"
+HTML = '<img src=x onerror="document.title=1"><script>document.title=1</script>'
+SCREENSHOTS = os.environ.get("PROA_SCREENSHOTS")
+LOOKS = {
+    "desktop-light": (browser.DESKTOP, "light"),
+    "phone-dark": (browser.PHONE, "dark"),
+    "desktop-dark": (browser.DESKTOP, "dark"),
+    "phone-light": (browser.PHONE, "light"),
+}
+
+
+def publish(host: Host) -> None:
+    host.ok("keys init")
+    for number, version in enumerate(("1.0.0", "1.1.0", "1.2.0")):
+        packages = {"libssl3t64": f"3.5.{number}-1", "openssl": f"3.5.{number}-1", "curl": "8.14.1"}
+        release = host.release(
+            version, packages=packages | ({} if number == 2 else {"nano": "8.4-1"})
+        )
+        host.ok(f"publish {release} --no-payloads{' --allow-back' if number else ''}")
+
+
+@pytest.fixture(scope="module")
+def world(tmp_path_factory):
+    host = Host(tmp_path_factory.mktemp("dashboard"))
+    publish(host)
+    serve = ["serve", "--listen", "127.0.0.1:0", "--check-interval", "4s"]
+    with contextlib.ExitStack() as stack:
+        server = subprocess.Popen(
+            [sys.executable, "-m", "proa.cli", *serve],
+            env=host.environment,
+            stdout=subprocess.PIPE,
+            stderr=stack.enter_context((host.home / "log").open("w")),
+            text=True,
+        )
+        stack.enter_context(server)
+        stack.callback(server.kill)
+        url = server.stdout.readline().split()[-1]
+        chromium = stack.enter_context(browser.chromium())
+        context = chromium.new_context(base_url=url, **browser.DESKTOP)
+        context.set_default_timeout(90_000)
+        browser.playwright().expect.set_options(timeout=90_000)
+        own = {"host": host, "url": url, "server": server, "chromium": chromium, "stack": stack}
+        yield SimpleNamespace(**own, context=context, page=context.new_page())
+
+
+def expect(locator):
+    return browser.playwright().expect(locator)
+
+
+def heading(page, text):
+    expect(page.get_by_role("heading", level=1)).to_contain_text(text)
+
+
+def another(world, **options):
+    """Return another browser window with the same login."""
+    state = world.context.storage_state()
+    return world.chromium.new_context(base_url=world.url, storage_state=state, **options)
+
+
+def look(world, name, path):
+    """Check a page for accessibility, size, width, errors and requests to other hosts."""
+    for variant, (device, scheme) in list(LOOKS.items())[: None if SCREENSHOTS else 2]:
+        with another(world, color_scheme=scheme, **device) as context:
+            page, errors, requests = context.new_page(), [], []
+            page.on("pageerror", errors.append)
+            page.on("console", lambda one, errors=errors: errors.append(one.text))
+            page.on("requestfinished", lambda one, requests=requests: requests.append(one))
+            assert page.goto(path).ok
+            if SCREENSHOTS:
+                page.screenshot(path=Path(SCREENSHOTS, f"{name}-{variant}.png"), full_page=True)
+            assert (
+                page.evaluate("document.documentElement.scrollWidth") <= device["viewport"]["width"]
+            )
+            assert {one.url.startswith(world.url) for one in requests} == {True}
+            assert sum(one.sizes()["responseBodySize"] for one in list(requests)) < 100_000
+            errors = [one for one in errors if not str(one).startswith("htmx:")]  # a busy host
+            assert (errors, browser.violations(page)) == ([], []), f"{name}, {variant}"
+
+
+def test_the_first_start_offers_a_link_that_leads_to_an_empty_fleet(world):
+    page, deadline = world.page, time.monotonic() + 60
+    page.goto("/machines")
+    assert "/login" in page.url
+    look(world, "login", "/login")
+    while not (link := re.search(r"http\S+/welcome\S+", (world.host.home / "log").read_text())):
+        assert time.monotonic() < deadline
+        time.sleep(0.1)
+    page.goto(link[0])
+    page.locator("[name=name]").fill("alice")
+    for field in ("password", "again"):
+        page.locator(f"[name={field}]").fill(PASSWORD)
+    page.keyboard.press("Enter")
+    heading(page, "No machine has contacted this server yet")
+    expect(page.locator("pre").last).to_contain_text(f"server: {world.url}/v1/update/")
+    look(world, "empty", "/")
+
+
+def test_the_open_page_shows_the_machines_and_that_nothing_is_wrong(world):
+    host = world.host
+    with fleet.opened(host.home / "server.db", host.repository) as past:
+        past.restart(Load(interval=4))
+        past.skew = datetime.now(UTC) - timedelta(hours=8) - fleet.START
+        how = Behaviour(group="stable", legacy=True)
+        past.simulated = [Machine(how, n, due=n * 10) for n in range(1, SIZE + 1)]
+        past.point("stable", "1.0.0")
+        past.run(3 * 3600, step=1200)
+        past.point("stable", "1.1.0")
+        past.run(5 * 3600 - 1200, step=1200)
+        world.cluster = fleet.reported_cluster(replace(past.fleet, now=datetime.now(UTC)))
+    token = host.json("token create web --scope enrol")["token"]
+    how = Behaviour(
+        "stable", "1.1.0", "1.2.0", failure_rate=0.25, install_seconds=2, check_seconds=3
+    )
+    world.fleet = world.stack.enter_context(simulation.Fleet(world.url, SIZE, how, token))
+    expect(world.page.locator("#live .answer")).to_contain_text(
+        f"All {SIZE} machines report on time"
+    )
+    heading(world.page, "Nothing is wrong")
+    expect(world.page.locator("#chart canvas")).to_be_visible()
+    while world.fleet.summary().enrolled < SIZE:
+        time.sleep(0.2)
+
+
+def test_a_rollout_is_stopped_with_one_thumb_and_continued_without_javascript(world):
+    canary = next(one for one in world.fleet.machines if one.fate("1.2.0") is Fate.GOOD)
+    rules = f"--canary {canary.name} --waves 20 --healthy-for 1h"
+    world.host.ok(f"rollout start stable 1.2.0 {rules}")
+    expect(world.page.locator("#live")).to_contain_text("1.2.0 runs on 1 machine")
+    look(world, "fleet", "/")
+    with another(world, **browser.PHONE) as phone:
+        page = phone.new_page()
+        page.goto("/")
+        stop = page.get_by_role("button", name="Stop")
+        expect(stop).to_be_in_viewport(ratio=1)
+        expect(page.locator("form.action")).to_contain_text(f"{SIZE - 1} machines will not get")
+        stop.tap()
+        heading(page, "alice has stopped it")
+    with another(world, java_script_enabled=False) as plain:
+        page = plain.new_page()
+        page.goto("/rollout?channel=stable")
+        for name in ("Continue", "Skip wave"):
+            page.get_by_role("link", name=name, exact=True).click()
+            page.get_by_role("button", name=name).click()
+
+
+def test_the_rollout_stops_itself_and_says_why(world):
+    page = world.page
+    heading(page, re.compile(r"stopped in wave 2 of 3: 1.2.0 failed on \d+ of \d+ machines"))
+    page.get_by_role("link", name="See the details").click()
+    row = page.get_by_role("row", name=REASON)
+    expect(row).to_contain_text("rolled back")
+    look(world, "rollout", "/rollout?channel=stable")
+    row.get_by_role("link", name=re.compile("sim-")).click()
+    expect(page.locator("dl").first).to_contain_text("It rolled back from 1.2.0")
+    expect(page.get_by_role("row", name="Worse")).to_contain_text("container shop")
+    expect(page.locator("pre")).to_contain_text("No such file or directory")
+    look(world, "machine", page.url)
+
+
+def test_filters_are_in_the_url_and_survive_updates(world):
+    page = world.page
+    page.goto("/machines")
+    page.get_by_role("searchbox").fill("keeps restarting")
+    page.keyboard.press("Enter")
+    expect(page).to_have_url(re.compile("q=keeps\\+restarting"))
+    expect(page.locator("tbody tr").first).to_contain_text("rolled back from 1.2.0")
+    link = page.locator("tbody a").first
+    link.focus()
+    shown = page.locator(".as-of").inner_text()
+    expect(page.locator(".as-of")).not_to_have_text(shown)
+    assert page.evaluate("document.activeElement.closest('tbody') !== null")
+
+
+def test_the_release_is_taken_back_by_keyboard(world):
+    page = world.page
+    page.goto("/rollout?channel=stable")
+    page.get_by_role("link", name="Back", exact=True).press("Enter")
+    expect(page.locator("form.narrow")).to_contain_text(
+        re.compile(r"returns \d+ machines? to 1.1.0\.")
+    )
+    look(world, "confirm", page.url)
+    page.get_by_role("button", name="Take back").press("Enter")
+    expect(page.locator("#live .answer")).to_contain_text("No machine runs 1.2.0 any more")
+    page.goto("/activity")
+    expect(page.get_by_role("row", name="taken back to 1.1.0")).to_contain_text("alice")
+
+
+@pytest.mark.parametrize("name", ["machines", "releases", "clusters", "activity"])
+def test_the_other_pages_are_accessible(world, name):
+    look(world, name, f"/{name}")
+
+
+def test_html_from_machines_stays_text(world):
+    failure = Event(3, 0, 44, reason=HTML, error_version=HTML, log=HTML)
+    app = fleet.app(HTML, HTML, track=HTML, machine_alias=HTML, events=(failure,))
+    httpx.post(f"{world.url}/v1/update/", content=omaha.dump_request(omaha.Request((app,))))
+    with fleet.opened(world.host.home / "server.db", world.host.repository) as server:
+        machines.label_machine(server.fleet, HTML, {"note": HTML})
+    page = world.page
+    for path in ("/", "/activity?reports=1", "/machines?show=pending", None):
+        page.goto(path) if path else page.get_by_role("link", name=HTML).first.click()
+        expect(page.locator("#live")).to_contain_text(HTML)
+        assert page.locator("main img, main script").count() == 0
+    expect(page.locator("pre")).to_have_text(HTML)
+    page.get_by_role("button", name="Approve").click()
+    expect(page.locator("#live")).to_contain_text("It is approved")
+    with fleet.opened(world.host.home / "server.db", world.host.repository) as server:
+        machines.remove_machines(server.fleet, [HTML])
+
+
+def test_a_page_that_has_lost_its_server_says_so_and_recovers(world):
+    with fleet.opened(world.host.home / "server.db", world.host.repository) as server:
+        world.cluster.report(replace(server.fleet, now=datetime.now(UTC)), fleet.HEALTHY_CLUSTER)
+    page = world.page
+    page.goto("/")
+    heading(page, "Nothing is wrong")
+    world.server.send_signal(signal.SIGSTOP)
+    try:
+        expect(page.get_by_role("alert")).to_contain_text("The server does not answer")
+        expect(page.get_by_text("Nothing is wrong.")).to_be_hidden()
+        assert page.title() == "No connection · Proa"
+        if SCREENSHOTS:
+            page.screenshot(path=Path(SCREENSHOTS, "lost-desktop-light.png"))
+    finally:
+        world.server.send_signal(signal.SIGCONT)
+    heading(page, "Nothing is wrong")
+
+
+def test_an_open_page_returns_to_the_login_when_that_is_revoked(world):
+    world.host.ok("user logout alice")
+    expect(world.page).to_have_url(re.compile("/login"))

@@ -1,0 +1,108 @@
+"""Who may see and do what in the dashboard. tests/integration/test_dashboard.py has a browser."""
+
+import hashlib
+import re
+from urllib.parse import urljoin
+
+import pytest
+from starlette.testclient import TestClient
+
+from proa.server.fleet import machines, rollouts, users
+from proa.server.fleet.users import Role
+from proa.server.web import app
+from proa.server.web.dashboard import pages, render
+from proa.server.web.site import Site
+from support import fleet
+
+SAME_SITE = {"Sec-Fetch-Site": "same-origin"}
+QUERY = "?channel=alpha&id=m1&action=stop"
+
+
+@pytest.fixture
+def server(small_repository, in_memory):
+    with fleet.opened(in_memory / "server.db", small_repository) as server:
+        server.point("alpha", "1.0.0")
+        for name in ("m1", "m2", "m3"):
+            server.ask(fleet.app(name))
+        machines.approve_all(server.fleet)
+        rollouts.start_rollout(server.fleet, "alpha", "1.1.0")
+        yield server
+
+
+def visit(server, role=None):
+    site = Site(server.store, server.reader, lambda: server.fleet.now)
+    client = TestClient(app.create(site), follow_redirects=False)
+    if role:
+        users.add_user(server.fleet, role, Role(role))
+        code = users.create_link(server.fleet, role, set_password=False).path.partition("=")[2]
+        assert client.post("/welcome", data={"code": code}, headers=SAME_SITE).status_code == 303
+    return client
+
+
+def do(client, headers=SAME_SITE, **form):
+    return client.post("/do", data={"channel": "alpha", **form}, headers=headers).status_code
+
+
+def test_nothing_is_shown_or_done_without_a_login(server):
+    client = visit(server)
+    for name in pages.PAGES:
+        answer = client.get(f"/{name}{QUERY}")
+        assert (answer.status_code, answer.content) == (303, b"")
+        assert answer.headers["location"].startswith("./login")
+    assert (do(client, action="stop"), server.rollout.state) == (303, "running")
+
+
+def test_every_link_is_relative_so_that_any_path_of_a_proxy_works(server):
+    client = visit(server, "administer")
+    for name in pages.PAGES:
+        answer = client.get(f"/{name}{QUERY}")
+        assert answer.status_code == 200
+        for target in re.findall(r' (?:href|src|action|hx-get)="([^"]*)"', answer.text):
+            assert urljoin(f"https://h/proa/{name}", target).startswith("https://h/proa/")
+
+
+@pytest.mark.parametrize(
+    ("role", "statuses"),
+    [("view", [403, 403, 403]), ("operate", [303, 303, 403]), ("administer", [303, 303, 303])],
+)
+def test_roles_have_the_scopes_of_the_api(server, role, statuses):
+    client = visit(server, role)
+    assert ('value="stop"' in client.get("/").text) == (role != "view")
+    assert [do(client, action=name, id="m1") for name in ("stop", "pin", "approve")] == statuses
+
+
+@pytest.mark.parametrize("headers", [{"Sec-Fetch-Site": "same-site"}, {"Origin": "http://other"}])
+def test_forms_of_other_sites_are_rejected(server, headers):
+    assert do(visit(server, "operate"), headers, action="stop") == 403
+    assert server.rollout.state == "running"
+
+
+def test_a_button_does_nothing_if_what_it_has_promised_has_changed(server):
+    client = visit(server, "administer")
+    assert [do(client, action="force", seen="1 running 1") for _ in range(2)] == [303, 409]
+    assert server.rollout.wave == 2
+    server.ask(fleet.app("invented"))
+    assert [do(client, action="approve-all", seen=seen) for seen in ("0", "1")] == [409, 303]
+
+
+@pytest.mark.parametrize("value", ["%00", "x", "-1", "9" * 30, "%ff", "%C2%B2", "1.2.0"])
+def test_no_parameter_causes_a_server_error(server, value):
+    client = visit(server, "view")
+    for name, keys in {
+        "": "hours",
+        "confirm": "channel action",
+        "machines": "q show group version channel wave stage after",
+        "machine": "id",
+        "releases": "from version",
+        "activity": "before reports",
+    }.items():
+        for key in keys.split():
+            assert client.get(f"/{name}?{key}={value}").status_code in (200, 404, 422)
+
+
+def test_the_shipped_libraries_are_unchanged_and_have_their_licences():
+    vendor = render.STATIC / "vendor"
+    for line in (vendor / "SHA256SUMS").read_text().splitlines():
+        digest, name = line.split()
+        assert hashlib.sha256((vendor / name).read_bytes()).hexdigest() == digest
+        assert (vendor / f"{name.partition('-')[0]}-LICENSE.txt").exists()
