@@ -18,7 +18,7 @@ use `proa token` instead.
 roles:
   view         see all pages
   operate      also start, stop and take back rollouts, and pin machines
-  administer   everything, also approve and revoke machines
+  administer   also approve machines
 
 examples:
   proa user add alice --role administer

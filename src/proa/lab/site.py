@@ -167,6 +167,18 @@ def server_port(preferred: int | None = None) -> int:
     return free_port()
 
 
+def lacks_dashboard(port: int) -> bool:
+    """Return whether a running server is from a version of Proa without a dashboard."""
+    try:
+        urllib.request.urlopen(f"http://127.0.0.1:{port}/login", timeout=2).close()
+    except urllib.error.HTTPError as error:
+        with error:
+            return error.code == 404
+    except OSError:
+        pass
+    return False
+
+
 def _is_healthy(port: int) -> bool:
     try:
         with urllib.request.urlopen(f"http://127.0.0.1:{port}/healthz", timeout=2) as answer:

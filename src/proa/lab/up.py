@@ -116,6 +116,8 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
     directory = home.machines / options.name
     with locked(home.machines, options.name), contextlib.ExitStack() as undo:
         guest = load(directory)
+        if guest is not None:
+            _stop_old_server(guest)
         if guest is not None and guest.is_running and _server_runs(guest):
             return guest, True
         if guest is None:
@@ -377,6 +379,13 @@ def _create(home: Site, options: MachineOptions, release: Path, step: Step) -> M
 
 def _server_runs(guest: Machine) -> bool:
     return guest.record.server is not None and process.is_running(guest.record.server)
+
+
+def _stop_old_server(guest: Machine) -> None:
+    """Stop a server of an older checkout: the login link upgrades the database that it uses."""
+    server, port = guest.record.server, guest.record.server_port
+    if server is not None and process.is_running(server) and site.lacks_dashboard(port):
+        process.stop(server)
 
 
 def _start_server(home: Site, guest: Machine, step: Step, undo: contextlib.ExitStack) -> None:
