@@ -1,4 +1,4 @@
-"""The update server with a million machines: update checks, listings and memory.
+"""The update server with a million machines: update checks, listings, pages and memory.
 
     PYTHONPATH=src python -m benchmarks.server > benchmarks/results/server.txt
 
@@ -16,6 +16,7 @@ import hashlib
 import itertools
 import os
 import random
+import re
 import shutil
 import statistics
 import subprocess
@@ -23,7 +24,7 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
 
@@ -41,8 +42,9 @@ from proa.lab.process import Process
 from proa.lab.services import fleet, simulated
 from proa.lab.site import Site
 from proa.server import model
+from proa.server.fleet import users
 from proa.server.model import Status, Trust
-from proa.server.store import events, machines
+from proa.server.store import events, history, machines
 from proa.server.store.database import Store
 from proa.wire import manifest, omaha, report, version
 from proa.wire.errors import UserError
@@ -129,12 +131,16 @@ def measure(bench: Bench) -> None:
     start = _timed(bench, "POST", "/api/v1/rollouts/stable/start", json={"version": NEW})
     _compare(bench, "in a rollout", _NO_UPDATE)
     listings = {name: _listing(bench, path) for name, path in _listings(bench).items()}
+    pages = {path: _page(bench, path) for path in _pages(bench)}
     _timed(bench, "PUT", "/api/v1/channels/stable", json={"version": NEW})
     _compare(bench, "first offer", _OFFER)
     print(f"\n{'REST API, ms':<30}{'median':>10}{'slowest':>10}")
     for name, times in listings.items():
         print(f"{name:<30}{statistics.median(times):10.0f}{max(times):10.0f}")
     print(f"{'start a rollout':<30}{start:10.0f}")
+    print(f"\n{'dashboard, ms':<30}{'median':>10}{'slowest':>10}{'kB':>10}")
+    for path, (times, size) in pages.items():
+        print(f"{path:<30}{statistics.median(times):10.0f}{max(times):10.0f}{size / 1000:10.0f}")
     print(f"\npeak memory: {bench.proa.peak_megabytes():.0f} MB")
     print(f"database: {bench.site.database.stat().st_size / 1e6:.0f} MB")
 
@@ -208,6 +214,32 @@ def _listings(bench: Bench) -> dict[str, str]:
         "activity": "/api/v1/activity",
         "metrics": "/metrics",
     }
+
+
+def _pages(bench: Bench) -> list[str]:
+    """Log in, give the chart a full history, and return the pages to measure."""
+    with bench.site.fleet() as local:
+        link = users.lab_link(local)
+        with local.store.write() as db:
+            hours = (timedelta(hours=n) for n in range(720, 24, -1))
+            for age in (*hours, *(timedelta(minutes=n) for n in range(1440, 0, -1))):
+                now = local.now.replace(minute=0) if age.days else local.now
+                history.record(db, now - age)
+    form, same_site = {"code": link.path.partition("=")[2]}, {"Sec-Fetch-Site": "same-origin"}
+    bench.api.post("/welcome", data=form, headers=same_site)
+    return [
+        *("/", "/?hours=720", "/rollouts", "/rollout?channel=stable", "/machines"),
+        *("/machines?q=sim", "/machines?q=restarting", "/machine?id=sim-100", "/releases"),
+        *("/clusters", "/activity"),
+    ]
+
+
+def _page(bench: Bench, path: str) -> tuple[list[float], int]:
+    """Return the times of a page, and its compressed size with its scripts, styles and images."""
+    page = bench.api.get(path)
+    files = set(re.findall(r'"(static/[^"]+)"', page.text))
+    size = sum(bench.api.get(f"/{file}").num_bytes_downloaded for file in files)
+    return _listing(bench, path), size + page.num_bytes_downloaded
 
 
 def _listing(bench: Bench, path: str) -> list[float]:

@@ -167,13 +167,17 @@ def test_everything_runs_after_the_update(web, release):
     assert [one["version"] for one in web.ask("proa machines")] == [OLD]
     assert "shop" in site.proa("group", "list")
     web.ask("proa publish", release, "--no-payloads")
-    web.ask("proa channel set", "alpha", NEW)
+    web.ask("proa channel set", "alpha", OLD)
+    site.proa("machines", "approve", "--all")
+    assert "depends on unsigned reports" in site.proa("rollout", "start", "alpha", NEW)
     web.version = OLD
     web.ask("proactl update --check")
     web.ask("proactl update")
     web.ask("proactl status")
     assert web.reboot_into(NEW) == web.expected
     web.ask("proactl update")
+    (rollout,) = json.loads(site.proa("rollout", "--json"))
+    assert (rollout["state"], rollout["waves"][0]["committed"]) == ("running", 1)
     web.ask_all()
 
 
