@@ -58,6 +58,8 @@ def test_it_publishes_and_serves(installed, tmp_path):
     installed.run("proa", "publish", make_release(tmp_path, "1.1.0"), "--no-payloads")
     with installed.serve() as url:
         targets = httpx.get(f"{url}/repository/metadata/1.targets.json").json()
+        assert "Log in" in httpx.get(f"{url}/login").text
+        assert httpx.get(f"{url}/static/vendor/htmx-LICENSE.txt").is_success
     assert "1.1.0/usr.erofs" in targets["signed"]["targets"]
 
 

@@ -491,7 +491,7 @@ def _codebase(url: str) -> str:
 # --- XML ----------------------------------------------------------------------------------------
 
 
-@dataclass(frozen=True)
+@dataclass(slots=True)
 class _Element:
     """An XML element. Omaha uses only attributes, so its text is ignored."""
 
@@ -503,7 +503,10 @@ class _Element:
         return [child for child in self.children if child.name == name]
 
     def first(self, name: str) -> _Element | None:
-        return next(iter(self.all(name)), None)
+        for child in self.children:
+            if child.name == name:
+                return child
+        return None
 
     def only(self, name: str) -> _Element:
         if (child := self.first(name)) is None:

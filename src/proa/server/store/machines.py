@@ -71,21 +71,29 @@ def save(db: Connection, changes: Iterable[Change]) -> None:
 def update(db: Connection, which: sa.ColumnElement[bool], **values: Any) -> int:
     """Change all machines that match to the same values. Return their number."""
     counted = sa.select(*_CELL_COLUMNS, sa.func.count()).where(which).group_by(*_CELL_COLUMNS)
-    moved = {name: value for name, value in values.items() if name in Cell._fields}
-    counts, total = Counter[Cell](), 0
-    for old, number in _cells(db.execute(counted)).items():
-        counts[old] -= number
-        counts[old._replace(**moved)] += number
-        total += number
-    db.execute(machine.update().where(which).values(values))
-    _count(db, counts)
-    return total
+    return _move(db, which, _cells(db.execute(counted)), values)
 
 
 def change(db: Connection, ids: Collection[str], **values: Any) -> None:
     """Change machines to the same values."""
-    for part in chunks(sorted(ids)):  # neighbours are in the same page of the table
-        update(db, machine.c.machine_id.in_(part), **values)
+    for part in chunks(sorted(ids)):
+        which = machine.c.machine_id.in_(part)
+        # With GROUP BY, SQLite would read the index of all machines.
+        rows = Counter(map(tuple, db.execute(sa.select(*_CELL_COLUMNS).where(which))))
+        _move(db, which, _cells((*row, number) for row, number in rows.items()), values)
+
+
+def _move(
+    db: Connection, which: sa.ColumnElement[bool], old: Mapping[Cell, int], values: dict[str, Any]
+) -> int:
+    moved = {name: value for name, value in values.items() if name in Cell._fields}
+    counts = Counter[Cell]()
+    for one, number in old.items():
+        counts[one] -= number
+        counts[one._replace(**moved)] += number
+    db.execute(machine.update().where(which).values(values))
+    _count(db, counts)
+    return sum(old.values())
 
 
 def approve(db: Connection, groups: Collection[str] | None) -> int:
@@ -111,8 +119,7 @@ def overdue(db: Connection, seconds: int, limit: int) -> list[str]:
 
 def mark_missing(db: Connection, ids: Collection[str], seconds: int) -> None:
     """Mark those of the machines as missing that are still overdue."""
-    for part in chunks(ids):
-        update(db, machine.c.machine_id.in_(part) & (machine.c.due < seconds), missing=1)
+    change(db, [one.machine_id for one in get(db, ids).values() if one.due < seconds], missing=1)
 
 
 def cells(db: Connection, groups: Collection[str] | None = None) -> dict[Cell, int]:

@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 
 from starlette.applications import Starlette
+from starlette.exceptions import HTTPException
 from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Mount, Route
+from starlette.types import Receive, Scope, Send
 
 from proa.server import operations
 from proa.server.fleet import supervisor
@@ -16,6 +18,24 @@ from proa.server.web import api, files, machines, metrics
 from proa.server.web.dashboard import app as dashboard
 from proa.server.web.site import Site
 from proa.wire.errors import UserError
+
+
+class _Application(Starlette):
+    """Calls the first route directly: update checks are too frequent for the middleware."""
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        first = self.routes[0]
+        assert isinstance(first, Route)  # noqa: S101
+        if scope.get("path") != first.path or scope["method"] != "POST":
+            return await super().__call__(scope, receive, send)
+        request = Request(scope, receive)
+        try:
+            response = await first.endpoint(request)
+        except HTTPException as error:
+            response = PlainTextResponse(error.detail, error.status_code)
+        except Unavailable as error:
+            response = await self.exception_handlers[Unavailable](request, error)
+        return await response(scope, receive, send)  # type: ignore[no-any-return]
 
 
 def create(site: Site) -> Starlette:
@@ -40,7 +60,7 @@ def create(site: Site) -> Starlette:
     rest = Mount(operations.PREFIX, api.create(site))
     # The API also explains what is wrong with a name that has a line break.
     rest.path_regex = re.compile(rest.path_regex.pattern, re.DOTALL)
-    return Starlette(
+    return _Application(
         routes=[
             *machines.routes(site),
             *files.routes(site.reader.repository),

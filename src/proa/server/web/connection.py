@@ -17,7 +17,8 @@ class State(ServerState):
 
     def __init__(self) -> None:
         super().__init__()
-        self.waiting: dict[Connection, asyncio.TimerHandle] = {}
+        self.waiting: dict[Connection, float] = {}
+        self.timer: asyncio.TimerHandle | None = None
 
 
 class Connection(H11Protocol):
@@ -42,20 +43,27 @@ class Connection(H11Protocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         super().connection_lost(exc)
-        self._stop()
+        self.server_state.waiting.pop(self, None)
 
     def _watch(self) -> None:
         """Run the deadline exactly while the request is incomplete."""
+        state = self.server_state
         if self.conn.their_state not in (h11.IDLE, h11.SEND_BODY):
-            self._stop()
-        elif self not in self.server_state.waiting:
-            timer = self.loop.call_later(REQUEST_SECONDS, self._drop)
-            self.server_state.waiting[self] = timer
+            state.waiting.pop(self, None)
+        elif self not in state.waiting:
+            state.waiting[self] = deadline = self.loop.time() + REQUEST_SECONDS
+            state.timer = state.timer or self.loop.call_at(deadline, self._expire)
 
-    def _stop(self) -> None:
-        if timer := self.server_state.waiting.pop(self, None):
-            timer.cancel()
+    def _expire(self) -> None:
+        """Close all late connections. One timer costs less than one for each request."""
+        state = self.server_state
+        state.timer = None
+        for connection, deadline in list(state.waiting.items()):
+            if deadline > self.loop.time():
+                state.timer = self.loop.call_at(deadline, self._expire)
+                return
+            connection._drop()
 
     def _drop(self) -> None:
-        self._stop()
+        self.server_state.waiting.pop(self, None)
         self.transport.abort()
