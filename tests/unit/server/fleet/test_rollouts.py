@@ -337,6 +337,12 @@ def test_machines_with_a_fixed_interval_update_in_waves_and_it_says_so(server, j
     assert (server.rollout.state, running(server)) == (State.DONE, 3)
 
 
+def test_a_forged_report_with_the_oldest_version_is_ignored(server, join):
+    (real,) = join(1)
+    assert server.ask(app(real.machine_id, "0.0.0.0")).status == "ok"  # noqa: S104 - a version
+    assert server.stored(real.machine_id).version == "1.0.0"
+
+
 # --- Time, and other commands ---
 
 
