@@ -74,6 +74,13 @@ def is_news(event: Event) -> bool:
     return (event.type, event.result) != routine or known
 
 
+def _commits(app: AppRequest) -> list[str | None]:
+    """Return the versions that a machine has left with the commits that it reports."""
+    commit = (EventType.UPDATE_COMPLETE, EventResult.SUCCESS_REBOOT)
+    events = filter(is_news, app.events)
+    return [one.previous_version for one in events if (one.type, one.result) == commit]
+
+
 def describe(progress: Progress, waits_for: str = "") -> str:
     """Return a machine's progress as text for the operator. ``waits_for`` is before its reboot."""
     if waits_for == omaha.WRONG_CLOCK:
@@ -139,19 +146,26 @@ def _stage(
         status, version = after_event(of(machine), event)
         if version == rollout.version and status in _VERDICTS and (text := reason(event)):
             return _VERDICTS[status], text
-    if before in _RAN_IT:
+    if before in (Stage.COMMITTED, Stage.HEALTHY) and machine.pin == machine.version:
+        return Stage.NONE, ""
+    if _has_left(before, machine, app, rollout.version):
         return Stage.BAD, f"it runs {machine.version} again"
     if before in (Stage.BAD, Stage.INCONCLUSIVE, Stage.EXCUSED):
         return before, ""
     if of(machine) == (Status.ROLLED_BACK, rollout.version):
         return Stage.BAD, "it has rolled back from this version before"
-    if machine.next_version == rollout.version and before is Stage.ON_TRIAL:
-        return before, ""  # it has rolled back, and the verdict follows
-    if before is Stage.DELAYED:
-        return before, ""
+    if before in (Stage.ON_TRIAL, Stage.DELAYED):
+        return before, ""  # after a trial, the verdict follows
     if machine.next_version == rollout.version:
         return Stage.STAGED, ""
     return (Stage.OFFERED if offered else Stage.WAITING), ""
+
+
+def _has_left(before: Stage, machine: Machine, app: AppRequest, version: str) -> bool:
+    """Return whether a machine has run a version, and no verdict says why it has gone back."""
+    if before is Stage.ON_TRIAL:
+        return machine.next_version != version
+    return before in _RAN_IT or (before is Stage.STAGED and version in _commits(app))
 
 
 def _while_running(
@@ -161,6 +175,11 @@ def _while_running(
         return before, ""
     if machine.waits_for == omaha.ON_TRIAL:
         return Stage.ON_TRIAL, ""
+    # Releases that cannot sign do not say that they are on trial, but they report the commit.
+    if before in waves.UNDECIDED and not machine.public_key and not _commits(app):
+        is_overdue = now - machine.stage_since >= rollout.rules.silent_seconds
+        if before is Stage.STAGED or not is_overdue:
+            return Stage.ON_TRIAL, ""
     if before is Stage.NONE and not any(map(is_news, app.events)):
         return before, ""  # it was installed with this version, or updated before the rollout
     if app.worse:

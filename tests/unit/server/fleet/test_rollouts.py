@@ -11,6 +11,7 @@ from proa.lab.services.simulated import REASON, Phase
 from proa.server.fleet import channels, inventory, machines, rollouts, why
 from proa.server.model import Rules, Stage, State
 from proa.server.store import machines as stored
+from proa.wire import omaha
 from proa.wire.back import WayBack
 from proa.wire.errors import UserError
 from proa.wire.omaha import Event
@@ -341,6 +342,59 @@ def test_a_forged_report_with_the_oldest_version_is_ignored(server, join):
     (real,) = join(1)
     assert server.ask(app(real.machine_id, "0.0.0.0")).status == "ok"  # noqa: S104 - a version
     assert server.stored(real.machine_id).version == "1.0.0"
+
+
+def report(server, machine, version="1.0.0", **changes):
+    """Send an unsigned update check, and return the machine's stage."""
+    server.ask(app(machine.machine_id, version, machine_alias=machine.name, **changes))
+    return server.stored(machine.machine_id).stage
+
+
+def staged_on_an_old_release(server, join):
+    """Return the machine of wave 1, which sends nothing more by itself."""
+    join(3, legacy=True)
+    start(server)
+    (first,) = in_wave(server, 1)
+    first.due = math.inf
+    assert report(server, first, next_version="1.1.0") is Stage.STAGED
+    return first
+
+
+def test_a_release_that_does_not_say_so_is_on_trial_until_it_reports_the_commit(server, join):
+    first = staged_on_an_old_release(server, join)
+    for _ in range(3):
+        assert report(server, first, "1.1.0") is Stage.ON_TRIAL
+        server.run(90)
+    assert report(server, first, "1.1.0", events=(Event(3, 2, None, "1.0.0"),)) is Stage.COMMITTED
+
+
+def test_a_lost_report_of_the_commit_does_not_hold_a_wave_for_ever(server, join):
+    first = staged_on_an_old_release(server, join)
+    report(server, first, "1.1.0")
+    server.run(QUICK.silent_seconds + MINUTE, step=60)
+    assert report(server, first, "1.1.0") is Stage.COMMITTED
+
+
+def test_a_rollback_by_hand_counts_although_the_commit_was_not_reported_before(server, join):
+    first = staged_on_an_old_release(server, join)
+    report(server, first, events=(Event(3, 2, None, "1.0.0"), Event(3, 2, None, "1.1.0")))
+    assert server.rollout.state is State.STOPPED
+
+
+def test_a_trial_that_ends_in_the_old_version_without_a_verdict_is_bad(server, join):
+    first = staged_on_an_old_release(server, join)
+    report(server, first, "1.1.0", waits_for=omaha.ON_TRIAL)
+    assert report(server, first, next_version="1.1.0") is Stage.ON_TRIAL
+    assert report(server, first) is Stage.BAD
+
+
+def test_pinning_a_healthy_machine_to_the_old_version_does_not_stop_the_rollout(server, join):
+    (first, *_) = join(3)
+    start(server)
+    run_until(server, State.DONE)
+    machines.pin_machines(server.fleet, [first.name], "1.0.0")
+    server.run(20 * MINUTE, step=60)
+    assert (first.version, server.rollout.state) == ("1.0.0", State.DONE)
 
 
 # --- Time, and other commands ---
