@@ -36,6 +36,7 @@ NOT_NOW = {
 WRONG_CLOCK = "cannot update: its clock is wrong"
 """What a machine reports in ``waits_for`` while its clock is before the date of its release."""
 ON_TRIAL = "on trial"  # ``waitsfor`` until the running version is committed
+RETURNED = "rolled back, and the verdict follows"  # ``waitsfor``, with the version as the next one
 CONTENT_TYPE = "text/xml; charset=utf-8"
 
 # Typical requests have 1 kB, and responses 2 kB.

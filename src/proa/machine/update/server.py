@@ -164,7 +164,7 @@ class Server:
             waits_for = waits_for if new.passed_in else omaha.ON_TRIAL
         elif new:
             staged, waits_for = new.version, progress.reboot_waits_for(system)
-            waits_for = "rolled back, and the verdict follows" if state.after else waits_for
+            waits_for = omaha.RETURNED if state.after else waits_for
         elif state.check and state.check.code == Code.OLDER_VERSION:
             waits_for = state.check.result
         if system.now() < self.running.built:

@@ -63,6 +63,8 @@ def delay(db: Connection, rollout: Rollout, seconds: int) -> None:
             limit = seconds - (min(rules.silent_seconds, patience) if cannot_download else patience)
             if rollout.opened < limit:
                 late = machines.in_cell(cell) & machines.in_stage_before(limit)
+                if stage is Stage.STAGED:  # releases that cannot sign do not unstage either
+                    late &= machines.has_key()
                 new = {"wave": rollout.last_wave, "stage": Stage.DELAYED, "stage_since": seconds}
                 machines.update(db, late, **new)
 

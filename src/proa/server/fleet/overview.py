@@ -247,6 +247,12 @@ def _problems(db: Connection, counted: Mapping[Cell, int], rollout: Rollout) -> 
 def _notes(
     rollout: Rollout, counted: Mapping[Cell, int], unsigned: int, unapproved: int
 ) -> Iterator[str]:
+    staged = (n for c, n in counted.items() if (c.stage, c.trust) == (Stage.STAGED, Trust.UNSIGNED))
+    if rollout.state is not State.DONE and (armed := sum(staged)):
+        yield (
+            f"{count(armed)} may start {rollout.version} even after a stop, because releases that "
+            "cannot sign do not unstage. See `proa machines --stage staged --trust unsigned`."
+        )
     if rollout.state is State.TAKEN_BACK:
         return
     if unsigned:

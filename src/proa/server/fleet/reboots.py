@@ -14,7 +14,7 @@ from datetime import datetime
 
 from sqlalchemy import Connection
 
-from proa.server.fleet import blocks
+from proa.server.fleet import blocks, policy
 from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet
 from proa.server.model import stamp
 from proa.server.store import channels, machines, reboots, settings
@@ -101,9 +101,9 @@ def _failure(db: Connection, client: Client) -> str:
         return ""
     channel = channels.followed(db).get(own.group_name)
     rollout = channels.current_rollouts(db).get(channel.name) if channel else None
-    # The machine checks for updates before it reboots, and that answer follows the rollout.
     if rollout and rollout.version in (own.next_version, own.version):
-        return ""
+        # A machine that signs checks for updates before it reboots, and unstages the version.
+        return "" if own.public_key else policy.hold(own, rollout, manual=True)
     return blocks.reason(db, own.group_name, own.next_version, client.id)
 
 

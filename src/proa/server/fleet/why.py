@@ -126,14 +126,24 @@ def _next(case: _Case, progress: overview.Overview | None) -> tuple[str, float |
         return "It cannot update until its clock is set.", None
     if machine.waits_for == omaha.ON_TRIAL:
         return f"It checks its health, and then commits {machine.version} or rolls back.", None
+    if machine.waits_for == omaha.RETURNED:
+        return f"It has rolled back from {machine.next_version}, and its verdict follows.", None
     if release:
         return _after_offer(case, release.version)
     if machine.next_version:
-        text = f"It unstages {machine.next_version} at its next check: {case.decision.reason}."
-        return text, case.next_check
+        return _without_offer(case, machine.next_version)
     if rollout and progress and not machine.pin and (found := _in_rollout(case, rollout, progress)):
         return found
     return f"It stays at {machine.version}: {_with_subject(case.decision.reason)}.", None
+
+
+def _without_offer(case: _Case, staged: str) -> tuple[str, float | None]:
+    reason = _with_subject(case.decision.reason)
+    if waves.is_older(staged, case.machine.version):
+        return f"It returns to {staged} with its next reboot, if it was rolled back by hand.", None
+    if not case.machine.public_key:
+        return f"Its release cannot unstage {staged}, so it may start it, although {reason}.", None
+    return f"It unstages {staged} at its next check: {reason}.", case.next_check
 
 
 def _after_offer(case: _Case, version: str) -> tuple[str, float | None]:

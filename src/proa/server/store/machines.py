@@ -150,6 +150,11 @@ def in_stage_before(seconds: int) -> sa.ColumnElement[bool]:
     return machine.c.stage_since < seconds
 
 
+def has_key() -> sa.ColumnElement[bool]:
+    """Return the condition for the machines that sign their reports."""
+    return machine.c.public_key != ""
+
+
 def labels(db: Connection, ids: Collection[str]) -> dict[str, dict[str, str]]:
     """Return the labels of machines by ID."""
     found: dict[str, dict[str, str]] = {one: {} for one in ids}

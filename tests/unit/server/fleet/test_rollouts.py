@@ -8,7 +8,7 @@ from datetime import timedelta
 import pytest
 
 from proa.lab.services.simulated import REASON, Phase
-from proa.server.fleet import channels, inventory, machines, rollouts, why
+from proa.server.fleet import channels, inventory, machines, reboots, rollouts, why
 from proa.server.model import Rules, Stage, State
 from proa.server.store import machines as stored
 from proa.wire import omaha
@@ -395,6 +395,30 @@ def test_pinning_a_healthy_machine_to_the_old_version_does_not_stop_the_rollout(
     machines.pin_machines(server.fleet, [first.name], "1.0.0")
     server.run(20 * MINUTE, step=60)
     assert (first.version, server.rollout.state) == ("1.0.0", State.DONE)
+
+
+def test_a_machine_that_cannot_unstage_keeps_its_place_in_the_wave(server, join):
+    first = staged_on_an_old_release(server, join)
+    server.run(QUICK.patience_seconds + 5 * MINUTE, step=60)
+    assert in_wave(server, 1) == [first]
+
+
+def test_a_stop_holds_or_names_the_machines_that_cannot_unstage(server, join):
+    first = staged_on_an_old_release(server, join)
+    assert "1 machine may start" in rollouts.stop_rollout(server.fleet, "alpha").notes[0]
+    assert "cannot unstage 1.1.0" in why.explain(server.fleet, first.name).next
+    with pytest.raises(reboots.Refused, match="was stopped"):
+        reboots.start(server.store, reboots.Client(first.machine_id, "alpha"), server.fleet.now)
+
+
+def test_why_knows_a_rollback_from_a_staged_update(server, join):
+    (first,) = join(1)
+    start(server)
+    offer(server, first, next_version="1.1.0", waits_for=omaha.RETURNED)
+    assert "has rolled back from 1.1.0" in why.explain(server.fleet, first.name).next
+    first.version = "1.1.0"
+    offer(server, first, next_version="1.0.0")
+    assert "returns to 1.0.0" in why.explain(server.fleet, first.name).next
 
 
 # --- Time, and other commands ---
