@@ -90,8 +90,7 @@ def change(db: Connection, before: Rollout, after: Rollout, actor: str, now: dat
     if after.current and (
         State.DONE in (before.state, after.state) or after.state is State.TAKEN_BACK
     ):
-        good = after.version if after.state is State.DONE else after.previous or None
-        channels.save_channel(db, Channel(after.channel, good), now)
+        channels.save_channel(db, Channel(after.channel, _last_good(db, after)), now)
     text = f"rollout of {after.version}: {_news(after)}"
     needs_attention = after.state in (State.STOPPED, State.PAUSED, State.NEEDS_APPROVAL)
     kind = activity.ALERT if needs_attention else "rollout"
@@ -121,6 +120,14 @@ def end(db: Connection, channel: str, actor: str, now: datetime) -> None:
         final = tuple({stage.value: number for stage, number in one.items()} for one in counts)
         state = State.REPLACED if rollout.state in waves.LIVE else rollout.state
         change(db, rollout, replace(rollout, current=False, final=final, state=state), actor, now)
+
+
+def _last_good(db: Connection, rollout: Rollout) -> str | None:
+    if rollout.state is State.DONE:
+        return rollout.version
+    # Going back must not offer a newer version to everybody at once.
+    own = channels.channels(db)[rollout.channel].version
+    return own if own and waves.is_older(own, rollout.previous) else rollout.previous or None
 
 
 def _supervise(db: Connection, rollout: Rollout, catalogue: Catalogue, now: datetime) -> None:

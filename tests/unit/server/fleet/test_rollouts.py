@@ -421,6 +421,16 @@ def test_why_knows_a_rollback_from_a_staged_update(server, join):
     assert "returns to 1.0.0" in why.explain(server.fleet, first.name).next
 
 
+def test_going_back_to_a_chosen_version_does_not_ship_it_to_the_other_machines(server, join):
+    join(5)
+    start(server, "1.2.0")
+    server.run(HOUR, lambda: running(server, "1.2.0"))
+    sign_way_back(server, "1.2.0", "1.1.0")
+    rollouts.take_back(server.fleet, "alpha", to="1.1.0")
+    server.run(20 * MINUTE, step=60)
+    assert (running(server), channel_version(server)) == (1, "1.0.0")
+
+
 # --- Time, and other commands ---
 
 
