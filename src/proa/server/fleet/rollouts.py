@@ -57,12 +57,13 @@ def start_rollout(
         _check_channel(db, channel or "''")
         current = channels.current_rollouts(db).get(channel)
         new = Rollout(-1, channel, version, release.architecture, rules)
-        _check_new(db, new, current)
+        advances = current is not None and current.state in (State.RUNNING, State.NEEDS_APPROVAL)
+        _check_new(db, new, current, is_queued=advances and not now)
         ids = tuple(dict.fromkeys(_canary(db, new, name) for name in rules.canaries))
         drop_queued(db, fleet, channel)
         new = channels.save_rollout(db, replace(new, id=0, rules=replace(rules, canaries=ids)))
         fleet.log(db, "rollout", channel, f"rollout of {version}: requested")
-        if now or current is None or current.state not in (State.RUNNING, State.NEEDS_APPROVAL):
+        if now or not advances:
             new = supervisor.begin(db, new, fleet.actor, fleet.now)
         return overview.of(db, fleet, new)
 
@@ -175,7 +176,7 @@ def _check_rules(rules: Rules) -> None:
             raise UserError(f"cannot start the rollout: {problem}", code=USAGE_EXIT)
 
 
-def _check_new(db: Connection, new: Rollout, current: Rollout | None) -> None:
+def _check_new(db: Connection, new: Rollout, current: Rollout | None, *, is_queued: bool) -> None:
     """Raise :class:`UserError` if a rollout would have nothing to do."""
 
     def refuse(problem: str, hint: str) -> UserError:
@@ -189,6 +190,9 @@ def _check_new(db: Connection, new: Rollout, current: Rollout | None) -> None:
     if base and not waves.is_older(base, version):
         hint = "A rollout needs a newer version. To return to an older one: proa rollout back"
         raise refuse(f"channel {channel} already has {base}", hint)
+    if current and is_queued and waves.is_older(version, current.version):
+        hint = "To replace that rollout, add --now."
+        raise refuse(f"{version} would follow the rollout of the newer {current.version}", hint)
     if membership.reachable(db, new):
         return
     cells = membership.cells(db, new).items()

@@ -431,6 +431,13 @@ def test_going_back_to_a_chosen_version_does_not_ship_it_to_the_other_machines(s
     assert (running(server), channel_version(server)) == (1, "1.0.0")
 
 
+def test_an_older_release_cannot_wait_for_the_rollout_of_a_newer_one(server, join):
+    join(3)
+    start(server, "1.2.0")
+    with pytest.raises(UserError, match="would follow the rollout of the newer"):
+        start(server)
+
+
 # --- Time, and other commands ---
 
 
