@@ -5,7 +5,7 @@ from __future__ import annotations
 from sqlalchemy import Connection
 
 from proa.server.fleet import waves
-from proa.server.model import Cell, Rollout, Stage, State, Status
+from proa.server.model import Cell, Rollout, Stage, State, Status, Trust
 from proa.server.store import channels, machines, search
 
 
@@ -17,6 +17,12 @@ def cells(db: Connection, rollout: Rollout) -> dict[Cell, int]:
 def reachable(db: Connection, rollout: Rollout) -> int:
     """Return how many machines a new rollout can be planned with."""
     return sum(_candidates(cells(db, rollout), rollout, after=-1).values())
+
+
+def has_others(db: Connection, rollout: Rollout) -> bool:
+    """Return whether machines need the version that are missing or not approved."""
+    others = (one for one in cells(db, rollout) if one.missing or one.trust is Trust.PENDING)
+    return any(waves.needs(one, rollout) for one in others)
 
 
 def assign(db: Connection, rollout: Rollout, seconds: int) -> None:

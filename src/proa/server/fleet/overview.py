@@ -160,7 +160,8 @@ def seconds_until(rollout: Rollout, wave: int, pulse: Pulse, *, slow: bool) -> i
 
 def _wave(rollout: Rollout, number: int, counts: Tally) -> Wave:
     state = "waiting" if number > rollout.wave else "open"
-    if number < rollout.wave or (number == rollout.wave and rollout.state in _PASSED):
+    has_ended = number < rollout.wave or rollout.state is State.DONE
+    if has_ended or (number == rollout.wave and rollout.state is State.NEEDS_APPROVAL):
         state = "forced" if number in rollout.forced else "passed"
     return Wave(
         number=number,
@@ -173,9 +174,6 @@ def _wave(rollout: Rollout, number: int, counts: Tally) -> Wave:
         silent=counts[Stage.SILENT],
         stages={stage.value: machines for stage, machines in counts.items()},
     )
-
-
-_PASSED = (State.DONE, State.NEEDS_APPROVAL)
 
 
 def _waits_for(

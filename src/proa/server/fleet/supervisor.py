@@ -107,6 +107,8 @@ def begin(db: Connection, queued: Rollout, actor: str, now: datetime) -> Rollout
     channels.save_channel(db, Channel(queued.channel, previous), now)
     rollout = replace(queued, state=State.RUNNING, current=True, previous=previous or "")
     sizes = waves.plan(max(membership.reachable(db, rollout), 1), rollout.rules)
+    if len(sizes) == 1 and membership.has_others(db, rollout):
+        sizes += (0,)  # they must not be the first to get the version
     rollout = replace(rollout, sizes=sizes, wave=1, opened=seconds, started_at=stamp(now))
     rollout = change(db, queued, rollout, actor, now)
     membership.assign(db, rollout, seconds)

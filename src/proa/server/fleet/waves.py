@@ -161,6 +161,8 @@ def step(rollout: Rollout, waves: Sequence[Tally], now: int) -> Rollout:
     rollout = replace(rollout, state=State.RUNNING, reason="")
     is_anyone_left = among(counts, (*PENDING, Stage.DELAYED, Stage.UNREACHABLE)) > 0
     if counts[Stage.HEALTHY] and not is_anyone_left:
+        if needs_approval(rollout, rollout.wave + 1):  # for the machines that do not count
+            return replace(rollout, state=State.NEEDS_APPROVAL)
         return replace(rollout, state=State.DONE, was_done=True)
     if waves[rollout.wave - 1][Stage.HEALTHY] < needed(rollout, waves):
         return replace(rollout, reached=None)
@@ -179,7 +181,7 @@ def advance(rollout: Rollout, now: int) -> Rollout:
     """Return a rollout after its open wave has ended."""
     durations = (*rollout.durations, now - rollout.opened)
     rollout = replace(rollout, durations=durations, opened=now, reached=None)
-    if rollout.wave == rollout.last_wave:
+    if not any(rollout.sizes[rollout.wave :]):
         return replace(rollout, state=State.DONE, reason="", was_done=True)
     return replace(rollout, state=State.RUNNING, reason="", wave=rollout.wave + 1)
 

@@ -438,6 +438,25 @@ def test_an_older_release_cannot_wait_for_the_rollout_of_a_newer_one(server, joi
         start(server)
 
 
+def test_machines_that_do_not_count_are_never_in_the_first_wave(server, join):
+    join(1)
+    others = join(5, approve=False)
+    start(server, approvals=(2,))
+    run_until(server, State.NEEDS_APPROVAL)
+    assert not any(offer(server, one) for one in others)
+    assert rollouts.continue_rollout(server.fleet, "alpha").state is State.DONE
+    assert all(offer(server, one) for one in others)
+
+
+def test_the_only_reachable_machine_tries_first_and_ends_the_rollout(server, join):
+    _, gone = join(2)
+    gone.due = math.inf
+    server.run(15 * MINUTE, step=60)
+    start(server)
+    assert why.explain(server.fleet, gone.name).offered is None
+    run_until(server, State.DONE)
+
+
 # --- Time, and other commands ---
 
 
