@@ -203,6 +203,8 @@ def test_filters_are_in_the_url_and_survive_updates(world):
     link.focus()
     shown = page.locator(".as-of").inner_text()
     expect(page.locator(".as-of")).not_to_have_text(shown)
+    world.host.ok(f"machines label {link.inner_text()} rack=a4")
+    expect(page.locator("tbody")).to_contain_text("rack=a4")
     assert page.evaluate("document.activeElement.closest('tbody') !== null")
 
 

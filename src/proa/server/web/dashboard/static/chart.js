@@ -31,6 +31,6 @@ function draw() {
 }
 
 draw();
-document.addEventListener("htmx:afterSwap", draw);
+document.addEventListener("proa:updated", draw);
 addEventListener("resize", draw);
 matchMedia("(prefers-color-scheme: dark)").addEventListener("change", draw);

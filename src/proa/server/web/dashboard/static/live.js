@@ -22,6 +22,26 @@ function checkSilence() {
 setInterval(checkSilence, 1000);
 document.addEventListener("visibilitychange", checkSilence);
 
+// These parts change with every answer. Replacing the rest without need would make screen readers
+// lose their place.
+const TIMES = "#live time, #live .as-of";
+
+function facts(page) {
+  const copy = page.getElementById("live").cloneNode(true);
+  copy.querySelectorAll("time, .as-of, #chart").forEach((part) => part.replaceWith(part.tagName));
+  return copy.innerHTML;
+}
+
+function updateTimes(page) {
+  const fresh = page.querySelectorAll(TIMES);
+  document.querySelectorAll(TIMES).forEach((part, number) => part.replaceWith(fresh[number]));
+  const chart = document.getElementById("chart");
+  if (chart) chart.dataset.chart = page.getElementById("chart").dataset.chart;
+  document.dispatchEvent(new Event("proa:updated"));
+}
+
+let shown = facts(document);
+
 document.addEventListener("htmx:beforeSwap", (event) => {
   const page = new DOMParser().parseFromString(event.detail.serverResponse, "text/html");
   // A proxy may answer with a page of its own.
@@ -36,8 +56,12 @@ document.addEventListener("htmx:beforeSwap", (event) => {
   const before = document.querySelector("#live h1")?.textContent;
   const after = page.querySelector("#live h1")?.textContent;
   if (after && after !== before) document.getElementById("news").textContent = after;
-  // Do not take away what somebody is selecting or pressing.
-  event.detail.shouldSwap = getSelection().isCollapsed && !document.querySelector("#live :active");
+  // Do not take away what somebody is selecting or pressing, unless the answer has changed.
+  const isBusy = !getSelection().isCollapsed || document.querySelector("#live :active");
+  const isSame = facts(page) === shown;
+  event.detail.shouldSwap = !isSame && !(isBusy && after === before);
+  if (isSame) updateTimes(page);
+  else if (event.detail.shouldSwap) shown = facts(page);
 });
 
 // htmx restores the focus only by ID.
@@ -52,6 +76,7 @@ document.addEventListener("htmx:beforeSwap", () => {
 document.addEventListener("htmx:afterSwap", () => {
   const same = controls().filter((element) => identity(element) === wanted);
   (same.find((element) => element === controls()[focused]) ?? same[0])?.focus({ preventScroll: true });
+  document.dispatchEvent(new Event("proa:updated"));
 });
 
 for (const name of ["htmx:sendError", "htmx:timeout"]) {
