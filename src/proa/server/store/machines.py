@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import Any, TypeVar
@@ -18,6 +19,7 @@ PRIME = 2**31 - 1
 """Hashes are below this, so that both databases can multiply two of them."""
 
 _CHUNK = 1000
+_MACHINE_ID = re.compile(r"[0-9a-f]{32}")
 _SEEN = ("last_seen", "due", "number")
 _BY_IDS = machine.select().where(machine.c.machine_id.in_(sa.bindparam("ids", expanding=True)))
 _UPDATE = machine.update().where(machine.c.machine_id == sa.bindparam("id"))
@@ -41,9 +43,15 @@ def get(db: Connection, ids: Collection[str]) -> dict[str, Machine]:
 
 
 def named(db: Connection, name: str) -> list[Machine]:
-    """Return the machine with this ID, or else the first ones with this alias."""
-    by_alias = machine.select().where(machine.c.alias == name).limit(20)
-    return list(get(db, [name]).values() or map(from_row, db.execute(by_alias))) if name else []
+    """Return the machine with this ID, and the first ones with this alias.
+
+    Anybody can invent an ID that is another machine's alias, so only a real one hides the aliases.
+    """
+    found = get(db, [name])
+    if name and not (found and _MACHINE_ID.fullmatch(name)):
+        rows = db.execute(machine.select().where(machine.c.alias == name).limit(20))
+        found |= {one.machine_id: one for one in map(from_row, rows)}
+    return list(found.values())
 
 
 def save(db: Connection, changes: Iterable[Change]) -> None:

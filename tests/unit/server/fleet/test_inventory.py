@@ -89,3 +89,12 @@ def test_labels_can_be_removed_and_go_with_their_machine(server):
     machines.remove_machines(server.fleet, ["b2", "web-2"])
     server.ask(app("b2"))
     assert server.listed(label=["rack=a4"]) == []
+
+
+def test_an_invented_machine_cannot_be_approved_in_place_of_a_real_one(server):
+    real = "0123456789abcdef" * 2
+    server.ask(app(real, machine_alias="shop"))
+    server.ask(app("shop", machine_alias=real))
+    with pytest.raises(UserError, match="2 machines have the name shop"):
+        machines.approve_machines(server.fleet, ["shop"])
+    assert [one.id for one in machines.approve_machines(server.fleet, [real])] == [real]
