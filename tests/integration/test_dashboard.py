@@ -6,6 +6,7 @@ With PROA_SCREENSHOTS=DIRECTORY, every page is saved on a desktop and a phone, l
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import re
 import shutil
@@ -42,6 +43,8 @@ LOOKS = {
     "desktop-dark": (browser.DESKTOP, "dark"),
     "phone-light": (browser.PHONE, "light"),
 }
+EVERY_LOOK = SCREENSHOTS or "PROA_SEED" in os.environ  # which `proa test --all` sets
+_IN_TURN = itertools.cycle(LOOKS.items())
 
 
 def publish(host: Host) -> None:
@@ -94,7 +97,7 @@ def another(world, **options):
 
 def look(world, name, path):
     """Check a page for accessibility, size, width, errors and requests to other hosts."""
-    for variant, (device, scheme) in list(LOOKS.items())[: None if SCREENSHOTS else 2]:
+    for variant, (device, scheme) in LOOKS.items() if EVERY_LOOK else [next(_IN_TURN)]:
         with another(world, color_scheme=scheme, **device) as context:
             page, errors, requests = context.new_page(), [], []
             page.on("pageerror", errors.append)

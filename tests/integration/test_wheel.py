@@ -7,6 +7,7 @@ import sys
 import httpx
 import pytest
 from packaging.requirements import Requirement
+from packaging.utils import canonicalize_name
 
 from proa import __version__, paths
 from proa.lab import up
@@ -42,9 +43,9 @@ def test_the_wheel_requires_every_library_that_the_code_imports(installed):
     libraries = imported - {"proa", "_sha2", "_sha256", *sys.stdlib_module_names}
     (info,) = installed.directory.glob("venv/lib/*/site-packages/proa-*.dist-info")
     required = map(Requirement, importlib.metadata.Distribution.at(info).requires)
-    assert {owners[name][0].lower() for name in libraries} == {
-        one.name for one in required if not one.marker
-    }
+    used = {canonicalize_name(owners[name][0]) for name in libraries}
+    # SQLAlchemy imports its driver itself.
+    assert used | {"psycopg"} == {canonicalize_name(one.name) for one in required if not one.marker}
 
 
 def test_a_new_recipe_extends_the_installed_one(installed):
@@ -68,7 +69,7 @@ def test_the_tests_need_a_checkout(installed):
 
 
 @pytest.mark.parametrize(
-    ("line", "word"), [("proa chan", "channel"), ("proa channel set --cr", "--create")]
+    ("line", "word"), [("proa chann", "channel"), ("proa channel set --cr", "--create")]
 )
 def test_bash_completes(installed, line, word):
     script = """
