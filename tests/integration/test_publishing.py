@@ -57,15 +57,15 @@ def test_a_release_is_published_withdrawn_and_audited_with_only_the_offline_keys
     assert system.fetch("1.1.0/usr.erofs") and lxc.fetch("1.1.0/usr.erofs")
     assert alice.json("repo list") | {"server": None} == server.json("repo list")
 
-    assert "may not go back" in alice.ok("repo allow-back 1.1.0 --revoke").out
+    assert "may not return to an older version" in alice.ok("repo allow-back 1.1.0 --revoke").out
     assert url in alice.ok("repo withdraw 1.1.0").err
     assert system.fetch("1.1.0/usr.erofs") is None and lxc.fetch("1.1.0/usr.erofs") is None
     assert alice.run("repo withdraw 1.1.0").status == 7
     assert alice.run(f"publish {alice.release('1.1.0', content=b'other')}").status == 5
     assert [text for _, subject, text in audit_log(server) if subject == "system"] == [
         "withdrew 1.1.0",
-        "revoked going back from 1.1.0",
-        "published 1.1.0; allowed going back from 1.1.0 to 1.0.0",
+        "revoked downgrades from 1.1.0",
+        "published 1.1.0; allowed downgrades from 1.1.0 to 1.0.0",
         "published 1.0.0",
     ]
     assert {actor for actor, _, _ in audit_log(server)} == {"alice-publish"}

@@ -85,7 +85,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--allow-back",
         action="store_true",
-        help="for 30 days, let machines go back from this release to the last three versions",
+        help="for 30 days, let machines on this release return to one of the last three",
     )
     parser.add_argument(
         "--dry-run", action="store_true", help="check everything, but publish nothing"

@@ -42,7 +42,7 @@ examples:
   proa repo resign               renew all signatures, and publish new roots from `proa keys`
   proa repo resign --after-restore
   proa repo withdraw 1.2.0       stop machines from installing 1.2.0
-  proa repo allow-back 1.2.0     let machines go back from 1.2.0 to the last three versions
+  proa repo allow-back 1.2.0     let machines on 1.2.0 return to one of the last three versions
   proa repo allow-back 1.2.0 --to 1.1.0 --valid 7d
   proa repo allow-back 1.2.0 --revoke
 
@@ -80,7 +80,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     withdraw = actions.add_parser("withdraw", help="stop machines from installing a version")
     withdraw.add_argument("version", help="the version to withdraw")
-    back = actions.add_parser("allow-back", help="let machines go back from a version")
+    back = actions.add_parser("allow-back", help="let machines return to an older version")
     _add_back(back)
     options.add(refresh, "--repo", "--json")
     refresh.set_defaults(server=None)
@@ -215,11 +215,11 @@ def describe_back(ways: Mapping[str, WayBack], version: str) -> str:
     """Say which versions machines may go back to from ``version``."""
     way = ways.get(version)
     if way is None:
-        return f"Machines may not go back from {version}"
+        return f"Machines on {version} may not return to an older version"
     until = f"{way.until:%Y-%m-%d %H:%M} UTC"
     if way.until <= datetime.now(UTC):
-        return f"The permission to go back from {version} expired on {until}"
-    return f"Machines may go back from {version} to {' or '.join(way.to)} until {until}"
+        return f"The permission to downgrade from {version} expired on {until}"
+    return f"Machines on {version} may return to {' or '.join(way.to)} until {until}"
 
 
 def _document(found: Listing) -> dict[str, object]:

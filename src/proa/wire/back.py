@@ -1,4 +1,4 @@
-"""The owner's signed permission to go back from a version, a field of the TUF targets metadata.
+"""The owner's signed permission to downgrade from a version, a field of the TUF targets metadata.
 
 ::
 

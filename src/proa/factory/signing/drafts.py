@@ -126,6 +126,6 @@ def describe(old: Targets, new: Targets) -> list[str]:
         *(f"published {name}" for name in sorted(after - before)),
         *(f"added payloads to {name}" for name in sorted(touched & before)),
         *(f"withdrew {name}" for name in sorted(before - after)),
-        *(f"allowed going back from {name} to {to}" for name, to in allowed.items()),
-        *(f"revoked going back from {name}" for name in sorted(had.keys() - has.keys())),
+        *(f"allowed downgrades from {name} to {to}" for name, to in allowed.items()),
+        *(f"revoked downgrades from {name}" for name in sorted(had.keys() - has.keys())),
     ] or ["renewed the signatures"]

@@ -124,7 +124,7 @@ def publish(
     ``payloads`` are published together with the release. With ``dry_run``, everything is checked
     and nothing is written. Raises :class:`PublishError` if the release or a payload is damaged, if
     the version has other content in the repository, or if another command holds the lock for more
-    than ``lock_seconds``. Until ``back_until``, machines may go back from the release. A
+    than ``lock_seconds``. Until ``back_until``, machines may downgrade from the release. A
     ``draft`` is signed only with the offline key, and is not current until a server accepts it.
     """
     report("verifying the release")

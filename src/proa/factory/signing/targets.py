@@ -112,10 +112,10 @@ def allow_back(targets: Targets, name: str, until: datetime, to: Sequence[str] =
     for other in to:
         if other not in older:
             why = "not older" if other in published else "not published, or withdrawn"
-            message = f"cannot allow going back from {name} to {other}: it is {why}"
+            message = f"cannot allow downgrades from {name} to {other}: it is {why}"
             raise PublishError(message, hint=listed, code=UNKNOWN_EXIT)
     if not older:
-        message = f"cannot allow going back from {name}: no older version is published"
+        message = f"cannot allow downgrades from {name}: no older version is published"
         raise PublishError(message, hint=listed, code=UNKNOWN_EXIT)
     chosen = [other for other in older if other in to] or older[:_WAYS_BACK]
     ways = targets.unrecognized_fields.setdefault(back.FIELD, {})
@@ -123,10 +123,10 @@ def allow_back(targets: Targets, name: str, until: datetime, to: Sequence[str] =
 
 
 def revoke_back(targets: Targets, name: str) -> None:
-    """Remove the permission to go back from the version ``name``."""
+    """Remove the permission to downgrade from the version ``name``."""
     if targets.unrecognized_fields.get(back.FIELD, {}).pop(name, None) is None:
         hint = "`proa repo list` shows the permissions."
-        raise PublishError(f"going back from {name} is not allowed", hint=hint, code=UNKNOWN_EXIT)
+        raise PublishError(f"downgrades from {name} are not allowed", hint=hint, code=UNKNOWN_EXIT)
 
 
 def _target(release: version.Version, name: str, digest: atomic.Digest) -> TargetFile:

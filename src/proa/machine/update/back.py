@@ -41,7 +41,7 @@ def allow(step: Step, signed: WayBack | None, last: Step | None, now: float) -> 
         return step
     # Also after an update to a version in between, or a server could alternate its way down.
     if step.to < last.to:
-        already = f"this machine has already gone back from {last.left} to {last.to}"
+        already = f"this machine has already returned from {last.left} to {last.to}"
         raise MachineError(Code.OLDER_VERSION, f"{problem}, and {already}", hint)
     return last
 

@@ -321,7 +321,7 @@ class _Updater:
         signed = release.ways_back.get(str(step.left))
         allowed = back.allow(step, signed, back.last_step(system), system.now())
         etcd.check_older(system, release.manifest)
-        self._report(f"the owner has signed a permission to go back from {step.left} to {step.to}")
+        self._report(f"the owner has allowed the downgrade from {step.left} to {step.to}")
         return allowed
 
     def _choose_download(self, release: stage.Release) -> plan.Choice:

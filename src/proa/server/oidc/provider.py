@@ -73,7 +73,7 @@ class Provider:
         return hmac.compare_digest(_derive(secret, "state").encode(), state.encode())
 
     async def identify(self, secret: str, code: str) -> Person:
-        """Return the person for whom the provider has issued a code."""
+        """Exchange an authorization code for the user's identity."""
         async with self._connect() as http:
             metadata = await self._metadata(http)
             tokens = await self._redeem(http, metadata, secret, code)

@@ -41,7 +41,7 @@ def test_the_default_is_the_last_three_versions_for_30_days(
     assert proa("repo", "allow-back", "1.10.0") == 0
     capsys.readouterr()
     assert proa("repo", "list") == 0
-    assert "may go back from 1.10.0 to 1.9.0 or 1.2.0 or 1.1.0 until" in capsys.readouterr().out
+    assert "on 1.10.0 may return to 1.9.0 or 1.2.0 or 1.1.0 until" in capsys.readouterr().out
     assert proa("repo", "list", "--json") == 0
     until = json.loads(capsys.readouterr().out)["back"]["1.10.0"]["until"]
     assert until.endswith("Z")

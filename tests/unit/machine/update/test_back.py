@@ -41,7 +41,7 @@ def test_permissions_cannot_be_chained(wanted: str, recorded: str | None) -> Non
     if recorded:
         assert back.allow(*arguments) == step(recorded)
     else:
-        with pytest.raises(MachineError, match="already gone back"):
+        with pytest.raises(MachineError, match="already returned from"):
             back.allow(*arguments)
 
 
