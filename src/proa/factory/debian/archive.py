@@ -11,6 +11,7 @@ import re
 import subprocess
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from pathlib import Path
 
 from proa.wire.errors import UserError
 
@@ -60,6 +61,18 @@ def find_mirrors(environ: Mapping[str, str] = os.environ) -> Mirrors:
         security = environ.get("PROA_SECURITY_MIRROR", "").rstrip("/")
         return Mirrors(url, security or f"{url}-security")
     return choose_mirrors(_configured_sources())
+
+
+def own_keyring(environ: Mapping[str, str] = os.environ) -> bytes:
+    """Return the keys in ``PROA_MIRROR_KEYRING``, which are trusted in addition to Debian's."""
+    name = environ.get("PROA_MIRROR_KEYRING")
+    try:
+        return Path(name).read_bytes() if name else b""
+    except OSError as error:
+        raise UserError(
+            f"cannot read the keyring {name}: {error.strerror}",
+            hint="set PROA_MIRROR_KEYRING to a file from `gpg --export`, or unset it",
+        ) from None
 
 
 def choose_mirrors(sources: Iterable[tuple[str, str]]) -> Mirrors:

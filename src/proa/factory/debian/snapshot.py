@@ -210,6 +210,9 @@ def _update(work: Path, sources: Path, keyring: str) -> None:
     (work / "lists/partial").mkdir(parents=True)
     trusted.mkdir()
     shutil.copyfile(keyring, trusted / "archive.gpg")
+    if own := archive.own_keyring():
+        # apt recognizes the format of a keyring by its name.
+        (trusted / ("own.asc" if own.lstrip().startswith(b"-----") else "own.gpg")).write_bytes(own)
     try:
         result = subprocess.run(
             ["apt-get", "update", "--error-on=any", "-qq"],
