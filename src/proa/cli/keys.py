@@ -9,7 +9,7 @@ from pathlib import Path
 
 from proa import paths
 from proa.cli import options
-from proa.factory.signing import keys, secureboot
+from proa.factory.signing import builder, keys, secureboot
 
 EPILOG = """\
 Four keys sign releases. Keep the offline keys, root and targets, away from the server. The online
@@ -22,6 +22,8 @@ examples:
   proa repo resign                            and publish the new one to machines
   proa keys renew && proa repo resign         renew the root before it expires
   proa keys secure-boot                       let future releases boot with Secure Boot
+  proa keys builder --out builder-keys        let a build machine prepare releases
+  proa keys builder --unattended --out DIR    let it sign them too
 
 exit status:
   0  success
@@ -39,7 +41,14 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     renew.set_defaults(role=None)
     show = actions.add_parser("list", help="list the keys, and when the root expires")
     secure = actions.add_parser("secure-boot", help="create a key that signs the boot images")
-    for action in (init, rotate, renew, show, secure):
+    build = actions.add_parser("builder", help="write a key directory for a build machine")
+    build.add_argument("--out", type=Path, required=True, metavar="DIR", help="the new directory")
+    build.add_argument(
+        "--unattended",
+        action="store_true",
+        help="also create a key with which the build machine signs releases",
+    )
+    for action in (init, rotate, renew, show, secure, build):
         action.add_argument(
             "--dir",
             type=Path,
@@ -48,7 +57,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
             help="the key directory (default: $PROA_HOME/keys)",
         )
         options.add(action, "--json")
-    for action in (init, rotate, renew):
+    for action in (init, rotate, renew, build):
         options.add(action, "--passphrase-file")
         action.add_argument(
             "--expires-root",
@@ -66,6 +75,8 @@ def run(args: argparse.Namespace) -> int:
     if args.action == "secure-boot":
         return _create_secure_boot(args.dir, now, args.json)
     secret = options.passphrase(args.passphrase_file)
+    if args.action == "builder":
+        return _create_builder(args, now, secret)
     if args.action == "init":
         root = keys.init(args.dir, now, passphrase=secret, lifetime=args.expires_root)
     else:
@@ -96,6 +107,31 @@ def _create_secure_boot(directory: Path, now: datetime, as_json: bool) -> int:
     return 0
 
 
+def _create_builder(args: argparse.Namespace, now: datetime, secret: bytes | None) -> int:
+    out, unattended = args.out, args.unattended
+    builder.create(
+        args.dir, out, now, unattended=unattended, passphrase=secret, lifetime=args.expires_root
+    )
+    has_secure_boot = secureboot.find(out) is not None
+    if args.json:
+        document = {"directory": str(out), "unattended": unattended, "secure_boot": has_secure_boot}
+        options.show_json(document | {"root_version": len(keys.roots(out))})
+        return 0
+    if unattended:
+        print(f"Created {out} with the public roots and a new key that signs releases.")
+        print("Whoever has this key and a token to publish can run any code on your machines.")
+        print(f"Your keys in {args.dir} have a new root. Back them up again.")
+    else:
+        print(f"Created {out} with the public roots. It cannot sign releases: you do that.")
+    if has_secure_boot:
+        print("It also has your private key for Secure Boot, because builds need it.")
+    print("  next: move it to the build machine, as $PROA_HOME/keys")
+    print("        create a token for the build machine: proa token create builder --scope publish")
+    if unattended:
+        print("  if the key is lost or stolen: proa keys revoke-builder")
+    return 0
+
+
 def _list(directory: Path, as_json: bool) -> int:
     root = keys.roots(directory)[-1].signed
     infos = keys.describe(directory)
@@ -106,12 +142,20 @@ def _list(directory: Path, as_json: bool) -> int:
             "root": str(directory / "root.json"),
             "keys": [
                 {"role": k.role, "id": k.key_id, "file": str(k.file) if k.file else None}
+                | {"builder": k.builder}
                 for k in infos
             ],
         }
         print(json.dumps(document, indent=1))
         return 0
-    rows = [(k.role, k.key_id[:16], str(k.file or "missing")) for k in infos]
+    rows = [_row(info, keys.is_builder(directory)) for info in infos]
     print(options.table(("ROLE", "KEY", "FILE"), rows))
     print(f"Root {root.version} expires {root.expires:%Y-%m-%d}.")
     return 0
+
+
+def _row(info: keys.KeyInfo, on_builder: bool) -> tuple[str, str, str]:
+    if info.builder:
+        elsewhere = "not here" if on_builder else "on the build machine"
+        return f"{info.role} (builder)", info.key_id[:16], str(info.file or elsewhere)
+    return info.role, info.key_id[:16], str(info.file or ("not here" if on_builder else "missing"))

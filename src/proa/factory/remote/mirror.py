@@ -7,6 +7,7 @@ in the cache, and never shares metadata with the local repository, which has the
 from __future__ import annotations
 
 import contextlib
+import functools
 import hashlib
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -19,7 +20,7 @@ from tuf.api.metadata import Metadata, TargetFile, Targets
 from proa.factory import atomic, cache, publish
 from proa.factory.progress import Report
 from proa.factory.remote.transfer import NETWORK_EXIT, Link
-from proa.factory.signing import keys
+from proa.factory.signing import builder, keys
 from proa.factory.signing.errors import LOCKED_EXIT, REPOSITORY_EXIT, PublishError
 from proa.factory.signing.storage import State, load_state, target_path
 from proa.factory.signing.targets import version_of
@@ -68,6 +69,7 @@ def opened(server: Server, keys_dir: Path, cache_dir: Path, local: Path) -> Iter
         for stale in (directory / "metadata", *directory.glob(f"{EXTENSIONS}/*/metadata")):
             cache.remove(stale)
         mirror = Mirror(server, keys_dir, directory, local, server.destination())
+        mirror.follow_roots()
         mirror.check_online_keys()
         try:
             yield mirror
@@ -96,6 +98,15 @@ class Mirror:
     local: Path
     destination: Destination
     _states: dict[str, State | None] = field(default_factory=dict)
+
+    def follow_roots(self) -> None:
+        """Give a build machine's key directory the roots that the owner has published since."""
+        for extension in ("", *self.destination.extensions):
+            builder.follow_roots(self.keys_dir, functools.partial(self.read_metadata, extension))
+
+    def read_metadata(self, extension: str, name: str) -> bytes | None:
+        """Return a metadata file of the server, unverified, or None if it does not exist."""
+        return self.server.link.read(f"{_prefix(extension)}metadata/{name}")
 
     def check_online_keys(self) -> None:
         """Raise an error unless the server can sign for the newest root."""
@@ -128,7 +139,7 @@ class Mirror:
 
     def _fetch_metadata(self, extension: str, folder: Path) -> None:
         def get(name: str) -> bytes | None:
-            if (data := self.server.link.read(f"{_prefix(extension)}metadata/{name}")) is not None:
+            if (data := self.read_metadata(extension, name)) is not None:
                 folder.mkdir(parents=True, exist_ok=True)
                 (folder / name).write_bytes(data)
             return data

@@ -24,22 +24,28 @@ _INVALID = (TufError, KeyFormatError, ValueError, TypeError, KeyError, Attribute
 def verify_roots(texts: Sequence[str], now: datetime) -> list[Metadata[Root]]:
     """Return a chain of roots, in which each is signed by its own keys and by the previous ones."""
     roots: list[Metadata[Root]] = []
-    for number, text in enumerate(texts, start=1):
-        try:
-            root = Metadata[Root].from_bytes(text.encode())
-            if not isinstance(root.signed, Root) or root.signed.version != number:
-                raise ValueError("it has another type or version")
-            for signer in (root, *roots[-1:]):
-                signer.signed.verify_delegate("root", root.signed_bytes, root.signatures)
-        except _INVALID as error:
-            raise KeysError(f"root {number} is not valid: {error}") from None
-        roots.append(root)
+    for text in texts:
+        roots.append(verify_root(text.encode(), roots[-1].signed if roots else None))
     if roots[-1].signed.is_expired(now):
         raise KeysError(
             f"the root expired on {roots[-1].signed.expires:%Y-%m-%d}",
             hint="Renew it with `proa keys renew`.",
         )
     return roots
+
+
+def verify_root(data: bytes, before: Root | None) -> Metadata[Root]:
+    """Return the root that follows ``before``. The keys of both must have signed it."""
+    number = before.version + 1 if before else 1
+    try:
+        root = Metadata[Root].from_bytes(data)
+        if not isinstance(root.signed, Root) or root.signed.version != number:
+            raise ValueError("it has another type or version")
+        for signer in filter(None, (root.signed, before)):
+            signer.verify_delegate("root", root.signed_bytes, root.signatures)
+    except _INVALID as error:
+        raise KeysError(f"root {number} is not valid: {error}") from None
+    return root
 
 
 def verify_targets(text: str, root: Root, now: datetime) -> Targets:

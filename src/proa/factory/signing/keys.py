@@ -8,6 +8,9 @@ A key directory holds one ed25519 key for each of TUF's four roles, as PKCS8 PEM
     root.json                                 the newest root, which images trust
     retired/ online/retired/                  rotated keys
 
+A build machine's directory has only the roots, and may have ``builder.pem``: a second key of the
+targets role. The root's field ``x-proa-builder`` has its ID.
+
 Keys are found by the key ID in the root, not by file name. This way the next command completes an
 interrupted rotation, and retired keys can sign until the repository has the new root.
 
@@ -41,6 +44,7 @@ OFFLINE = ("root", "targets")
 ONLINE = ("snapshot", "timestamp")
 ROLES = OFFLINE + ONLINE
 ROOT_LIFETIME = timedelta(days=365)
+BUILDER_FILE, BUILDER_FIELD = "builder.pem", "x-proa-builder"
 
 # Exit status of commands that stop because of keys (docs/reference/repository.md).
 KEYS_EXIT = 3
@@ -62,6 +66,7 @@ class KeyInfo:
     role: str
     key_id: str
     file: Path | None
+    builder: bool = False
 
 
 def init(
@@ -81,7 +86,7 @@ def init(
             f"cannot create keys in {directory}: the directory is not empty",
             hint="If it contains keys, use them. To create others, choose another --dir.",
         )
-    with _reporting_errors(directory):
+    with reporting_errors(directory):
         directory.parent.mkdir(parents=True, exist_ok=True)
         # Removing the temporary directory does nothing after it was renamed.
         with tempfile.TemporaryDirectory(
@@ -94,8 +99,8 @@ def init(
                 (draft / folder).chmod(0o700)
             root = Root(expires=expiry(now, lifetime), consistent_snapshot=True)
             for role in ROLES:
-                _add_key(root, role, _key_file(draft, role), passphrase)
-            _write_root(draft, sign(root, signers(draft, "root", [root], passphrase=passphrase)))
+                add_key(root, role, _key_file(draft, role), passphrase)
+            write_root(draft, sign(root, signers(draft, "root", [root], passphrase=passphrase)))
             draft.replace(directory)
     return directory / "root.json"
 
@@ -113,22 +118,54 @@ def rotate(
     Return the version of the new root. It reaches machines with the next publish or resign of the
     repository.
     """
+    with next_root(directory, now, passphrase, lifetime) as root:
+        if role is not None:
+            replaced = set(root.roles[role].keyids) - {builder_id(root)}
+            # A workstation that publishes to a server need not have the online keys.
+            _key_file(directory, role).parent.mkdir(0o700, exist_ok=True)
+            add_key(root, role, _next_key_file(directory, role), passphrase)
+            for key_id in replaced:
+                root.revoke_key(key_id, role)
+    return root.version
+
+
+@contextlib.contextmanager
+def next_root(
+    directory: Path, now: datetime, passphrase: bytes | None, lifetime: timedelta
+) -> Iterator[Root]:
+    """Yield a copy of the newest root to edit. Then sign it and save it as the next version."""
     with _locked(directory):
         before = _complete_rotation(directory, passphrase)
+        signers(directory, "root", [before], passphrase=passphrase)  # before any key is created
         root = copy.deepcopy(before)
         root.version += 1
         root.expires = expiry(now, lifetime)
-        if role is not None:
-            # A workstation that publishes to a server need not have the online keys.
-            _key_file(directory, role).parent.mkdir(0o700, exist_ok=True)
-            _add_key(root, role, _next_key_file(directory, role), passphrase)
-            for key_id in before.roles[role].keyids:
-                root.revoke_key(key_id, role)
+        yield root
         # The root keys of both roots sign.
         both = signers(directory, "root", [root, before], passphrase=passphrase)
         atomic.write(_root_file(directory, root.version), dump(sign(root, both)))
         _complete_rotation(directory, passphrase)
-        return root.version
+
+
+def builder_id(root: Root) -> str | None:
+    """Return the ID of the build machine's key, or None if ``root`` accepts none."""
+    # Older releases of Proa keep the field when they replace all targets keys.
+    key_id: str | None = root.unrecognized_fields.get(BUILDER_FIELD)
+    return key_id if key_id in root.roles["targets"].keyids else None
+
+
+def is_builder(directory: Path) -> bool:
+    """Return whether ``directory`` is that of a build machine, which has no offline keys."""
+    return not any(_key_file(directory, role).exists() for role in OFFLINE)
+
+
+def can_sign(directory: Path) -> bool:
+    """Return whether ``directory`` has a private key that its newest root accepts for targets.
+
+    A key that needs a passphrase does not count. An unreadable one raises :class:`KeysError`.
+    """
+    files = [one for one in _candidates(directory, "targets") if b"ENCRYPTED" not in _read(one)]
+    return any(_id_of(one) in roots(directory)[-1].signed.roles["targets"].keyids for one in files)
 
 
 def roots(directory: Path) -> list[Metadata[Root]]:
@@ -169,12 +206,18 @@ def load_root(path: Path, before: Root | None) -> Metadata[Root]:
 def describe(directory: Path) -> list[KeyInfo]:
     """Return the current key of each role."""
     root = roots(directory)[-1].signed
-    return [
+    builder, own = builder_id(root), directory / BUILDER_FILE
+    found = [
         KeyInfo(role, key_id, file if file.exists() else None)
         for role in ROLES
         for key_id in root.roles[role].keyids
         for file in [_key_file(directory, role)]
+        if key_id != builder
     ]
+    if builder:
+        is_here = own.exists() and _id_of(own) == builder
+        found.append(KeyInfo("targets", builder, own if is_here else None, builder=True))
+    return found
 
 
 def signers(
@@ -197,18 +240,33 @@ def signers(
         if any(signer.public_key.keyid in key_ids for key_ids in accepted_ids):
             matching.setdefault(signer.public_key.keyid, signer)
     if not accepted_ids[-1] & matching.keys():
-        searched = ", ".join(map(str, files)) or directory
-        raise KeysError(
-            f"cannot sign: no {role} key in {searched} matches the root",
-            hint="Use the keys that this repository was created with (--keys, --online-keys).",
-        )
+        raise _no_key(directory, role, files)
     return list(matching.values())
+
+
+def _no_key(directory: Path, role: str, files: list[Path]) -> KeysError:
+    if files == [directory / BUILDER_FILE]:
+        return KeysError(
+            f"cannot sign: the build machine's key {files[0]} was revoked",
+            hint="Create a new one with `proa keys builder --unattended` on the owner's computer.",
+        )
+    if not files and (directory / "roots").is_dir() and is_builder(directory):
+        hints = {
+            "root": "Run this command on the computer that has the offline keys.",
+            "targets": "Sign on the computer that has the offline keys.",
+        }
+        hint = hints.get(role, "A build machine can only publish to a server: pass --server.")
+        return KeysError(f"cannot sign: {directory} has no {role} key", hint=hint)
+    searched = ", ".join(map(str, files)) or directory
+    return KeysError(
+        f"cannot sign: no {role} key in {searched} matches the root",
+        hint="Use the keys that this repository was created with (--keys, --online-keys).",
+    )
 
 
 def key_ids(directory: Path, role: str) -> list[str]:
     """Return the IDs of the keys that ``directory`` has for an online role."""
-    files = _candidates(directory, role)
-    return [CryptoSigner(_load(file, None)).public_key.keyid for file in files]
+    return [_id_of(file) for file in _candidates(directory, role)]
 
 
 def sign(signed: _Signed, keys: Iterable[CryptoSigner]) -> Metadata[_Signed]:
@@ -250,11 +308,12 @@ def _complete_rotation(directory: Path, passphrase: bytes | None) -> Root:
                 name = f"{role}-before-root-{newest.signed.version}.pem"
                 atomic.rename(current, current.parent / "retired" / name)
             atomic.rename(new_file, current)
-    _write_root(directory, newest)
+    write_root(directory, newest)
     return newest.signed
 
 
-def _write_root(directory: Path, metadata: Metadata[Root]) -> None:
+def write_root(directory: Path, metadata: Metadata[Root]) -> None:
+    """Save a root in a key directory, as its newest one."""
     data = dump(metadata)
     for path in (_root_file(directory, metadata.signed.version), directory / "root.json"):
         if not path.exists() or path.read_bytes() != data:
@@ -268,14 +327,14 @@ def _locked(directory: Path) -> Iterator[None]:
         f"another command is changing the keys in {directory}", hint="Retry when it has finished."
     )
     with (
-        _reporting_errors(directory),
+        reporting_errors(directory),
         atomic.lock(directory / ".lock", seconds=5, busy=lambda: busy),
     ):
         yield
 
 
 @contextlib.contextmanager
-def _reporting_errors(directory: Path) -> Iterator[None]:
+def reporting_errors(directory: Path) -> Iterator[None]:
     """Turn errors such as a full disk into a :class:`KeysError`."""
     try:
         yield
@@ -309,11 +368,12 @@ def _candidates(directory: Path, role: str) -> list[Path]:
         candidates = (file, file.with_suffix(".pem.next"), *retired)
         if existing := [candidate for candidate in candidates if candidate.exists()]:
             return existing
-    return []
+    builder = directory / BUILDER_FILE
+    return [builder] if role == "targets" and builder.exists() else []
 
 
-def _add_key(root: Root, role: str, path: Path, passphrase: bytes | None) -> None:
-    """Create a key in the file ``path`` and add it to ``root``."""
+def add_key(root: Root, role: str, path: Path, passphrase: bytes | None) -> str:
+    """Create a key in the file ``path``, add it to ``root``, and return its ID."""
     key = Ed25519PrivateKey.generate()
     encryption = (
         serialization.BestAvailableEncryption(passphrase)
@@ -324,7 +384,9 @@ def _add_key(root: Root, role: str, path: Path, passphrase: bytes | None) -> Non
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, encryption
     )
     atomic.write(path, pem, mode=0o600)
-    root.add_key(CryptoSigner(key).public_key, role)
+    public = CryptoSigner(key).public_key
+    root.add_key(public, role)
+    return public.keyid
 
 
 def check_private(path: Path) -> None:
@@ -340,13 +402,21 @@ def check_private(path: Path) -> None:
         )
 
 
-def _load(path: Path, passphrase: bytes | None) -> Ed25519PrivateKey:
-    """Read a private key. Error messages never show the file's content."""
+def _id_of(path: Path) -> str:
+    return CryptoSigner(_load(path, None)).public_key.keyid
+
+
+def _read(path: Path) -> bytes:
     check_private(path)
     try:
-        pem = path.read_bytes()
+        return path.read_bytes()
     except OSError as error:
         raise KeysError(f"cannot read the key {path}: {error.strerror}") from None
+
+
+def _load(path: Path, passphrase: bytes | None) -> Ed25519PrivateKey:
+    """Read a private key. Error messages never show the file's content."""
+    pem = _read(path)
     encrypted = b"ENCRYPTED" in pem
     if encrypted and not passphrase:
         raise KeysError(

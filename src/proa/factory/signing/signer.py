@@ -6,6 +6,7 @@ import copy
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from itertools import takewhile
 from pathlib import Path
 
 from tuf.api.metadata import (
@@ -129,8 +130,12 @@ def with_roots(
     files: Sequence[tuple[str, bytes]], state: State | None, roots: Sequence[Metadata[Root]]
 ) -> list[tuple[str, bytes]]:
     """Return metadata files and the roots that are not published, in the order to write them."""
-    new_roots = [
-        (f"{root.signed.version}.root.json", keys.dump(root))
-        for root in roots[state.root.version if state else 0 :]
-    ]
-    return [*files, *new_roots] if state else [*new_roots, *files]
+    new = roots[state.root.version if state else 0 :]
+    named = [(f"{root.signed.version}.root.json", keys.dump(root)) for root in new]
+    # A root that replaces no key comes first: a key that it adds may be the only one that signs.
+    early = len(list(takewhile(lambda root: not state or _keeps(state.root, root.signed), new)))
+    return [*named[:early], *files, *named[early:]]
+
+
+def _keeps(old: Root, new: Root) -> bool:
+    return all(set(old.roles[role].keyids) <= set(new.roles[role].keyids) for role in keys.ROLES)

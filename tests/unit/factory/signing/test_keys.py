@@ -52,7 +52,7 @@ def test_a_failed_init_leaves_nothing_behind(
     def fail(*_: object) -> None:
         raise OSError("disk full")
 
-    monkeypatch.setattr(keys, "_write_root", fail)
+    monkeypatch.setattr(keys, "write_root", fail)
     with pytest.raises(KeysError, match="disk full"):
         keys.init(tmp_path / "keys", NOW)
     assert list(tmp_path.iterdir()) == []
