@@ -83,6 +83,12 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--no-payloads", action="store_true", help="make no payloads")
     parser.add_argument(
+        "--payloads",
+        type=Path,
+        metavar="DIR",
+        help="keep the payloads in DIR, and use those that are there already",
+    )
+    parser.add_argument(
         "--allow-back",
         action="store_true",
         help="for 30 days, let machines on this release return to one of the last three",
@@ -94,6 +100,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    if args.payloads:
+        options.writable_directory(args.payloads)
     with remote.connect(args) as server, remote.mirror(server, args) as mirror:
         if (extensions := publish.extensions(args.release)) and not args.dry_run:
             _Job(args, mirror, "").check()  # so that a rejected release leaves no extension behind
@@ -192,16 +200,28 @@ class _Job:
 
     def _payload(self, origin: str, name: str, scratch: Path) -> Path:
         with progress.step(_title(origin, name, self.extension)) as step:
-            if self.mirror is None:
-                payload = self._make(origin, scratch, step.report)
-            elif not (payload := self.mirror.payload_file(self.release, origin)).exists():
-                for extension in {"", self.extension} if origin else ():
-                    self.mirror.provide_release(extension, origin, step.report)
-                atomic.rename(self._make(origin, scratch, step.report), payload)
+            kept = self._kept(origin, name)
+            repo = publish.part(self.repository, self.extension)
+            if kept and publish.is_usable(kept, origin, self.release, repo):
+                step.text += f": {options.size(kept.stat().st_size)}, made earlier"
+                return kept
+            payload = self._make(origin, scratch, step.report)
+            if kept:
+                kept.parent.mkdir(parents=True, exist_ok=True)
+                atomic.copy(payload, kept, accept=lambda _: None)
             step.text += f": {options.size(payload.stat().st_size)}"
         return payload
 
+    def _kept(self, origin: str, name: str) -> Path | None:
+        """Return where a payload is kept for the next run, if anywhere."""
+        if self.args.payloads:
+            return publish.kept_file(self.args.payloads, name, origin, self.extension)
+        return self.mirror.payload_file(self.release, origin) if self.mirror else None
+
     def _make(self, origin: str, scratch: Path, report: Report) -> Path:
+        if self.mirror and origin:
+            for extension in {"", self.extension}:
+                self.mirror.provide_release(extension, origin, report)
         release, caches = self.args.release, paths.cache_dir()
         return publish.make_for(
             origin, release, self.repository, scratch, caches, report, self.extension

@@ -12,7 +12,7 @@ from pathlib import Path
 from tuf.api.metadata import Targets
 
 from proa import paths
-from proa.cli import options, progress, remote
+from proa.cli import fetch, options, progress, remote
 from proa.cli.client import Client
 from proa.factory.remote.mirror import Mirror, retrying
 from proa.factory.signing import repository, targets
@@ -38,6 +38,7 @@ pass --repo. Only `refresh` always changes a directory on this computer.
 
 examples:
   proa repo list                 list versions, payloads and expiry dates
+  proa repo fetch 1.2.0 --out release-1.2.0
   proa repo refresh              renew snapshot and timestamp, if no server does it
   proa repo resign               renew all signatures, and publish new roots from `proa keys`
   proa repo resign --after-restore
@@ -62,6 +63,7 @@ exit status:
 def arguments(parser: argparse.ArgumentParser) -> None:
     actions = parser.add_subparsers(metavar="ACTION", dest="action", required=True)
     show = actions.add_parser("list", help="list versions, payloads and expiry dates")
+    fetch.arguments(actions.add_parser("fetch", help="download a published release"))
     refresh = actions.add_parser(
         "refresh", help="renew snapshot and timestamp with the online keys"
     )
@@ -131,6 +133,8 @@ def lifetimes(args: argparse.Namespace) -> Lifetimes:
 
 
 def run(args: argparse.Namespace) -> int:
+    if args.action == "fetch":
+        return fetch.run(args)
     with remote.connect(args) as server:
         if args.action == "refresh":
             now = datetime.now(UTC)

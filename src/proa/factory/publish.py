@@ -89,6 +89,24 @@ def part(directory: Path, extension: str) -> Path:
     return directory / EXTENSIONS / extension if extension else directory
 
 
+def kept_file(directory: Path, version: str, origin: str, extension: str = "") -> Path:
+    """Return where a payload is kept in the directory of ``proa publish --payloads``."""
+    name = f"from-{origin}.payload" if origin else "full.payload"
+    return part(directory / version, extension) / name
+
+
+def is_usable(path: Path, origin: str, release: Path, repo: Path) -> bool:
+    """Return whether a file is an intact payload from the published ``origin`` to ``release``."""
+    source = repository.root_hash(repo, origin) if origin else ""
+    try:
+        found = file.open_payload(path)
+        file.compare(found, load((release / MANIFEST).read_bytes()))
+        file.check_blobs(found)
+    except UserError:
+        return False
+    return found.source == source
+
+
 def make_for(
     origin: str,
     release: Path,

@@ -47,12 +47,13 @@ class Listing:
     """The versions, oldest first, and the permissions to go ``back`` from them.
 
     ``expires`` has the earliest expiry of each role's signatures, also in extensions. It is empty
-    before the first publication.
+    before the first publication. ``extensions`` are the names of all extensions.
     """
 
     versions: tuple[PublishedRelease, ...]
     back: dict[str, WayBack]
     expires: dict[str, datetime]
+    extensions: tuple[str, ...] = ()
 
 
 def read(repository: Path) -> Listing:
@@ -73,6 +74,7 @@ def read(repository: Path) -> Listing:
             role: min(datetime.fromisoformat(one.signed[role]["expires"]) for one in parts.values())
             for role in _ROLES
         },
+        tuple(content),
     )
 
 

@@ -19,7 +19,7 @@ from tuf.api.metadata import Metadata, TargetFile, Targets
 
 from proa.factory import atomic, cache, publish
 from proa.factory.progress import Report
-from proa.factory.remote.transfer import NETWORK_EXIT, Link
+from proa.factory.remote.transfer import NETWORK_EXIT, Transport
 from proa.factory.signing import builder, keys
 from proa.factory.signing.errors import LOCKED_EXIT, REPOSITORY_EXIT, PublishError
 from proa.factory.signing.storage import State, load_state, target_path
@@ -44,7 +44,7 @@ class Server(Protocol):
     def url(self) -> str: ...
 
     @property
-    def link(self) -> Link: ...
+    def link(self) -> Transport: ...
 
     def destination(self) -> Destination: ...
 
@@ -106,7 +106,7 @@ class Mirror:
 
     def read_metadata(self, extension: str, name: str) -> bytes | None:
         """Return a metadata file of the server, unverified, or None if it does not exist."""
-        return self.server.link.read(f"{_prefix(extension)}metadata/{name}")
+        return self.server.link.read(f"{prefix(extension)}metadata/{name}")
 
     def check_online_keys(self) -> None:
         """Raise an error unless the server can sign for the newest root."""
@@ -128,32 +128,15 @@ class Mirror:
         """
         part = publish.part(self.directory, extension)
         cache.remove(part / "metadata")
-        self._fetch_metadata(extension, part / "metadata")
+        roots = keys.roots(self.keys_dir)
+        fetch_metadata(self.server.link, extension, part / "metadata", len(roots))
         try:
-            state = self._states[extension] = load_state(part, keys.roots(self.keys_dir))
+            state = self._states[extension] = load_state(part, roots)
         except PublishError as error:
             error.hint = "Pass the keys that it was created with, and their newest root (--keys)."
             raise
         if state and not restored:
             self._check_not_older(extension, state.targets.version)
-
-    def _fetch_metadata(self, extension: str, folder: Path) -> None:
-        def get(name: str) -> bytes | None:
-            if (data := self.read_metadata(extension, name)) is not None:
-                folder.mkdir(parents=True, exist_ok=True)
-                (folder / name).write_bytes(data)
-            return data
-
-        # What is missing or invalid here is reported when the files are verified.
-        with contextlib.suppress(ValueError, KeyError, TypeError):
-            data = get("timestamp.json")
-            for role in ("snapshot", "targets"):
-                number = int(json.loads(data or b"")["signed"]["meta"][f"{role}.json"]["version"])
-                data = get(f"{number}.{role}.json")
-        # One more than the workstation has shows that its keys are outdated.
-        for number in range(1, len(keys.roots(self.keys_dir)) + 2):
-            if get(f"{number}.root.json") is None:
-                break
 
     def _check_not_older(self, extension: str, number: int) -> None:
         seen = publish.part(self.directory, extension) / "seen"
@@ -167,8 +150,8 @@ class Mirror:
 
     def lost(self, extension: str) -> set[str]:
         """Return the published targets that are not on the server's disk."""
-        prefix = _prefix(extension)
-        return {one.removeprefix(prefix) for one in self.destination.lost if one.startswith(prefix)}
+        start = prefix(extension)
+        return {one.removeprefix(start) for one in self.destination.lost if one.startswith(start)}
 
     def provide_manifests(self, extension: str) -> None:
         """Download the manifests of all published releases."""
@@ -199,14 +182,14 @@ class Mirror:
         for target in (self._targets(extension)[path] for path in paths):
             file, sha256 = target_path(part, target), target.hashes["sha256"]
             local = target_path(publish.part(self.local, extension), target)
-            if _matches(file, target.length, sha256):
+            if matches(file, target.length, sha256):
                 continue
             file.unlink(missing_ok=True)
-            if _matches(local, target.length, sha256):
+            if matches(local, target.length, sha256):
                 file.parent.mkdir(parents=True, exist_ok=True)
                 file.symlink_to(local.absolute())
             else:
-                counter = _Counter(f"downloading {target.path}", target.length, report)
+                counter = Counter(f"downloading {target.path}", target.length, report)
                 url = file.relative_to(self.directory).as_posix()
                 self.server.link.download(url, file, target.length, sha256, counter.show)
 
@@ -249,14 +232,14 @@ class Mirror:
         return receipt
 
     def _upload(self, files: dict[Upload, Path], report: Report) -> None:
-        counter = _Counter("uploading", sum(upload.size for upload in files), report)
+        counter = Counter("uploading", sum(upload.size for upload in files), report)
         for upload, file in files.items():
             self.server.link.upload(file, upload.sha256, counter.show)
             counter.finished += upload.size
 
 
 @dataclass
-class _Counter:
+class Counter:
     """Reports the progress of a transfer. ``finished`` is the size of the earlier files."""
 
     stage: str
@@ -270,11 +253,34 @@ class _Counter:
         self.report(f"{self.stage}: {done} of {total} {name}")
 
 
-def _prefix(extension: str) -> str:
+def fetch_metadata(link: Transport, extension: str, folder: Path, roots: int) -> None:
+    """Download the current metadata without verifying it. This computer has ``roots`` roots."""
+
+    def get(name: str) -> bytes | None:
+        if (data := link.read(f"{prefix(extension)}metadata/{name}")) is not None:
+            folder.mkdir(parents=True, exist_ok=True)
+            (folder / name).write_bytes(data)
+        return data
+
+    # What is missing or invalid here is reported when the files are verified.
+    with contextlib.suppress(ValueError, KeyError, TypeError):
+        data = get("timestamp.json")
+        for role in ("snapshot", "targets"):
+            number = int(json.loads(data or b"")["signed"]["meta"][f"{role}.json"]["version"])
+            data = get(f"{number}.{role}.json")
+    # One more than the workstation has shows that its keys are outdated.
+    for number in range(1, roots + 2):
+        if get(f"{number}.root.json") is None:
+            break
+
+
+def prefix(extension: str) -> str:
+    """Return the start of the paths of an extension in a repository."""
     return f"{EXTENSIONS}/{extension}/" if extension else ""
 
 
-def _matches(file: Path, size: int, sha256: str) -> bool:
+def matches(file: Path, size: int, sha256: str) -> bool:
+    """Return whether a file exists and has this content."""
     return file.is_file() and file.stat().st_size == size and atomic.digest(file).sha256 == sha256
 
 
@@ -283,7 +289,7 @@ def _find(receipt: Receipt, part: Path, sources: Sequence[Path]) -> Iterator[tup
     for upload in (*receipt.missing, *receipt.lost):
         target = TargetFile(upload.size, {"sha256": upload.sha256}, upload.path)
         for file in (target_path(part, target), *sources):
-            if _matches(file, upload.size, upload.sha256):
+            if matches(file, upload.size, upload.sha256):
                 yield upload, file
                 break
 

@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import BinaryIO, TypeVar
+from typing import BinaryIO, Protocol, TypeVar
 
 import httpx
 
@@ -35,6 +35,20 @@ def next_chunk(size: int, seconds: float) -> int:
     """Return how many bytes to send next, after ``size`` bytes took ``seconds``."""
     fitting = int(size * _CHUNK_SECONDS / max(seconds, 0.001))
     return max(_MIN_CHUNK, min(fitting, 2 * size, MAX_CHUNK))
+
+
+class Transport(Protocol):
+    """Transfers files to and from a repository. :class:`Link` describes the methods."""
+
+    def upload(self, source: Path, sha256: str, progress: Progress = ...) -> None: ...
+
+    def has(self, path: str) -> bool: ...
+
+    def read(self, path: str) -> bytes | None: ...
+
+    def download(
+        self, path: str, file: Path, size: int, sha256: str, progress: Progress
+    ) -> None: ...
 
 
 class Link:
@@ -70,6 +84,11 @@ class Link:
         self._chunk = next_chunk(chunk, took) if len(data) == chunk else chunk
         return int(response.json()["received"])
 
+    def has(self, path: str) -> bool:
+        """Return False if the server's repository lacks a file."""
+        response = self._retry(lambda: self._http.head(f"{self._url}/repository/{path}"))
+        return response.status_code != httpx.codes.NOT_FOUND
+
     def read(self, path: str) -> bytes | None:
         """Return a small file of the server's repository, or None if it does not exist."""
 
@@ -95,7 +114,7 @@ class Link:
             partial.unlink()
             raise UserError(
                 f"{path} on the server does not match its signed sha256",
-                hint="Repeat the command. If it fails again, publish with --deltas 0.",
+                hint="Repeat the command. If it fails again, the server's copy is damaged.",
                 code=NETWORK_EXIT,
             )
         partial.replace(file)

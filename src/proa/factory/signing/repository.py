@@ -65,7 +65,7 @@ from proa.factory.signing.targets import (
     version_of,
     withdrawn_versions,
 )
-from proa.wire import back, version
+from proa.wire import back, manifest, version
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES
 
 
@@ -322,6 +322,18 @@ def find_release(repository: Path, name: str, directory: Path) -> Path:
             raise damaged(path, "its content does not match the signed sha256")
         (directory / file).symlink_to(path)
     return directory
+
+
+def root_hash(repository: Path, name: str) -> str:
+    """Return the verity root hash of the published release ``name``."""
+    targets = current_state(repository).targets
+    if (target := targets.targets.get(f"{name}/{MANIFEST}")) is None:
+        raise _unknown_version(name, targets, repository)
+    path = target_path(repository, target)
+    try:
+        return manifest.load(path.read_bytes()).root_hash
+    except (OSError, manifest.ManifestError) as error:
+        raise damaged(path, str(error)) from None
 
 
 def _unknown_version(name: str, targets: Targets, repository: Path) -> PublishError:

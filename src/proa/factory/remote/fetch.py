@@ -1,0 +1,148 @@
+"""Download a published release into a directory like that of ``proa build``."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from pathlib import Path
+
+from tuf.api.metadata import Targets
+
+from proa.factory import atomic, cache, publish
+from proa.factory.image import assemble
+from proa.factory.progress import Report
+from proa.factory.remote.mirror import Counter, fetch_metadata, matches, prefix
+from proa.factory.remote.transfer import Transport
+from proa.factory.signing import builder, keys
+from proa.factory.signing.errors import REPOSITORY_EXIT, UNKNOWN_EXIT, PublishError
+from proa.factory.signing.storage import load_state
+from proa.factory.signing.targets import withdrawn_versions
+from proa.wire import manifest
+from proa.wire.errors import UserError
+from proa.wire.manifest import BOOT, MANIFEST, PAYLOAD_FILES, Manifest
+
+_OPTIONAL = (BOOT, "packages.lock", "changelogs.json")
+
+
+@dataclass(frozen=True)
+class Source:
+    """A repository with its ``name`` for messages, and the key directory with its roots."""
+
+    name: str
+    link: Transport
+    extensions: tuple[str, ...]
+    keys_dir: Path
+
+
+@dataclass(frozen=True)
+class Fetched:
+    """A downloaded release. ``files`` has the size of each of its own files by name."""
+
+    version: str
+    withdrawn: bool
+    files: dict[str, int]
+    extensions: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class _Part:
+    """The system or an extension. ``data`` is its verified manifest."""
+
+    extension: str
+    data: bytes
+    manifest: Manifest
+    withdrawn: bool
+
+
+def fetch(source: Source, version: str, out: Path, cache_dir: Path, report: Report) -> Fetched:
+    """Write the release to ``out``, which appears when it is complete."""
+    report("verifying the signatures")
+    if (system := _find(source, "", version, cache_dir)) is None:
+        message = f"{source.name} has no version {version}"
+        raise PublishError(message, hint="`proa repo list` shows the versions.", code=UNKNOWN_EXIT)
+    found = (_find(source, name, version, cache_dir) for name in source.extensions)
+    extensions = [part for part in found if part]
+    # The next attempt continues in this directory. Builds remove it after a day.
+    work = cache_dir / f"work-fetch-{hashlib.sha256(system.data).hexdigest()[:16]}"
+    with cache.locked(cache_dir / "fetch.lock"):
+        for part in (system, *extensions):
+            _download(source, part, publish.part(work, part.extension), report)
+        report("making the disk image")
+        assemble.complete(work, system.manifest)
+        atomic.sweep(work)
+        files = {
+            file.name: file.stat().st_size for file in sorted(work.iterdir()) if file.is_file()
+        }
+        atomic.move_directory(work, out)
+        cache.remove(work)
+    return Fetched(version, system.withdrawn, files, tuple(part.extension for part in extensions))
+
+
+def signed_manifest(targets: Targets, version: str) -> str | None:
+    """Return the sha256 of the manifest of a published or withdrawn version."""
+    target = targets.targets.get(f"{version}/{MANIFEST}")
+    return target.hashes["sha256"] if target else withdrawn_versions(targets).get(version)
+
+
+def read_manifest(link: Transport, extension: str, version: str, sha256: str) -> bytes | None:
+    """Return a manifest of the repository, or None if it is missing or does not match."""
+    data = link.read(_path(extension, version, sha256, MANIFEST))
+    return data if data is not None and hashlib.sha256(data).hexdigest() == sha256 else None
+
+
+def _find(source: Source, extension: str, version: str, cache_dir: Path) -> _Part | None:
+    targets = _targets(source, extension, cache_dir)
+    if (sha256 := signed_manifest(targets, version)) is None:
+        return None
+    if (data := read_manifest(source.link, extension, version, sha256)) is None:
+        raise _lost(source, extension, version, MANIFEST, version in withdrawn_versions(targets))
+    return _Part(extension, data, manifest.load(data), version in withdrawn_versions(targets))
+
+
+def _targets(source: Source, extension: str, cache_dir: Path) -> Targets:
+    folder = f"{prefix(extension)}metadata"
+    builder.follow_roots(source.keys_dir, lambda name: source.link.read(f"{folder}/{name}"))
+    roots = keys.roots(source.keys_dir)
+    with cache.scratch(cache_dir) as scratch:
+        fetch_metadata(source.link, extension, scratch / "metadata", len(roots))
+        try:
+            state = load_state(scratch, roots)
+        except UserError as error:
+            error.message = error.message.replace(str(scratch), source.name)
+            error.hint = "Pass the keys that it was created with, and their newest root (--keys)."
+            raise
+    return state.targets if state else Targets()
+
+
+def _names(contents: Manifest) -> Iterable[str]:
+    return (name for name in (*PAYLOAD_FILES, *_OPTIONAL) if name in contents.files)
+
+
+def _download(source: Source, part: _Part, directory: Path, report: Report) -> None:
+    directory.mkdir(parents=True, exist_ok=True)
+    (directory / MANIFEST).write_bytes(part.data)
+    version, files = str(part.manifest.version), part.manifest.files
+    total = sum(files[name].size for name in _names(part.manifest))
+    counter = Counter(f"downloading {part.extension or version}", total, report)
+    for name in _names(part.manifest):
+        size, sha256 = files[name].size, files[name].sha256
+        if not matches(directory / name, size, sha256):
+            path = _path(part.extension, version, sha256, name)
+            if not source.link.has(path):
+                raise _lost(source, part.extension, version, name, part.withdrawn)
+            source.link.download(path, directory / name, size, sha256, counter.show)
+        counter.finished += size
+
+
+def _path(extension: str, version: str, sha256: str, name: str) -> str:
+    return f"{prefix(extension)}targets/{version}/{sha256}.{name}"
+
+
+def _lost(source: Source, extension: str, version: str, name: str, withdrawn: bool) -> PublishError:
+    file = f"{prefix(extension)}{version}/{name}"
+    if withdrawn:
+        message = f"{version} was withdrawn, and {source.name} no longer has {file}"
+        return PublishError(message, hint="Choose another version.", code=UNKNOWN_EXIT)
+    message = f"{file} is missing or damaged in {source.name}"
+    return PublishError(message, hint="Publish the release again.", code=REPOSITORY_EXIT)
