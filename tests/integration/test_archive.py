@@ -21,8 +21,8 @@ from support import mirror
 from support.mirror import Mirror
 
 pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 or not all(map(shutil.which, ("apt-get", "dpkg-deb", "gpg", "mmdebstrap"))),
-    reason="needs root, apt, dpkg, gpg and mmdebstrap",
+    os.geteuid() != 0 or not all(map(shutil.which, ("apt-get", "dpkg-deb", "mmdebstrap"))),
+    reason="needs root, apt, dpkg and mmdebstrap",
 )
 
 MONDAY = "Mon, 23 Nov 2026 08:00:00 UTC"
@@ -118,7 +118,7 @@ def test_lists_that_cannot_be_verified_stop_the_build(debian, tmp_path, fault):
         (suite / "InRelease").unlink()
     else:
         file = suite / ("InRelease" if fault == "changed text" else "main/binary-amd64/Packages")
-        file.write_text(file.read_text().replace("Test", "Evil").replace("1.0", "6.6"))
+        file.write_text(file.read_text().replace("Debian", "Evil").replace("1.0", "6.6"))
     with pytest.raises(UserError, match="cannot verify the package lists"):
         current(debian, cache)
     assert len(list(cache.glob("snapshots/*"))) == 1

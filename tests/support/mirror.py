@@ -12,7 +12,11 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+
 from proa.factory.debian import archive
+from proa.lab.services import openpgp
+from proa.lab.services.mirror import INDEX, release_file
 
 
 @dataclass(frozen=True)
@@ -55,16 +59,12 @@ class Mirror:
 
     def _suite(self, suite: str, index: str, date: str) -> None:
         path = self.root / "dists" / suite
-        name = "main/binary-amd64/Packages"
-        (path / name).parent.mkdir(parents=True, exist_ok=True)
-        (path / name).write_text(index)
-        digest = hashlib.sha256(index.encode()).hexdigest()
-        (path / "Release").write_text(
-            f"Origin: Test\nSuite: {suite}\nCodename: {suite}\nDate: {date}\n"
-            f"Architectures: amd64\nComponents: main\nSHA256:\n {digest} {len(index)} {name}\n"
-        )
-        (path / "InRelease").unlink(missing_ok=True)
-        gpg(self.home, "--clearsign", "--output", path / "InRelease", path / "Release")
+        (path / INDEX).parent.mkdir(parents=True, exist_ok=True)
+        (path / INDEX).write_text(index)
+        release = release_file(suite, index, date)
+        (path / "Release").write_text(release)
+        key = Ed25519PrivateKey.from_private_bytes((self.home / "key").read_bytes())
+        (path / "InRelease").write_bytes(openpgp.clearsign(key, release))
 
     def _make_package(self, version: str, target: Path) -> None:
         tree = self.home / f"tiny-{version}"
@@ -105,14 +105,8 @@ def create(directory: Path) -> Iterator[Mirror]:
     root, home = directory / "archive", directory / "gpg"
     root.mkdir(parents=True)
     home.mkdir(mode=0o700)
-    gpg(home, "--quick-generate-key", "Test <test@example.org>", "ed25519", "sign", "never")
-    gpg(home, "--output", home / "keyring.gpg", "--export")
+    key = Ed25519PrivateKey.generate()
+    (home / "key").write_bytes(key.private_bytes_raw())
+    (home / "keyring.gpg").write_bytes(openpgp.keyring(key))
     with served(root) as url:
         yield Mirror(root, home, url)
-
-
-def gpg(home: Path, *arguments: str | Path) -> None:
-    """Run GnuPG with the key directory ``home``, then stop its agents."""
-    common = ["gpg", "--homedir", str(home), "--batch", "--yes", "--passphrase", ""]
-    subprocess.run([*common, "--pinentry-mode", "loopback", *arguments], check=True, stdin=-3)
-    subprocess.run(["gpgconf", "--homedir", str(home), "--kill", "all"], check=True)

@@ -26,7 +26,7 @@ _BUILD = {
 }
 _SSH = {"openssh-client": "ssh"}
 # Programs that the tests compare our own code with.
-_TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk", "gpg": "gpg"}
+_TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk"}
 _TEST |= {"postgresql": "/usr/lib/postgresql", "chromium": "chromium", "npm": "npm"}
 NEEDS = {
     "build": _BUILD,
