@@ -1,19 +1,32 @@
-"""Show what an update changes: packages, download size, and whether machines reboot."""
+"""Show what an update changes: packages, vulnerabilities, sizes, and whether machines reboot."""
 
 from __future__ import annotations
 
 import argparse
 import dataclasses
 import json
+import re
+from collections import Counter
+from collections.abc import Sequence
+from pathlib import Path
 
-from proa.cli import options, remote
+from proa.cli import options, progress, remote, tracker
 from proa.server import changes
-from proa.server.changes import Changes, Download, Packages
+from proa.server.changes import Changes, Download, ExtensionChanges, Packages, Sizes
 from proa.server.fleet import releases
+from proa.server.vulnerabilities import fixes
+from proa.server.vulnerabilities.findings import CHANGELOG
+from proa.server.vulnerabilities.fixes import Fix
+from proa.server.vulnerabilities.tracker import Tracker
+from proa.wire.errors import UserError
+from proa.wire.text import printable
 
 EPILOG = """\
-Both versions must be published. After `proa login`, the command asks that server, unless you pass
---repo.
+Pass two published versions, or two directories that `proa build` wrote. For versions, the command
+asks the server of `proa login`, unless you pass --repo. A server uses its own security tracker.
+
+The fixed vulnerabilities come from Debian's security tracker and from changelogs. Changelogs alone
+are incomplete. Nothing is downloaded without --tracker or $PROA_TRACKER.
 
 An update is quiet if the kernel, the initrd and the kernel command line stay the same: containers
 keep running. A machine's own settings can still require a reboot.
@@ -21,52 +34,133 @@ keep running. A machine's own settings can still require a reboot.
 examples:
   proa changes 1.1.0 1.2.0
   proa changes 1.1.0 1.2.0 --json
+  proa changes ./release-1.1.0 ./release-1.2.0 --tracker debian --all
 
 exit status:
    0  success
    2  invalid arguments
-   7  a version is not published
+   7  a version is not published, or a directory is not a release
    8  the repository is damaged
   15  the token is not accepted
   16  the server cannot be reached
+  17  the security tracker cannot be read
 """
 
 _STARTS = {"quiet": "quiet update", "reboot": "reboot", "unknown": "unknown"}
+_PER_PACKAGE = 5
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("old", help="the version that machines run")
-    parser.add_argument("new", help="the version that they update to")
+    parser.add_argument("old", help="the version that machines run, or its directory")
+    parser.add_argument("new", help="the version that they update to, or its directory")
+    parser.add_argument(
+        "--all",
+        action="store_true",
+        help=f"list all vulnerabilities, not only {_PER_PACKAGE} for each source package",
+    )
+    tracker.add_option(parser)
     remote.add_options(parser)
     options.add(parser, "--json")
 
 
 def run(args: argparse.Namespace) -> int:
-    with remote.connect(args) as server:
-        if server:
-            found = server.call(releases.compare_releases, args.old, args.new)
-        else:
-            found = changes.compare(args.repo, args.old, args.new)
-    print(json.dumps(dataclasses.asdict(found), indent=1) if args.json else _describe(found))
+    server, is_built = None, _is_directory(args.old)
+    if is_built != _is_directory(args.new):
+        hint = "Pass two published versions, or two directories such as ./release-1.1.0."
+        raise UserError("cannot compare a version with a directory", hint=hint, code=2)
+    if is_built:
+        found = changes.compare_directories(Path(args.old), Path(args.new), _tracker(args))
+    else:
+        with remote.connect(args) as server:
+            if server:
+                tracker.reject_for_server(args)
+                found = server.call(releases.compare_releases, args.old, args.new)
+            else:
+                found = changes.compare(args.repo, args.old, args.new, _tracker(args))
+    if args.json:
+        print(json.dumps(dataclasses.asdict(found), indent=1))
+    else:
+        limit = None if args.all else _PER_PACKAGE
+        print(describe(found, limit, is_built=is_built, on_server=bool(server)))
     return 0
 
 
-def _describe(found: Changes) -> str:
-    lines = [
-        f"Packages: {_count(found.packages)}",
-        f"Download: {_download(found.download, found.old) or f'none, {found.new} is withdrawn'}",
-        f"Start:    {_STARTS[found.start.kind]}: {found.start.reason}",
-        *_table(found.packages),
-    ]
+def _is_directory(argument: str) -> bool:
+    """Return whether an argument names a directory. One that looks like a version needs a slash."""
+    is_version = re.match(r"[0-9]+\.[0-9]+\.[0-9]+", argument)
+    return "/" in argument or bool(argument and not is_version and Path(argument).exists())
+
+
+def _tracker(args: argparse.Namespace) -> Tracker | None:
+    feed = tracker.load(args)
+    if feed.problem:
+        progress.warn(f"warning: {feed.problem}\n  Using the copy from the cache.")
+    return feed.tracker
+
+
+def describe(
+    found: Changes,
+    limit: int | None = _PER_PACKAGE,
+    *,
+    is_built: bool = False,
+    on_server: bool = False,
+) -> str:
+    """Return the changes as text, with at most ``limit`` vulnerabilities of a source package."""
+    download = _download(found.download, found.old) or f"none, {found.new} is withdrawn"
+    result = found.fixes
+    facts = {
+        "Packages:": _count(found.packages),
+        "/usr:": _sizes(found.usr),
+        "Download:": "" if is_built else download,
+        "Start:": f"{_STARTS[found.start.kind]}: {found.start.reason}",
+        "Fixes:": _summary(result.found) or ("none known" if result.note else "none"),
+        "Reopens:": _summary(result.undone),
+        "Note:": result.note,
+        "Tracker:": tracker.describe(result.tracker_time, on_server=on_server),
+    }
+    lines = [f"{label:10}{options.wrapped(text, 10)}" for label, text in facts.items() if text]
+    lines += _table(found.packages)
     for extension in found.extensions:
-        download = _download(extension.download, found.old)
-        summary = f"{download}; packages: {_count(extension.packages)}"
-        lines += [
-            "",
-            f"Extension {extension.name}: {summary if download else f'not in {found.new}'}",
-        ]
-        lines += _table(extension.packages) if download else []
+        lines += ["", *_extension(extension, found, is_built)]
+    lines += [*_fixes("REOPENS", result.undone, limit), *_fixes("FIXES", result.found, limit)]
     return "\n".join(lines)
+
+
+def _extension(extension: ExtensionChanges, found: Changes, is_built: bool) -> list[str]:
+    heading = f"Extension {printable(extension.name)}"
+    if not (extension.usr.new is not None if is_built else extension.download):
+        return [f"{heading}: not in {found.new}"]
+    size = _download(extension.download, found.old) or _sizes(extension.usr)
+    summary = f"{heading}: {size}; packages: {_count(extension.packages)}"
+    return [summary, *_table(extension.packages)]
+
+
+def _sizes(sizes: Sizes) -> str:
+    if sizes.old is None or sizes.new is None:
+        return "" if sizes.new is None else options.size(sizes.new)
+    growth = sizes.new - sizes.old
+    change = f"{'+' if growth > 0 else '-'}{options.size(abs(growth))}" if growth else "same size"
+    return f"{options.size(sizes.old)} → {options.size(sizes.new)} ({change})"
+
+
+def _summary(found: Sequence[Fix]) -> str:
+    """Return a text like "3 vulnerabilities (1 high, 2 unrated)"."""
+    urgencies = Counter({fix.id: fix.urgency for fix in found}.values())
+    total = urgencies.total()
+    ratings = ", ".join(f"{number:,} {urgency}" for urgency, number in urgencies.items())
+    return f"{total:,} vulnerabilit{'y' if total == 1 else 'ies'} ({ratings})" if total else ""
+
+
+def _fixes(heading: str, found: Sequence[Fix], limit: int | None) -> list[str]:
+    rows: list[tuple[str, ...]] = []
+    for group in fixes.grouped(found):
+        shown, name = group.fixes[:limit], printable(group.name)
+        for fix in shown:
+            evidence = "changelog only" if fix.evidence == CHANGELOG else "tracker"
+            rows.append((printable(fix.id), fix.urgency, evidence, name))
+        if more := len(group.fixes) - len(shown):
+            rows.append((f"{more:,} more (--all)", "", "", name))
+    return ["", options.table((heading, "URGENCY", "EVIDENCE", "SOURCE"), rows)] if rows else []
 
 
 def _count(packages: Packages) -> str:
@@ -83,7 +177,7 @@ def _download(download: Download | None, old: str) -> str:
 
 def _table(packages: Packages) -> list[str]:
     rows = [
-        (kind, one.name, one.old or "-", one.new or "-")
+        (kind, *map(printable, (one.name, one.old or "-", one.new or "-")))
         for kind, found in vars(packages).items()
         for one in found
     ]

@@ -42,7 +42,7 @@ COMMANDS = {
     "payload": "make, inspect, apply and verify update payloads",
     "publish": "sign a release and publish it, here or on a server",
     "repo": "list, sign and withdraw published releases",
-    "changes": "compare two releases: packages, download size, reboot",
+    "changes": "compare two releases: packages, security fixes, size, reboot",
     "serve": "run the update server",
     "login": "let the commands on this computer use an update server",
     "logout": "use the database on this computer again",

@@ -1,4 +1,4 @@
-"""Compare two published releases: their packages, the download, and whether machines reboot."""
+"""Compare two releases: packages, vulnerabilities, sizes, and whether machines reboot."""
 
 from __future__ import annotations
 
@@ -9,14 +9,16 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from proa.server import metadata
-from proa.server.metadata import REPOSITORY_EXIT, Current
-from proa.wire import manifest, pe
-from proa.wire.errors import UserError
-from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, UKI, Manifest, ManifestError, Package
-from proa.wire.version import parse
+from proa.server import contents, metadata
+from proa.server.contents import Contents
+from proa.server.metadata import Current
+from proa.server.vulnerabilities import fixes
+from proa.server.vulnerabilities.fixes import Fixes
+from proa.server.vulnerabilities.tracker import Tracker
+from proa.wire import changelogs, pe
+from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, UKI, USR, Manifest, Package
 
-UNKNOWN_EXIT = 7
+_OLD_SERVER = Fixes(note="The fixes are unknown: upgrade proa on the server.")
 _ENGINES = ("docker.io", "containerd")
 
 
@@ -55,17 +57,29 @@ class Start:
 
 
 @dataclass(frozen=True)
+class Sizes:
+    """The size of an image in bytes, before and after. It is None if a release lacks the image."""
+
+    old: int | None = None
+    new: int | None = None
+
+
+@dataclass(frozen=True)
 class ExtensionChanges:
-    """The changes of an extension. ``download`` is None if the new release does not have it."""
+    """The changes of an extension. ``download`` is None if the new release does not publish it."""
 
     name: str
     packages: Packages
     download: Download | None
+    usr: Sizes = Sizes()
 
 
 @dataclass(frozen=True)
 class Changes:
-    """The differences between two releases. ``download`` is None if ``new`` is withdrawn."""
+    """The differences between two releases. ``download`` is None if ``new`` is not published.
+
+    ``usr`` has the size of the compressed /usr. ``fixes`` includes those in extensions.
+    """
 
     old: str
     new: str
@@ -73,23 +87,36 @@ class Changes:
     download: Download | None
     start: Start
     extensions: tuple[ExtensionChanges, ...]
+    usr: Sizes = Sizes()
+    fixes: Fixes = _OLD_SERVER
 
 
-def compare(repository: Path, old: str, new: str) -> Changes:
+def compare(repository: Path, old: str, new: str, tracker: Tracker | None = None) -> Changes:
     """Return what changes on a machine that updates from ``old`` to ``new``."""
     parts = metadata.parts(repository)
-    system = parts.pop("", None)
-    before, after = _require(system, old), _require(system, new)
-    assert system is not None  # noqa: S101 - it has both releases
-    kernels = [_kernel(_image(system, contents)) for contents in (before, after)]
-    found = (_extension(name, part, old, new) for name, part in parts.items())
+    return _compare(contents.published(parts, old), contents.published(parts, new), parts, tracker)
+
+
+def compare_directories(old: Path, new: Path, tracker: Tracker | None = None) -> Changes:
+    """Return what changes between two releases that need not be published."""
+    return _compare(contents.built(old), contents.built(new), {}, tracker)
+
+
+def _compare(
+    old: Contents, new: Contents, parts: Mapping[str, Current], tracker: Tracker | None
+) -> Changes:
+    before, after = old.system, new.system
+    version, names = str(after.version), sorted({*old.extensions, *new.extensions})
+    logs = changelogs.merge([old.changelogs(), new.changelogs()])
     return Changes(
-        old,
-        new,
+        str(before.version),
+        version,
         compare_packages(before.packages, after.packages),
-        download(system.targets, new, before.root_hash),
-        start(before, after, *kernels),
-        tuple(filter(None, found)),
+        download(parts[""].targets, version, before.root_hash) if parts else None,
+        start(before, after, _kernel(old, bool(parts)), _kernel(new, bool(parts))),
+        tuple(_extension(name, old, new, parts.get(name)) for name in names),
+        Sizes(_size(before), _size(after)),
+        fixes.between(old.packages, new.packages, tracker, logs),
     )
 
 
@@ -142,48 +169,24 @@ def _series(version: str) -> str:
     return found[0] if found else version
 
 
-def _extension(name: str, part: Current, old: str, new: str) -> ExtensionChanges | None:
-    before, after = _manifest(part, old), _manifest(part, new)
-    if before is None and after is None:
-        return None
+def _extension(name: str, old: Contents, new: Contents, part: Current | None) -> ExtensionChanges:
+    before, after = old.extensions.get(name), new.extensions.get(name)
     packages = compare_packages(before.packages if before else (), after.packages if after else ())
     root_hash = before.root_hash if before else ""
-    return ExtensionChanges(name, packages, download(part.targets, new, root_hash))
+    found = download(part.targets, str(new.system.version), root_hash) if part else None
+    return ExtensionChanges(name, packages, found, Sizes(_size(before), _size(after)))
 
 
-def _require(system: Current | None, version: str) -> Manifest:
-    if system and (found := _manifest(system, version)):
-        return found
-    names = sorted({path.partition("/")[0] for path in system.targets}, key=parse) if system else []
-    hint = f"Published versions: {', '.join(names)}." if names else "Publish it: `proa publish`."
-    raise UserError(f"the version {version!r} is not published", hint=hint, code=UNKNOWN_EXIT)
+def _size(part: Manifest | None) -> int | None:
+    return part.files[USR].size if part and USR in part.files else None
 
 
-def _manifest(part: Current, version: str) -> Manifest | None:
-    """Return the manifest of a version. Machines may still run one that is withdrawn."""
-    path = f"{version}/{MANIFEST}"
-    if path not in part.targets and version not in part.withdrawn:
-        return None
-    file = part.file(path, part.withdrawn.get(version, ""))
+def _kernel(release: Contents, is_published: bool) -> pe.Kernel | None:
     try:
-        return manifest.load(file.read_bytes())
-    except (OSError, ManifestError) as error:
-        why = error.strerror if isinstance(error, OSError) else error
-        hint = "Publish the release again."
-        raise UserError(f"cannot read {file}: {why}", hint=hint, code=REPOSITORY_EXIT) from None
-
-
-def _image(system: Current, contents: Manifest) -> Path:
-    file = contents.files.get(UKI)
-    return system.file(f"{contents.version}/{UKI}", file.sha256 if file else "")
-
-
-def _kernel(image: Path) -> pe.Kernel | None:
-    try:
-        return _read_kernel(image)
+        return (_read_kernel if is_published else pe.kernel)(release.files[UKI])
     except (OSError, KeyError, pe.PeError):
         return None
 
 
-# The name of an image contains its hash.
+# The name of a published image contains its hash.
 _read_kernel = functools.lru_cache(maxsize=256)(pe.kernel)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass, field
 from typing import Any
 
 from proa.wire.version import Version, VersionError, parse
@@ -25,6 +25,8 @@ MANIFEST = "manifest.json"
 # What an installer also needs: everything on the disk image but /usr. It is a tar archive, and the
 # name of each file is its position on the disk in bytes.
 BOOT = "boot.tar"
+# The vulnerabilities that the changelogs of the packages name. Machines do not download it.
+CHANGELOGS = "changelogs.json"
 
 # The directory of extensions, in a release and in a repository. Each is like a release of its own,
 # with an empty boot image.
@@ -37,6 +39,7 @@ MAX_BYTES = 4 << 20
 
 CHANNEL_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
 
+_PACKAGE = ("name", "version", "architecture", "source", "source_version")
 _SHA256 = re.compile(r"[0-9a-f]{64}")
 _FILE_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._+-]{0,127}")
 
@@ -55,13 +58,18 @@ class File:
 
 @dataclass(frozen=True)
 class Package:
-    """A Debian package in ``/usr``."""
+    """A Debian package in ``/usr``.
+
+    ``built_using`` has the other source packages that are compiled into it, as sorted pairs of name
+    and version.
+    """
 
     name: str
     version: str
     architecture: str
     source: str
     source_version: str
+    built_using: tuple[tuple[str, str], ...] = ()
 
 
 @dataclass(frozen=True)
@@ -92,11 +100,25 @@ def dump(manifest: Manifest) -> bytes:
         "usr": {"root_hash": manifest.root_hash},
         "kernel": manifest.kernel,
         "files": {name: asdict(file) for name, file in manifest.files.items()},
-        "packages": [asdict(package) for package in manifest.packages],
+        "packages": [{key: getattr(one, key) for key in _PACKAGE} for one in manifest.packages],
         "inputs": dict(manifest.inputs),
         "channels": list(manifest.channels),
     }
+    if built_using := _dump_built_using(manifest.packages):
+        document["built_using"] = built_using
     return (json.dumps(document, indent=1, sort_keys=True) + "\n").encode()
+
+
+def _dump_built_using(packages: Iterable[Package]) -> dict[str, str]:
+    """Return ``{"PACKAGE …": "SOURCE=VERSION …"}``. Go programs share most of their libraries."""
+    users: dict[str, list[str]] = {}
+    for package in packages:
+        for source, version in package.built_using:
+            users.setdefault(f"{source}={version}", []).append(package.name)
+    shared: dict[str, list[str]] = {}
+    for source, names in sorted(users.items()):
+        shared.setdefault(" ".join(names), []).append(source)
+    return {names: " ".join(sources) for names, sources in shared.items()}
 
 
 def load(data: bytes) -> Manifest:
@@ -116,7 +138,7 @@ def load(data: bytes) -> Manifest:
         raise ManifestError(f"version: {error}") from None
     root_hash = _sha256(top.object("usr").text("root_hash"), "usr.root_hash")
     files = top.object("files")
-    packages = top.list("packages")
+    packages, used = top.list("packages"), _built_using(top)
     return Manifest(
         version=version,
         architecture=top.text("architecture"),
@@ -124,7 +146,7 @@ def load(data: bytes) -> Manifest:
         root_hash=root_hash,
         kernel=top.text("kernel"),
         files={name: _file(files, name) for name in files.names()},
-        packages=tuple(_package(p, f"packages[{i}]") for i, p in enumerate(packages)),
+        packages=tuple(_package(p, f"packages[{i}]", used) for i, p in enumerate(packages)),
         inputs={name: top.object("inputs").text(name) for name in top.object("inputs").names()},
         channels=_channels(top),
     )
@@ -188,6 +210,20 @@ def _channels(top: _Object) -> tuple[str, ...]:
     return tuple(names)
 
 
-def _package(value: Any, where: str) -> Package:
+def _built_using(top: _Object) -> dict[str, list[tuple[str, str]]]:
+    # Old releases do not have this member.
+    if "built_using" not in top.names():
+        return {}
+    table = top.object("built_using")
+    used: dict[str, list[tuple[str, str]]] = {}
+    for names in table.names():
+        pairs = [one.partition("=")[::2] for one in table.text(names).split()]
+        for name in names.split():
+            used.setdefault(name, []).extend(pairs)
+    return used
+
+
+def _package(value: Any, where: str, used: Mapping[str, list[tuple[str, str]]]) -> Package:
     entry = _Object(value, where)
-    return Package(**{member.name: entry.text(member.name) for member in fields(Package)})
+    texts = {key: entry.text(key) for key in _PACKAGE}
+    return Package(**texts, built_using=tuple(sorted(used.get(texts["name"], ()))))

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+import re
+from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -10,6 +11,7 @@ from proa.wire.manifest import Package
 
 _STATUS = "var/lib/dpkg/status"
 _INFO = "var/lib/dpkg/info"
+_BUILT_USING = ("Built-Using", "Static-Built-Using")
 _MERGED = ("/bin/", "/sbin/", "/lib/", "/lib64/")
 
 
@@ -29,24 +31,35 @@ def packages(tree: Path) -> tuple[Details, ...]:
     for fields in _paragraphs((tree / _STATUS).read_text()):
         if not fields.get("Status", "").endswith(" installed"):
             continue
-        # "Source: glibc (2.41-12)", or without a version if it is the same as the package's.
-        source, _, version = fields.get("Source", fields["Package"]).partition(" ")
-        package = Package(
-            name=fields["Package"],
-            version=fields["Version"],
-            architecture=fields["Architecture"],
-            source=source,
-            source_version=version.strip("()") or fields["Version"],
-        )
         result.append(
             Details(
-                package,
+                package_of(fields),
                 fields.get("Maintainer", ""),
                 fields.get("Homepage", ""),
                 fields.get("Description", ""),
             )
         )
     return tuple(sorted(result, key=lambda details: details.package.name))
+
+
+def control(text: str) -> Package:
+    """Return the package that a control file describes."""
+    return package_of(next(_paragraphs(text), {}))
+
+
+def package_of(fields: Mapping[str, str]) -> Package:
+    """Return the package of a stanza in a control file, a package index or dpkg's database."""
+    # "Source: glibc (2.41-12)", or without a version if it is the same as the package's.
+    source, _, version = fields.get("Source", fields["Package"]).partition(" ")
+    used = ",".join(fields.get(name, "") for name in _BUILT_USING)
+    return Package(
+        name=fields["Package"],
+        version=fields["Version"],
+        architecture=fields["Architecture"],
+        source=source,
+        source_version=version.strip("()") or fields["Version"],
+        built_using=tuple(sorted(set(re.findall(r"([^\s,(]+)\s*\(=\s*([^\s)]+)\s*\)", used)))),
+    )
 
 
 def closure(tree: Path, names: Collection[str]) -> set[str]:
@@ -90,12 +103,14 @@ def owners(tree: Path) -> dict[str, str]:
 
 
 def _paragraphs(text: str) -> Iterator[dict[str, str]]:
-    """Yield the stanzas of a control file, with only the first line of long fields."""
+    """Yield the stanzas of a control file, with only the first line of most long fields."""
     for block in text.split("\n\n"):
-        fields = {}
+        fields, key = {}, ""
         for line in block.splitlines():
             if line and not line[0].isspace():
                 key, _, value = line.partition(":")
                 fields[key] = value.strip()
+            elif key in _BUILT_USING:
+                fields[key] += line
         if fields:
             yield fields

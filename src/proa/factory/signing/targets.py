@@ -24,7 +24,7 @@ from proa.factory.signing.errors import (
 )
 from proa.factory.signing.storage import target_path
 from proa.wire import back, manifest, version
-from proa.wire.manifest import BOOT, MANIFEST, PAYLOAD_FILES, Manifest, ManifestError
+from proa.wire.manifest import BOOT, CHANGELOGS, MANIFEST, PAYLOAD_FILES, Manifest, ManifestError
 
 WITHDRAWN = "x-proa-withdrawn"
 _WAYS_BACK = 3  # how many older versions a permission names by default
@@ -62,8 +62,8 @@ def verify_release(release: Path) -> tuple[Manifest, dict[str, TargetFile]]:
     except ManifestError as error:
         raise PublishError(f"{path}: {error}", code=RELEASE_EXIT) from None
     targets = {MANIFEST: _target(contents.version, MANIFEST, atomic.digest(path))}
-    installer = (BOOT,) if BOOT in contents.files else ()  # extensions have none
-    for name in (*PAYLOAD_FILES, *installer):
+    optional = [name for name in (BOOT, CHANGELOGS) if name in contents.files]
+    for name in (*PAYLOAD_FILES, *optional):
         if (expected := contents.files.get(name)) is None:
             raise PublishError(
                 f"the release is incomplete: {path} does not list {name}", code=RELEASE_EXIT

@@ -6,7 +6,7 @@ import contextlib
 import os
 import pwd
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Protocol
@@ -18,6 +18,7 @@ from proa.server.catalogue import Catalogue, Reader, Release
 from proa.server.model import Machine
 from proa.server.store import activity, machines
 from proa.server.store.database import Location, Store
+from proa.server.vulnerabilities.tracker import Feed
 from proa.wire import version
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME
@@ -50,6 +51,7 @@ class Fleet:
     actor: str
     now: datetime
     publisher: Publisher | None = None
+    feed: Feed = field(default_factory=Feed)
 
     @property
     def repository(self) -> Path:

@@ -1,0 +1,89 @@
+"""Read what a release contains, from a repository or from the directory of its build."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from proa.server.metadata import REPOSITORY_EXIT, Current
+from proa.wire import changelogs, manifest
+from proa.wire.changelogs import Changelogs, ChangelogsError
+from proa.wire.errors import UserError
+from proa.wire.manifest import CHANGELOGS, EXTENSIONS, MANIFEST, Manifest, ManifestError, Package
+from proa.wire.text import printable
+from proa.wire.version import parse
+
+UNKNOWN_EXIT = 7
+
+
+@dataclass(frozen=True)
+class Contents:
+    """The manifests of a release and of its extensions. ``files`` has the paths of its files."""
+
+    system: Manifest
+    extensions: Mapping[str, Manifest]
+    files: Mapping[str, Path]
+
+    @property
+    def packages(self) -> tuple[Package, ...]:
+        """Return the packages of the release and of its extensions."""
+        parts = (self.system, *self.extensions.values())
+        return tuple(package for part in parts for package in part.packages)
+
+    def changelogs(self) -> Changelogs:
+        """Return the changelogs, or none if they are missing or damaged."""
+        try:
+            return changelogs.load(self.files[CHANGELOGS].read_bytes())
+        except (KeyError, OSError, ChangelogsError):
+            return Changelogs()
+
+
+def published(parts: Mapping[str, Current], version: str) -> Contents:
+    """Return a published or withdrawn release. ``parts`` is the result of ``metadata.parts``."""
+    found = {
+        name: _load(file, "Publish the release again.", REPOSITORY_EXIT)
+        for name, part in parts.items()
+        if (file := manifest_file(part, version))
+    }
+    if "" not in found:
+        names = versions(parts)
+        hint = (
+            f"Published versions: {', '.join(names)}." if names else "Publish it: `proa publish`."
+        )
+        raise UserError(f"the version {version!r} is not published", hint=hint, code=UNKNOWN_EXIT)
+    system = found.pop("")
+    listed = system.files.items()
+    files = {name: parts[""].file(f"{version}/{name}", one.sha256) for name, one in listed}
+    return Contents(system, found, files)
+
+
+def built(directory: Path) -> Contents:
+    """Return the release in a directory that ``proa build`` wrote."""
+    hint = "Pass the directory that `proa build --out` wrote."
+    system = _load(directory / MANIFEST, hint, UNKNOWN_EXIT)
+    found = sorted(directory.glob(f"{EXTENSIONS}/*/{MANIFEST}"))
+    extensions = {file.parent.name: _load(file, hint, UNKNOWN_EXIT) for file in found}
+    return Contents(system, extensions, {name: directory / name for name in system.files})
+
+
+def versions(parts: Mapping[str, Current]) -> list[str]:
+    """Return the published versions, the oldest first."""
+    targets = parts[""].targets if "" in parts else {}
+    return sorted({path.partition("/")[0] for path in targets}, key=parse)
+
+
+def manifest_file(part: Current, version: str) -> Path | None:
+    """Return the manifest of a version. Machines may still run one that is withdrawn."""
+    path = f"{version}/{MANIFEST}"
+    if path not in part.targets and version not in part.withdrawn:
+        return None
+    return part.file(path, part.withdrawn.get(version, ""))
+
+
+def _load(file: Path, hint: str, code: int) -> Manifest:
+    try:
+        return manifest.load(file.read_bytes())
+    except (OSError, ManifestError) as error:
+        why = error.strerror if isinstance(error, OSError) else error
+        raise UserError(printable(f"cannot read {file}: {why}"), hint=hint, code=code) from None

@@ -1,0 +1,132 @@
+"""Reduce the JSON of Debian's security tracker to what it says about Proa's Debian release.
+
+The tracker maps source package, ID and release to ``status``, ``fixed_version`` and ``urgency``.
+"""
+
+from __future__ import annotations
+
+import itertools
+import json
+import re
+import sys
+import zlib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from enum import StrEnum
+from typing import Any, NamedTuple
+
+from proa.server.vulnerabilities import stream
+from proa.wire.debian import order
+from proa.wire.text import printable
+
+SUITE = "trixie"
+
+_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9+.-]{0,99}")
+_VERSION = re.compile(r"[0-9][A-Za-z0-9.+~:-]{0,99}")
+_DESCRIPTION = 120
+_KERNEL_PREFIX = "In the Linux kernel, the following vulnerability has been resolved:"
+
+
+class Urgency(StrEnum):
+    """Debian's rating, the most urgent first. Debian leaves most vulnerabilities unrated."""
+
+    HIGH = "high"
+    MEDIUM = "medium"
+    UNRATED = "unrated"
+    END_OF_LIFE = "end-of-life"
+    LOW = "low"
+    UNIMPORTANT = "unimportant"
+
+
+RANK = {urgency: rank for rank, urgency in enumerate(Urgency)}
+
+
+class Entry(NamedTuple):
+    """A vulnerability of a source package.
+
+    ``fixed`` is the first version with the fix: "0" if none was affected, "" if there is no fix.
+    Then ``plan`` can be ``undetermined``, ``point-release``, ``minor``, ``postponed`` or
+    ``ignored``.
+    """
+
+    urgency: Urgency
+    fixed: str
+    plan: str
+    description: str
+
+    def affects(self, version: str) -> bool:
+        return not self.fixed or (self.fixed != "0" and order(version) < order(self.fixed))
+
+
+@dataclass(frozen=True)
+class Record:
+    """The ``entries`` of a source package by ID, and the ``newest`` version that Debian lists."""
+
+    entries: Mapping[str, Entry] = field(default_factory=dict)
+    newest: str = "0"
+
+
+def reduce(chunks: Iterable[bytes]) -> dict[str, bytes]:
+    """Return a packed record for each source package. Raise ValueError for other content."""
+    records = {}
+    for source, members in itertools.groupby(stream.members(chunks), lambda member: member[0]):
+        entries, versions = {}, {"0"}
+        for _, name, value in members:
+            state = _object(_object(value).get("releases")).get(SUITE)
+            if isinstance(state, dict) and _NAME.fullmatch(name):
+                entries[name] = _entry(state, value.get("description"))
+                versions.update(map(_version, _object(state.get("repositories")).values()))
+        if entries and _NAME.fullmatch(source):
+            records[source] = zlib.compress(
+                json.dumps([max(versions, key=order), entries]).encode()
+            )
+    if not records:
+        raise ValueError(f"it has no vulnerabilities for Debian's release {SUITE}")
+    return records
+
+
+def unpack(packed: bytes) -> Record:
+    """Return a record of :func:`reduce`."""
+    newest, rows = json.loads(zlib.decompress(packed))
+    entries = {
+        name: Entry(Urgency(urgency), sys.intern(fixed), sys.intern(plan), description)
+        for name, (urgency, fixed, plan, description) in rows.items()
+    }
+    return Record(entries, newest)
+
+
+def _entry(state: Mapping[str, Any], description: object) -> Entry:
+    # Stars mark ratings that Debian has copied from the NVD.
+    urgency = str(state.get("urgency")).rstrip("*")
+    fixed = _version(state.get("fixed_version")) if state.get("status") == "resolved" else ""
+    return Entry(
+        Urgency(urgency) if urgency in RANK else Urgency.UNRATED,
+        fixed,
+        "" if fixed else _plan(state),
+        _shorten(description) if isinstance(description, str) and fixed != "0" else "",
+    )
+
+
+def _plan(state: Mapping[str, Any]) -> str:
+    if state.get("status") != "open":
+        return "undetermined"
+    if state.get("next_point_update"):
+        return "point-release"
+    if state.get("nodsa_reason") in ("postponed", "ignored"):
+        return str(state["nodsa_reason"])
+    return "minor" if "nodsa" in state else ""
+
+
+def _shorten(description: str) -> str:
+    text = " ".join(description.removeprefix(_KERNEL_PREFIX)[: 2 * _DESCRIPTION].split())
+    if len(text) > _DESCRIPTION:
+        text = text[:_DESCRIPTION].rsplit(" ", 1)[0] + " …"
+    return printable(text)
+
+
+def _version(value: object) -> str:
+    return value if isinstance(value, str) and _VERSION.fullmatch(value) else ""
+
+
+def _object(value: object) -> Mapping[str, Any]:
+    return value if isinstance(value, dict) else {}

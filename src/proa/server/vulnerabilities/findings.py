@@ -1,0 +1,72 @@
+"""Decide which vulnerabilities are open in a version of a source package."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from proa.server.vulnerabilities.entries import RANK, Entry, Record, Urgency
+from proa.server.vulnerabilities.tracker import Tracker
+from proa.wire import debian
+from proa.wire.changelogs import Changelogs
+from proa.wire.manifest import Package
+
+TRACKER, CHANGELOG = "tracker", "changelog"
+UNTRACKED = Entry(Urgency.UNRATED, "", "", "")
+"""Stands for a vulnerability that only a changelog names."""
+
+
+class Code(NamedTuple):
+    """The code of the source package ``origin`` in packages of the source package ``owner``.
+
+    They differ for libraries that are compiled into a program, as Go's are.
+    """
+
+    origin: str
+    version: str
+    owner: str
+
+
+def code_of(packages: Iterable[Package]) -> set[Code]:
+    """Return the source packages that these packages were built from."""
+    found = set()
+    for package in packages:
+        owner, version = debian.tracked(package)
+        found.add(Code(owner, version, owner))
+        for name, version in package.built_using:
+            # Other programs that name the kernel contain only its headers.
+            if name not in (owner, debian.KERNEL):
+                found.add(Code(name, version, owner))
+    return found
+
+
+def lists_libraries(packages: Iterable[Package]) -> bool:
+    """Return False for a release from before manifests had ``built_using``."""
+    return any(package.built_using for package in packages)
+
+
+def open_in(
+    source: str, version: str, tracker: Tracker | None, changelogs: Changelogs
+) -> dict[str, Entry]:
+    """Return the open vulnerabilities by ID.
+
+    If the tracker has a fixed version, that decides. Otherwise, a vulnerability is open if the
+    tracker or a later changelog entry names it, unless it is fixed in an upload that the tracker
+    has not seen.
+    """
+    record = tracker.record(source) if tracker else Record()
+    named = changelogs.named(source, version)
+    unseen = named - changelogs.named(source, record.newest)
+    later = changelogs.named(source) - named
+    found = dict.fromkeys(later - record.entries.keys(), UNTRACKED)
+    for name, entry in record.entries.items():
+        if entry.affects(version) and (entry.fixed or name not in unseen):
+            found[name] = entry
+    return found
+
+
+def by_urgency(urgency: Urgency, name: str) -> tuple[int, list[int], str]:
+    """Return a key that sorts the most urgent first, and then the newest."""
+    numbers = re.findall(r"[0-9]+", name) if name.startswith("CVE-") else []
+    return RANK[urgency], [-int(number) for number in numbers], name

@@ -1,0 +1,160 @@
+"""Find the vulnerabilities that an update fixes, and the fixes that it undoes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+
+from proa.server.model import stamp
+from proa.server.vulnerabilities import findings
+from proa.server.vulnerabilities.entries import Entry, Urgency
+from proa.server.vulnerabilities.findings import CHANGELOG, TRACKER, UNTRACKED, Code
+from proa.server.vulnerabilities.tracker import Tracker
+from proa.wire import debian
+from proa.wire.changelogs import Changelogs
+from proa.wire.manifest import Package
+
+
+@dataclass(frozen=True)
+class Fix:
+    """A vulnerability in the packages of `source`. The `evidence` is `tracker` or `changelog`.
+
+    Debian tracks it under the source package `origin`: the same one, `linux` for a signed kernel,
+    or a library that is `compiled_in`.
+    """
+
+    id: str
+    source: str
+    urgency: Urgency
+    evidence: str
+    origin: str = ""
+    compiled_in: bool = False
+    description: str = ""
+
+
+@dataclass(frozen=True)
+class Fixes:
+    """The fixes that an update brings and those that it loses, the most urgent first.
+
+    `note` is one sentence if the result depends on changelogs or lacks data. `tracker_time` is the
+    date of the tracker's data, if there is any.
+    """
+
+    found: tuple[Fix, ...] = ()
+    note: str = ""
+    undone: tuple[Fix, ...] = ()
+    tracker_time: str | None = None
+
+
+@dataclass(frozen=True)
+class Group:
+    """The ``fixes`` in one source package, each ID once. ``name`` is for people."""
+
+    name: str
+    fixes: tuple[Fix, ...]
+
+
+def between(
+    old: Iterable[Package],
+    new: Iterable[Package],
+    tracker: Tracker | None,
+    changelogs: Changelogs | None,
+) -> Fixes:
+    """Return what changes for source packages that are in both ``old`` and ``new``.
+
+    ``changelogs`` are those of the new packages. Finding undone fixes in them also needs the old.
+    """
+    old, new, logs = tuple(old), tuple(new), changelogs or Changelogs()
+    is_partial = findings.lists_libraries(old) != findings.lists_libraries(new)
+    before, after = (_by_owner(packages, libraries=not is_partial) for packages in (old, new))
+    changed = [owner for owner in sorted(after) if before.get(owner, after[owner]) != after[owner]]
+    sources = {debian.tracked(package)[0]: package.source for package in new}
+    found, undone = [], []
+    for owner in changed:
+        found += _closed(sources[owner], before[owner], after[owner], tracker, logs)
+        # A library that is new to a program had no fixes to lose.
+        origins = {code.origin for code in before[owner]}
+        kept = {code for code in after[owner] if code.origin in origins}
+        undone += _closed(sources[owner], kept, before[owner], tracker, logs)
+    is_different = bool({*old} ^ {*new})
+    unread = [owner for owner in changed if owner not in logs.sources]
+    note = _note([*found, *undone], bool(tracker), unread, changed, is_partial)
+    time = stamp(tracker.updated) if tracker else None
+    return Fixes(_sorted(found), note if is_different else "", _sorted(undone), time)
+
+
+def grouped(fixes: Sequence[Fix]) -> list[Group]:
+    """Return the fixes by the source package that Debian tracks them under, in their order."""
+    by_origin: dict[str, list[Fix]] = {}
+    for fix in fixes:
+        by_origin.setdefault(fix.origin or fix.source, []).append(fix)
+    groups = []
+    for origin, own in by_origin.items():
+        programs = ", ".join(sorted({fix.source for fix in own}))
+        name = f"{origin} in {programs}" if all(fix.compiled_in for fix in own) else origin
+        groups.append(Group(name, tuple({fix.id: fix for fix in own}.values())))
+    return groups
+
+
+def _by_owner(packages: Iterable[Package], *, libraries: bool) -> dict[str, set[Code]]:
+    found: dict[str, set[Code]] = {}
+    for code in findings.code_of(packages):
+        if libraries or code.origin == code.owner:
+            found.setdefault(code.owner, set()).add(code)
+    return found
+
+
+def _closed(
+    source: str, old: set[Code], new: set[Code], tracker: Tracker | None, logs: Changelogs
+) -> list[Fix]:
+    """Return the vulnerabilities that are open in ``old``, but not in ``new``."""
+    remaining = {name for code in new for name in _open(code, tracker, logs)}
+    versions = {code.origin: code.version for code in sorted(new)}
+    closed = {}
+    # The program's own code comes last, so that it wins over a library with the same ID.
+    for code in sorted(old - new, key=lambda code: (code.origin == code.owner, code)):
+        is_library, is_kept = code.origin != code.owner, code.origin in versions
+        for name, entry in _open(code, tracker, logs).items():
+            if name not in remaining and (is_kept or entry is not UNTRACKED):
+                evidence = CHANGELOG if is_kept and not entry.fixed else TRACKER
+                details = (code.origin, is_library, entry.description)
+                closed[name] = Fix(name, source, entry.urgency, evidence, *details)
+    return list(closed.values())
+
+
+def _open(code: Code, tracker: Tracker | None, logs: Changelogs) -> Mapping[str, Entry]:
+    # Between two versions, a changelog counts even if the tracker has seen the upload.
+    named = logs.named(code.origin, code.version)
+    found = findings.open_in(code.origin, code.version, tracker, logs)
+    return {name: entry for name, entry in found.items() if entry.fixed or name not in named}
+
+
+def _sorted(fixes: Iterable[Fix]) -> tuple[Fix, ...]:
+    return tuple(sorted(fixes, key=lambda fix: findings.by_urgency(fix.urgency, fix.id)))
+
+
+def _note(
+    fixes: Iterable[Fix],
+    has_tracker: bool,
+    unread: Collection[str],
+    changed: Collection[str],
+    is_partial: bool,
+) -> str:
+    parts = []
+    if not has_tracker and unread and len(unread) == len(changed):
+        return "The fixes are unknown: there is no security tracker, and there are no changelogs."
+    if not has_tracker:
+        parts.append("without a security tracker, this depends on changelogs, which are incomplete")
+        if unread:
+            parts.append(f"there is no changelog for {_some(unread)}")
+    elif number := len({fix.id for fix in fixes if fix.evidence == CHANGELOG}):
+        parts.append(f"only changelogs name {number:,} of these fixes, not the security tracker")
+    if is_partial:
+        parts.append("one of the releases does not list the libraries compiled into its programs")
+    sentence = "; ".join(parts)
+    return sentence and f"{sentence[0].upper()}{sentence[1:]}."
+
+
+def _some(names: Collection[str]) -> str:
+    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
+    return ", ".join(sorted(names)[:3]) + more
