@@ -65,3 +65,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.role }} signature expires within three weeks. Run `proa repo resign`, for root after `proa keys renew`."
+
+      - alert: ProaSecurityFixHeld
+        expr: max by (channel) (proa_autopilot_held_packages{security="true"}) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Security fixes that the autopilot of {{ $labels.channel }} holds back: {{ $value }}. Run `proa status --fleet`."
+
+      - alert: ProaAutopilotOverdue
+        expr: time() - max by (channel) (proa_autopilot_last_success_timestamp_seconds) >= 3 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "The autopilot of {{ $labels.channel }} has not succeeded for three days. Run `proa status --fleet`."

@@ -30,6 +30,7 @@ ALLOWED = {
     "view": {"view"},
     "operate": {"view", "operate"},
     "publish": {"view", "publish"},
+    "ship": {"view", "operate", "publish"},
     "admin": {"view", "operate", "publish", "admin"},
 }
 
@@ -78,7 +79,7 @@ def test_every_route_needs_a_valid_token(node, routes):
     assert node.ok("GET", "/activity") == before
 
 
-@pytest.mark.parametrize("scope", ["view", "operate", "publish"])
+@pytest.mark.parametrize("scope", ["view", "operate", "publish", "ship"])
 def test_every_route_rejects_tokens_outside_their_scope(node, routes, scope):
     token = node.new_token(f"only-{scope}", scope)
     for method, path, needed in routes:
@@ -127,6 +128,8 @@ def test_every_change_is_in_the_audit_log_with_the_name_of_its_token(node):
     asking, headers = {"id": "b2", "group": "audit"}, {"fleet-lock-protocol": "true"}
     node.http.post(f"{node.url}/v1/pre-reboot", json={"client_params": asking}, headers=headers)
     change("POST", "/reboots/unlock", machine="b2")
+    node.ok("POST", "/autopilots/beta/runs", succeeded=True, summary="")
+    change("DELETE", "/autopilots/{channel}", channel="beta")
     change("POST", "/clusters", name="c")
     invitation = change("POST", "/clusters/{cluster}/tokens", cluster="c")
     change("DELETE", "/join-tokens/{token}", token=invitation["token"])

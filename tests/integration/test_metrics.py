@@ -34,6 +34,8 @@ def node(request, small_repository, tmp_path_factory):
     ):
         one.start_rollout(["a1", "a2", "a3"])
         one.check("a1", events=(ROLLED_BACK,))
+        held = {"source": "runc", "version": "1", "available": "2", "reason": "", "security": True}
+        one.ok("POST", "/autopilots/alpha/runs", succeeded=False, summary="", held=[held])
         yield one
 
 
@@ -118,6 +120,13 @@ def test_the_expiry_of_all_four_signatures_is_shown(node):
         assert total(node, "signature_expiry_timestamp_seconds", role=role) == moment.timestamp()
 
 
+def test_an_autopilot_that_has_never_succeeded_is_counted_from_its_first_run(node):
+    first = total(node, "autopilot_last_run_timestamp_seconds", channel="alpha")
+    assert total(node, "autopilot_last_success_timestamp_seconds", channel="alpha") == first > 0
+    held = [total(node, "autopilot_held_packages", security=one) for one in ("true", "false")]
+    assert held == [1, 0]
+
+
 def test_a_damaged_repository_is_shown_with_the_other_metrics(node):
     path = node.repo / "metadata/timestamp.json"
     content = path.read_bytes()
@@ -191,6 +200,14 @@ ALERTS = {
         (expiry("targets"), 22 * DAY - 1, 24 * 60),
         (expiry("root"), 22 * DAY - 1, 24 * 60),
         (expiry("snapshot"), 7 * DAY, None),
+    ],
+    "ProaSecurityFixHeld": [
+        ('proa_autopilot_held_packages{security="true"}', 1, 0),
+        ('proa_autopilot_held_packages{security="true"}', 0, None),
+        ('proa_autopilot_held_packages{security="false"}', 1, None),
+    ],
+    "ProaAutopilotOverdue": [
+        ("proa_autopilot_last_success_timestamp_seconds{}", -2 * DAY, 24 * 60)
     ],
 }
 

@@ -16,7 +16,9 @@ from pathlib import Path
 import httpx
 import pytest
 
-from proa.server.fleet import inventory
+from proa.cli.client import Client
+from proa.cli.main import main
+from proa.server.fleet import autopilot, inventory
 from proa.server.store import machines
 from support import nodes, wires
 from support.nodes import ROLLED_BACK, UPDATED, Node, eventually
@@ -292,6 +294,26 @@ def test_the_webhook_gets_an_alert_once_even_if_it_was_down(
             "alice has stopped it",
         ]
         assert webhook.SECRET not in node.log
+
+
+def test_a_held_fix_reaches_the_webhook_and_proa_status(
+    in_memory, small_repository, webhook, monkeypatch, capsys
+):
+    held = autopilot.Held("runc", "1", "2", "web does not start", True, ("CVE-2027-1",))
+    with nodes.running(in_memory / "db", small_repository, "--webhook", webhook.url) as node:
+        token = node.new_token("autopilot", "ship")
+        with contextlib.closing(Client(node.url, token)) as client:
+            for _ in range(2):
+                assert client.call(autopilot.report_run, "beta", True, "", [held]).held == (held,)
+        eventually(lambda: webhook.messages)
+        monkeypatch.setenv("PROA_SERVER", node.url)
+        monkeypatch.setenv("PROA_TOKEN", token)
+        assert main(["status", "--fleet"]) == 4
+    fix = "holds back the security fix runc 2 (CVE-2027-1)"
+    assert f"The autopilot of beta {fix}." in capsys.readouterr().out
+    assert [message["text"] for message in webhook.messages] == [
+        f"Proa, channel beta: the autopilot {fix}: web does not start"
+    ]
 
 
 @slow

@@ -29,7 +29,7 @@ COMMANDS = {
     "ssh": "open a shell on the machine",
     "console": "open the machine's serial console",
     "config": "check a cloud-config",
-    "status": "show the machine, its version and its update server",
+    "status": "show the test machine, or whether anything is wrong with the fleet",
     "down": "remove the machine",
     "tour": "watch a machine update itself, reject bad releases and roll back",
     "lab": "simulate a fleet of machines, to try rollouts",

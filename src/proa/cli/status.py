@@ -1,4 +1,7 @@
-"""Show the machine that `proa up` started: its ports, hardware and version."""
+"""Show the machine that `proa up` started: its ports, hardware and version.
+
+With --fleet, show whether anything is wrong with the machines of an update server.
+"""
 
 from __future__ import annotations
 
@@ -15,12 +18,16 @@ EPILOG = """\
 examples:
   proa status
   proa status --json
+  proa status --fleet      problems of the fleet, and the autopilot's last run
 
 exit status:
-  0  the machine is running
-  1  the machine does not exist
-  2  invalid arguments
-  4  the machine is stopped
+   0  the machine is running, or nothing is wrong with the fleet
+   1  the machine does not exist
+   2  invalid arguments
+   4  the machine is stopped, or the fleet has a problem
+   9  the database is missing or cannot be used
+  15  the token is not accepted
+  16  the server cannot be reached
 """
 
 NOT_RUNNING = 4
@@ -28,9 +35,15 @@ NOT_RUNNING = 4
 
 def arguments(parser: argparse.ArgumentParser) -> None:
     options.add(parser, "--name", "--json")
+    parser.add_argument("--fleet", action="store_true", help="show the fleet of the update server")
+    options.add(parser, "--server", "--db", "--repo")
 
 
 def run(args: argparse.Namespace) -> int:
+    if args.fleet or args.server or args.db:
+        from proa.cli import fleet_status  # the server's libraries take long to import
+
+        return fleet_status.show(args)
     site = Site(paths.data_dir(), paths.cache_dir())
     machine = up.existing(site, args.name, running=False)
     record = machine.record

@@ -16,12 +16,14 @@ scopes:
   view      read machines, rollouts, releases and metrics
   operate   also change rollouts, channels, groups, pins and labels
   publish   also upload releases, but not ship them
+  ship      operate and publish: for the autopilot
   admin     everything, also approvals, tokens, clusters and backups
   enrol     only for machines: put it into their cloud-config
 
 examples:
   proa token create alice --scope admin              for `proa login`
   proa token create prometheus --scope view
+  proa token create autopilot --scope ship
   proa token create web --scope enrol --valid 7d --uses 50
   proa token list
   proa token revoke alice

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from proa.server.cluster import admin as clusters
 from proa.server.cluster import state
 from proa.server.fleet import (
+    autopilot,
     channels,
     inventory,
     machines,
@@ -57,6 +58,9 @@ ROUTES: dict[Callable[..., Any], Route] = {
     releases.compare_releases: Route("GET", "/releases/changes", _VIEW),
     publications.destination: Route("GET", "/publications/destination", Scope.PUBLISH),
     publications.submit_draft: Route("POST", "/publications", Scope.PUBLISH),
+    autopilot.list_autopilots: Route("GET", "/autopilots", _VIEW),
+    autopilot.report_run: Route("POST", "/autopilots/{channel}/runs", Scope.PUBLISH),
+    autopilot.forget_autopilot: Route("DELETE", "/autopilots/{channel}", _OPERATE),
     channels.list_channels: Route("GET", "/channels", _VIEW),
     channels.set_channel: Route("PUT", "/channels/{channel}", _OPERATE),
     channels.list_groups: Route("GET", "/groups", _VIEW),

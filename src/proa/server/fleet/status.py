@@ -11,7 +11,7 @@ from enum import StrEnum
 from sqlalchemy import Connection
 
 from proa.server.cluster import state
-from proa.server.fleet import inventory, overview, releases, waves
+from proa.server.fleet import autopilot, inventory, overview, releases, waves
 from proa.server.fleet.context import USAGE_EXIT, Fleet
 from proa.server.fleet.words import count, duration
 from proa.server.model import Cell, Rollout, Stage, State, Status, Trust, stamp
@@ -92,7 +92,7 @@ def fleet_status(fleet: Fleet) -> FleetStatus:
         and not cell.pin
         and waves.is_older(cell.version, new)
     )
-    issues += _clusters(fleet)
+    issues += [*_autopilots(fleet), *_clusters(fleet)]
     issues.sort(key=lambda issue: issue.level is not Level.BAD)
     level, sentence = (
         (issues[0].level, issues[0].text) if issues else (Level.GOOD, "Nothing is wrong.")
@@ -173,6 +173,16 @@ def _machines(db: Connection, fleet: Fleet, cells: Mapping[Cell, int]) -> Iterat
         {"show": "pending"},
         lambda cell: cell.trust is Trust.PENDING and not cell.missing,
     )
+
+
+def _autopilots(fleet: Fleet) -> Iterator[Issue]:
+    for one in autopilot.list_autopilots(fleet):
+        who = f"The autopilot of {one.channel}"
+        if one.overdue:
+            yield Issue(Level.BAD, f"{who} {autopilot.overdue_text(one, fleet.now)}.", "autopilot")
+        for held in one.held:
+            if held.security:
+                yield Issue(Level.WARN, f"{who} {autopilot.held_text(held)}.", "autopilot")
 
 
 def _clusters(fleet: Fleet) -> Iterator[Issue]:

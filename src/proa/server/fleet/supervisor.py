@@ -16,7 +16,7 @@ from datetime import datetime
 from sqlalchemy import Connection
 
 from proa.server.catalogue import Catalogue
-from proa.server.fleet import membership, pace, waves
+from proa.server.fleet import autopilot, membership, pace, waves
 from proa.server.fleet.pace import Load
 from proa.server.fleet.words import count
 from proa.server.model import Cell, Channel, Pulse, Rollout, State, stamp
@@ -49,6 +49,7 @@ class Supervisor:
             machines.mark_missing(db, overdue, stored)
             settings.save_pulse(db, Pulse(int(self._seconds), *_intervals(db, self._load)))
             history.record(db, now)
+            autopilot.supervise(db, ACTOR, now)
             for rollout in channels.current_rollouts(db).values():
                 _supervise(db, rollout, catalogue, now)
             return any(one.state in waves.LIVE for one in channels.current_rollouts(db).values())

@@ -29,6 +29,7 @@ class Scope(StrEnum):
     VIEW = "view"
     OPERATE = "operate"
     PUBLISH = "publish"
+    SHIP = "ship"
     ADMIN = "admin"
     ENROL = "enrol"
 
@@ -37,7 +38,8 @@ _INCLUDES = {
     Scope.VIEW: {Scope.VIEW},
     Scope.OPERATE: {Scope.VIEW, Scope.OPERATE},
     Scope.PUBLISH: {Scope.VIEW, Scope.PUBLISH},
-    Scope.ADMIN: {Scope.VIEW, Scope.OPERATE, Scope.PUBLISH, Scope.ADMIN},
+    Scope.SHIP: {Scope.VIEW, Scope.OPERATE, Scope.PUBLISH, Scope.SHIP},
+    Scope.ADMIN: {Scope.VIEW, Scope.OPERATE, Scope.PUBLISH, Scope.SHIP, Scope.ADMIN},
 }
 
 

@@ -153,6 +153,10 @@ class Store:
         if schema > tables.SCHEMA:
             message = f"the server database {self.name} belongs to a newer proa (schema {schema})"
             raise Unavailable(message, "Upgrade proa on this host.")
+        if schema and reading and not self.path:
+            # Nodes with the older proa could no longer start.
+            message = f"the server database {self.name} belongs to an older proa (schema {schema})"
+            raise Unavailable(message, "Use that proa, or start `proa serve` to upgrade it.")
         if schema and self.path and reading:
             directory = self._cleanup.enter_context(tempfile.TemporaryDirectory(prefix="proa-"))
             self.copy_to(Path(directory, "copy.db"))

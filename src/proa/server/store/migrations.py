@@ -91,5 +91,12 @@ def _copy(
     db.execute(new.insert().from_select(names, sa.select(*values).select_from(sa.table(old))))
 
 
+def _add_autopilots(_: Operations, db: sa.Connection) -> None:
+    tables.autopilot.create(db)
+
+
 # By the schema that each step results in. Never change a step that was released.
-_STEPS: dict[int, Callable[[Operations, sa.Connection], None]] = {5: _add_rollouts}
+_STEPS: dict[int, Callable[[Operations, sa.Connection], None]] = {
+    5: _add_rollouts,
+    6: _add_autopilots,
+}

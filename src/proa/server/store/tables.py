@@ -11,7 +11,7 @@ from sqlalchemy.dialects import postgresql, sqlite
 
 from proa.server.model import Cell, Machine
 
-SCHEMA = 5
+SCHEMA = 6
 metadata = sa.MetaData()
 
 # Both databases must sort like Python.
@@ -67,6 +67,14 @@ rollout = Table(
     _text("state"),
     _number("current"),
     _text("document"),
+)
+autopilot = Table(
+    "autopilot",
+    metadata,
+    _text("channel", ForeignKey("channel.name"), key=True),
+    *map(_text, ("first_run_at", "last_run_at", "last_success_at", "summary", "held")),
+    _number("succeeded"),
+    _number("alerted"),
 )
 
 machine = Table(

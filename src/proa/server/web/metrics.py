@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from datetime import datetime
 from typing import TypeVar
 
 from prometheus_client import exposition
@@ -13,7 +14,8 @@ from starlette.requests import Request
 from starlette.responses import Response
 from starlette.routing import Route
 
-from proa.server.fleet import census, supervisor, tokens
+from proa.server.fleet import autopilot, census, supervisor, tokens
+from proa.server.fleet.autopilot import Autopilot
 from proa.server.fleet.census import Census
 from proa.server.fleet.tokens import Denied, Scope
 from proa.server.store.database import Unavailable
@@ -81,6 +83,7 @@ def _database(site: Site, can_read: bool) -> Iterator[Metric]:
         try:
             counts = census.take(site.store, site.catalogue())
             yield from (*_machines(counts), *_rollouts(counts))
+            yield from _autopilots(autopilot.list_autopilots(site.fleet(supervisor.ACTOR)))
             supervisor.probe(site.store)
         except Unavailable:
             works = False
@@ -112,6 +115,25 @@ def _rollouts(counts: Census) -> Iterator[Metric]:
         for stage, number in tally.items()
     }
     yield _gauge("rollout_machines", "Machines in a rollout.", (*labels, "wave", "stage"), members)
+
+
+def _autopilots(found: Sequence[Autopilot]) -> Iterator[Metric]:
+    def seconds(stamp: str) -> float:
+        return datetime.fromisoformat(stamp).timestamp()
+
+    runs = {(one.channel,): seconds(one.last_run_at) for one in found}
+    text = "When the autopilot has last reported a run."
+    yield _gauge("autopilot_last_run_timestamp_seconds", text, ("channel",), runs)
+    good = {(one.channel,): seconds(one.last_success_at or one.first_run_at) for one in found}
+    text = "When the autopilot has last succeeded, or else when it has first run."
+    yield _gauge("autopilot_last_success_timestamp_seconds", text, ("channel",), good)
+    held = {
+        (one.channel, label): sum(each.security == security for each in one.held)
+        for one in found
+        for label, security in (("true", True), ("false", False))
+    }
+    text = "Source packages that the autopilot holds back."
+    yield _gauge("autopilot_held_packages", text, ("channel", "security"), held)
 
 
 def _repository(site: Site) -> Iterator[Metric]:

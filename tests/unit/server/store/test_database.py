@@ -13,6 +13,7 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
 from proa.server.cluster import admin
+from proa.server.fleet import autopilot
 from proa.server.fleet import channels as operations
 from proa.server.model import Channel, Group
 from proa.server.store import channels, tables
@@ -156,3 +157,24 @@ def test_a_released_database_opens_whole_and_is_kept(commit, schema, in_memory, 
     copy = in_memory / f"server.db.schema-{schema}"
     assert (dump(copy), copy.stat().st_mode & 0o777) == (before, 0o600)
     assert "a newer proa (schema" in run_released(commit, FILL, path, small_repository).stderr
+
+
+def test_schema_5_gets_the_table_of_autopilots_but_not_from_a_reader(database, small_repository):
+    with fleet.opened(database, small_repository) as server:
+        server.ask(app())
+        before = server.listed()
+        with server.store.write() as db:
+            tables.autopilot.drop(db)
+            db.execute(tables.schema_version.update().values(version=5))
+        if server.store.path:
+            Store(database, reading=True).close()
+        else:
+            with pytest.raises(UserError, match=r"older proa \(schema 5\)"):
+                Store(database, reading=True)
+        with server.store.read() as db:
+            assert db.execute(tables.schema_version.select()).scalar_one() == 5
+    with fleet.opened(database, small_repository) as server:
+        assert server.listed() == before
+        assert autopilot.report_run(server.fleet, "stable", True, "").succeeded
+        with server.store.read() as db:
+            assert compare_metadata(MigrationContext.configure(db), tables.metadata) == []

@@ -7,7 +7,7 @@ from urllib.parse import urljoin
 import pytest
 from starlette.testclient import TestClient
 
-from proa.server.fleet import machines, rollouts, users
+from proa.server.fleet import autopilot, machines, rollouts, users
 from proa.server.fleet.users import Role
 from proa.server.web import app
 from proa.server.web.dashboard import pages, render
@@ -106,3 +106,14 @@ def test_the_shipped_libraries_are_unchanged_and_have_their_licences():
         digest, name = line.split()
         assert hashlib.sha256((vendor / name).read_bytes()).hexdigest() == digest
         assert (vendor / f"{name.partition('-')[0]}-LICENSE.txt").exists()
+
+
+def test_the_fleet_page_shows_the_last_run_of_the_autopilot_as_text(server):
+    client = visit(server, "view")
+    autopilot.report_run(server.fleet, "alpha", True, "Shipped <b>1.1.0</b>.")
+    page = client.get("/").text
+    assert "Nothing is wrong" in page and "Shipped &lt;b&gt;1.1.0" in page
+    held = autopilot.Held("runc", "1", "2", "<b>broken", True, ("<b>",))
+    autopilot.report_run(server.fleet, "alpha", False, "", [held])
+    page = client.get("/").text
+    assert 'href="#autopilot"' in page and "security fix runc 2" in page and "<b>" not in page

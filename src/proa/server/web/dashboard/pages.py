@@ -9,7 +9,16 @@ from typing import Any
 from starlette.datastructures import QueryParams
 
 from proa.server.cluster import state
-from proa.server.fleet import channels, inventory, releases, rollouts, status, why, workload
+from proa.server.fleet import (
+    autopilot,
+    channels,
+    inventory,
+    releases,
+    rollouts,
+    status,
+    why,
+    workload,
+)
 from proa.server.fleet.context import STATE_EXIT, UNKNOWN_EXIT, USAGE_EXIT, Fleet
 from proa.server.fleet.overview import Overview
 from proa.server.model import Stage, State, Status, Trust
@@ -53,6 +62,7 @@ def _fleet(fleet: Fleet, query: QueryParams) -> Context:
     return {
         "fleet": summary,
         "rollouts": [one for one in current if "stop" in one.effects or one.state is State.STOPPED],
+        "autopilots": autopilot.list_autopilots(fleet),
         "series": series,
         "chart": {"labels": series, "data": [times, *counts]},
         "first": points[0],

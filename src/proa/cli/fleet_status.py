@@ -1,0 +1,42 @@
+"""Show whether anything is wrong with the fleet, for ``proa status --fleet``."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+
+from proa.cli import options, target
+from proa.server.fleet import autopilot, status, words
+from proa.server.fleet.autopilot import Autopilot
+from proa.server.fleet.status import FleetStatus
+
+PROBLEM_EXIT = 4
+
+
+def show(args: argparse.Namespace) -> int:
+    """Print the fleet's problems and autopilots, and return the exit status."""
+    with target.connect(args, create=False, reading=True) as server:
+        fleet = server.call(status.fleet_status)
+        autopilots = server.call(autopilot.list_autopilots)
+    if args.json:
+        options.show_json(vars(fleet) | {"autopilots": autopilots})
+    else:
+        sentences = [issue.text for issue in fleet.issues] or [fleet.sentence]
+        facts = [*_machines(fleet), *(line for one in autopilots for line in _autopilot(one))]
+        print(*map(options.wrapped, sentences), "", options.facts(facts), sep="\n")
+    return PROBLEM_EXIT if fleet.issues else 0
+
+
+def _machines(fleet: FleetStatus) -> Iterator[tuple[str, str]]:
+    behind = f", {fleet.behind:,} behind their channel" if fleet.behind else ""
+    yield "machines", f"{fleet.machines:,}{behind}"
+    if fleet.versions:
+        yield "versions", ", ".join(f"{name} on {n:,}" for name, n in fleet.versions.items())
+
+
+def _autopilot(one: Autopilot) -> Iterator[tuple[str, str]]:
+    result = "succeeded" if one.succeeded else "failed"
+    yield "autopilot", f"{one.channel}: {result} at {words.time(one.last_run_at)}"
+    yield from (("", line) for line in one.summary.splitlines() if line)
+    for held in one.held:
+        yield "held", f"{held.source} stays at {held.version}: {held.reason}"
