@@ -30,7 +30,7 @@ from pathlib import Path
 
 from proa.factory import build, cache, privileges, recipe
 from proa.factory.debian import archive, sdk, snapshot
-from proa.factory.debian.snapshot import Snapshot
+from proa.factory.debian.lock import Lock
 from proa.factory.progress import Report
 from proa.wire import manifest
 from proa.wire.errors import UserError
@@ -128,8 +128,7 @@ class Maker:
         # A separate cache, so that other builds do not delete the SDK of a running benchmark.
         self.cache = place / "cache"
         self.mirrors = archive.find_mirrors()
-        self.stable = snapshot.current(self.mirrors, self.cache)
-        self.tools = sdk.ensure(self.cache, self.stable, report)
+        self.tools = sdk.current(self.cache, report)[1]
         self._indices: dict[tuple[str, str], tuple[str, int]] = {}
 
     def pair(self, name: str) -> tuple[Path, Path]:
@@ -226,11 +225,11 @@ class Maker:
             (work / "root.tar").rename(target)
         return target
 
-    def _snapshot(self, state: State) -> Snapshot:
-        """Return the state of the mirrors, for the manifest. It has the package lists of stable."""
+    def _snapshot(self, state: State) -> Lock:
+        """Return the state of the mirrors, for the manifest, as a lock without packages."""
         suites = {suite: self._index(base, suite) for base, suite in state.suites}
         indices = {suite: digest for suite, (digest, _) in suites.items()}
-        return Snapshot(indices, max(date for _, date in suites.values()), self.stable.directory)
+        return Lock((), date=max(date for _, date in suites.values()), indices=indices)
 
     def _index(self, base: str, suite: str) -> tuple[str, int]:
         if (base, suite) not in self._indices:

@@ -14,7 +14,10 @@ from pathlib import Path
 
 import pytest
 
-from proa.factory.debian import archive, snapshot
+from proa.factory.cache import scratch
+from proa.factory.debian import archive, install, snapshot
+from proa.factory.debian.locking import Locker
+from proa.factory.debian.resolve import Request
 from proa.factory.debian.snapshot import Snapshot
 from proa.wire.errors import UserError
 from support import mirror
@@ -30,9 +33,11 @@ TUESDAY = "Tue, 24 Nov 2026 08:00:00 UTC"
 
 
 @pytest.fixture
-def debian(tmp_path: Path) -> Iterator[Mirror]:
+def debian(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mirror]:
     with mirror.create(tmp_path / "mirror") as new_mirror:
         new_mirror.publish("1.0", MONDAY)
+        for name, value in new_mirror.environment().items():
+            monkeypatch.setenv(name, value)
         yield new_mirror
 
 
@@ -40,70 +45,41 @@ def current(debian: Mirror, cache: Path, *, refresh: bool = False) -> Snapshot:
     return snapshot.current(debian.mirrors, cache, refresh=refresh, keyring=debian.keyring)
 
 
-def install(state: Snapshot, work: Path, *, pinned: bool = True) -> str:
-    """Install ``tiny`` like builds install packages; return its version."""
-    tree = work / "tree"
-    shutil.rmtree(tree, ignore_errors=True)
-    (work / "packages").mkdir(exist_ok=True)
-    sources = (state.directory / "sources.list").read_text()
-    (work / "trusted.list").write_text(sources.replace("deb ", "deb [trusted=yes] "))
-    source = state.directory / "sources.list" if pinned else work / "trusted.list"
-    command = ["unshare", "--mount", "--propagation=private", "mmdebstrap", "--mode=root"]
-    command += ["--variant=extract", "--format=directory", "--include=tiny"]
-    command += [*(snapshot.pinned(state.directory) if pinned else ())]
-    command += [o for o in snapshot.kept_downloads(work / "packages") if "customize" not in o]
-    command += ['--extract-hook=umount "$1"/var/cache/apt/archives']
-    result = subprocess.run(
-        [*command, "", str(tree), str(source)], capture_output=True, text=True, check=False
-    )
-    if result.returncode != 0:
-        raise snapshot.failure("tiny could not be installed", result.stderr)
-    return (tree / "usr/share/tiny/version").read_text()
+def installed(work: Path, *, refresh: bool = False) -> str:
+    """Lock and install ``tiny`` like builds install packages; return its version."""
+    request = Request(("tiny",), ("tiny",))
+    locked = Locker(work / "cache", work / "store", print).make(request, refresh=refresh).lock
+    with scratch(work) as own:
+        install.make_source(own / "source", locked.packages, work / "store")
+        options = ("--variant=extract", '--extract-hook=umount "$1"/var/cache/apt/archives')
+        command = install.mmdebstrap(own / "source", locked.packages, own / "t", *options)
+        command = [word for word in command if "customize" not in word]
+        subprocess.run(["unshare", "--mount", "--propagation=private", *command], check=True)
+        return (own / "t/usr/share/tiny/version").read_text()
 
 
-def test_a_snapshot_installs_the_same_version_after_the_mirror_has_changed(
-    debian: Mirror, tmp_path: Path
-) -> None:
-    cache = tmp_path / "cache"
-    before = current(debian, cache)
-    debian.publish("2.0", TUESDAY)
-    assert current(debian, cache) == before
-    assert install(before, tmp_path) == "1.0"
-    assert install(before, tmp_path, pinned=False) == "2.0", "apt alone installs the new version"
-
-
-def test_a_refreshed_snapshot_has_new_packages(debian: Mirror, tmp_path: Path) -> None:
-    cache = tmp_path / "cache"
-    before = current(debian, cache)
-    debian.publish("2.0", TUESDAY)
-    after = current(debian, cache, refresh=True)
-    assert after.key != before.key
-    assert after.date == before.date + 24 * 3600
-    assert install(after, tmp_path) == "2.0"
-    # Another build may still use the old snapshot.
-    assert install(before, tmp_path) == "1.0"
-
-
-def test_an_error_explains_that_the_mirror_has_deleted_a_package(
+def test_a_snapshot_installs_the_same_version_until_it_is_refreshed(
     debian: Mirror, tmp_path: Path
 ) -> None:
     before = current(debian, tmp_path / "cache")
+    files = sorted(before.directory.rglob("*"))
     debian.publish("2.0", TUESDAY)
-    debian.drop("1.0")
-    with pytest.raises(snapshot.OutdatedSnapshot, match="does not have packages"):
-        install(before, tmp_path)
+    assert installed(tmp_path) == "1.0"
+    assert installed(tmp_path, refresh=True) == "2.0"
+    assert current(debian, tmp_path / "cache").date == before.date + 24 * 3600
+    # Another build may still use the old snapshot.
+    assert sorted(before.directory.rglob("*")) == files
 
 
-def test_downloads_report_their_progress_and_leave_the_snapshot_unchanged(
+def test_a_build_starts_again_if_the_mirror_has_replaced_a_package(
     debian: Mirror, tmp_path: Path
 ) -> None:
-    state = current(debian, tmp_path / "cache")
-    before = sorted(state.directory.rglob("*"))
-    shown: list[str] = []
-    snapshot.download(state, ["tiny"], tmp_path / "packages", shown.append, "downloading", ())
-    assert (shown[0], shown[-1]) == ("downloading", "downloading: 1 of 1")
-    assert [path.name for path in (tmp_path / "packages").glob("*.deb")] == ["tiny_1.0_all.deb"]
-    assert sorted(state.directory.rglob("*")) == before
+    current(debian, tmp_path / "cache")
+    debian.drop("1.0")
+    with pytest.raises(snapshot.OutdatedSnapshot, match=r"in its index: tiny 1\.0"):
+        installed(tmp_path)
+    debian.publish("2.0", TUESDAY)
+    assert installed(tmp_path) == "2.0"
 
 
 @pytest.mark.parametrize("fault", ["other key", "changed text", "no signature", "changed index"])
@@ -146,7 +122,7 @@ def test_expired_lists_get_a_warning_even_if_apt_accepts_them(debian, tmp_path, 
 
 def test_a_misspelt_package_is_named_before_anything_is_installed(debian, tmp_path):
     with pytest.raises(UserError, match="has no package tinny"):
-        snapshot.download(current(debian, tmp_path), ["tinny"], tmp_path / "p", print, "", ())
+        Locker(tmp_path, tmp_path / "store", print).make(Request(("tinny",), ()))
 
 
 def test_a_modified_snapshot_is_downloaded_again(debian: Mirror, tmp_path: Path) -> None:
@@ -155,7 +131,7 @@ def test_a_modified_snapshot_is_downloaded_again(debian: Mirror, tmp_path: Path)
     (index,) = (before.directory / "lists").glob("*_trixie_main_binary-amd64_Packages")
     index.write_text(index.read_text().replace("1.0", "6.6"))
     assert current(debian, cache) == before
-    assert install(before, tmp_path) == "1.0"
+    assert installed(tmp_path) == "1.0"
 
 
 def test_each_mirror_has_its_own_snapshot(debian: Mirror, tmp_path: Path) -> None:
@@ -164,6 +140,6 @@ def test_each_mirror_has_its_own_snapshot(debian: Mirror, tmp_path: Path) -> Non
     with mirror.served(debian.root) as url:
         after = current(dataclasses.replace(debian, url=url), cache)
         assert after.directory != before.directory
-        # With the same content, the same SDK and package tree can be used.
+        # With the same content, the same lock can be used.
         assert after.key == before.key
-        assert install(after, tmp_path) == "1.0"
+    assert snapshot.cached(debian.mirrors, cache) == before

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from proa.factory.debian import archive, snapshot
+from proa.factory.debian import archive, download, snapshot, store
+from proa.factory.debian.index import Index
 from proa.lab.services.mirror import Mirror
 from proa.wire.errors import UserError
 from support import mirror
@@ -43,8 +44,10 @@ def current(work: Path) -> snapshot.Snapshot:
 def unpack(state: snapshot.Snapshot, work: Path) -> Path:
     """Download ``tiny`` with apt, and return a directory with its files."""
     shutil.rmtree(work / "got", ignore_errors=True)
-    snapshot.download(state, ["tiny"], work / "got", lambda _: None, "downloading", ())
-    [package] = (work / "got").glob("*.deb")
+    index = Index(state)
+    newest = index.named("tiny")[0]
+    download.fill([newest], work / "got", work / "got/cache", lambda: index, lambda _: None)
+    package = store.path(work / "got", newest)
     subprocess.run(["dpkg-deb", "--raw-extract", package, work / "got/tree"], check=True)
     return work / "got/tree"
 

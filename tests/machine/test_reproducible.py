@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import os
 import shutil
 from collections.abc import Iterator
@@ -11,8 +12,9 @@ import pytest
 from cyclonedx.schema import SchemaVersion
 
 from proa import paths
-from proa.factory import build, cache, recipe
+from proa.factory import build, cache, locks, recipe
 from proa.factory.debian import dpkg, tree
+from proa.factory.debian.locking import Locker
 from proa.wire import manifest
 from proa.wire.version import parse
 
@@ -71,6 +73,7 @@ def test_a_build_from_the_cache_is_identical_to_one_from_nothing(work: Path) -> 
         "sizes.txt",
         "sizes.json",
         "files.json",
+        "packages.lock",
     }
     different = [name for name in first.files if first.files[name] != second.files[name]]
     assert different == []
@@ -87,9 +90,15 @@ def test_the_sbom_of_a_release_is_valid(release):
 
 def test_a_package_with_an_account_is_installed_together_with_all_others(work):
     own, stages = recipe.load(recipe.DEFAULT).packages, []
-    state, tools, _ = build.prepare(own, paths.cache_dir(), print)
+    _, tools, _ = build.prepare(own, paths.cache_dir(), print)
     caches = another_cache(paths.cache_dir(), work / "cache")
     shutil.copytree(paths.cache_dir() / "trees", caches / "trees", copy_function=os.link)
-    tree.unpack(tree.ensure([*own, "tcpdump"], tools, caches, state, stages.append, own), work)
+    plan = recipe.load(recipe.DEFAULT)
+    request = locks.request(dataclasses.replace(plan, include=(*plan.include, "tcpdump")))
+    locked, kept = Locker(caches, work / "store", print).make(request).lock, work / "store"
+    assert "tcpdump" in locked.added
+    tree.unpack(
+        tree.ensure(locked.packages, locked.added, tools, caches, kept, stages.append), work
+    )
     assert stages[-1] == "installing the packages"
     assert "tcpdump" in {details.package.name for details in dpkg.packages(work)}

@@ -6,9 +6,10 @@ import contextlib
 import functools
 import hashlib
 import http.server
+import os
 import subprocess
 import threading
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,8 +21,25 @@ from proa.lab.services.mirror import INDEX, release_file
 
 
 @dataclass(frozen=True)
+class Package:
+    """A package with one file. ``fields`` are more lines of its control file."""
+
+    name: str
+    version: str
+    fields: str = ""
+    suite: str = archive.SUITE
+
+    @property
+    def control(self) -> str:
+        """The content of its control file."""
+        lines = [f"Package: {self.name}", f"Version: {self.version}", *self.fields.splitlines()]
+        lines += ["Architecture: all", "Maintainer: A <a@b.example>", "Description: tiny"]
+        return "".join(f"{line}\n" for line in lines)
+
+
+@dataclass(frozen=True)
 class Mirror:
-    """An archive in ``root`` with one package, ``tiny``. Its signing key is in ``home``.
+    """An archive in ``root`` with small packages. Its signing key is in ``home``.
 
     It is served at ``url``.
     """
@@ -42,16 +60,26 @@ class Mirror:
 
     def publish(self, version: str, date: str) -> None:
         """Publish all suites again, with only this version of ``tiny`` in the stable suite."""
-        package = f"pool/tiny_{version}_all.deb"
-        self._make_package(version, self.root / package)
-        content = (self.root / package).read_bytes()
-        index = (
-            f"Package: tiny\nVersion: {version}\nArchitecture: all\nMaintainer: A <a@b.example>\n"
-            f"Filename: {package}\nSize: {len(content)}\n"
-            f"SHA256: {hashlib.sha256(content).hexdigest()}\nDescription: tiny\n\n"
-        )
+        self.offer([Package("tiny", version)], date)
+
+    def offer(self, packages: Sequence[Package], date: str) -> None:
+        """Publish all suites again, with only these packages. Old files stay in the pool."""
         for suite in archive.SUITES:
-            self._suite(suite, index if suite == archive.SUITE else "", date)
+            stanzas = (self._stanza(package) for package in packages if package.suite == suite)
+            self._suite(suite, "".join(stanzas), date)
+
+    def environment(self) -> dict[str, str]:
+        """Return the variables that make Proa use this archive."""
+        urls = dict.fromkeys(("PROA_MIRROR", "PROA_SECURITY_MIRROR"), self.url)
+        return {**urls, "PROA_MIRROR_KEYRING": self.keyring}
+
+    def _stanza(self, package: Package) -> str:
+        name = f"pool/{package.name}_{package.version.rpartition(':')[2]}_all.deb"
+        if not (self.root / name).exists():
+            self._make_package(package, self.root / name)
+        content = (self.root / name).read_bytes()
+        digest = hashlib.sha256(content).hexdigest()
+        return f"{package.control}Filename: {name}\nSize: {len(content)}\nSHA256: {digest}\n\n"
 
     def drop(self, version: str) -> None:
         """Delete a package from the pool, like archives do with old versions."""
@@ -66,12 +94,11 @@ class Mirror:
         key = Ed25519PrivateKey.from_private_bytes((self.home / "key").read_bytes())
         (path / "InRelease").write_bytes(openpgp.clearsign(key, release))
 
-    def _make_package(self, version: str, target: Path) -> None:
-        tree = self.home / f"tiny-{version}"
+    def _make_package(self, package: Package, target: Path) -> None:
+        tree = self.home / target.stem
         files: Mapping[str, str] = {
-            "DEBIAN/control": f"Package: tiny\nVersion: {version}\nArchitecture: all\n"
-            "Maintainer: A <a@b.example>\nDescription: tiny\n",
-            "usr/share/tiny/version": version,
+            "DEBIAN/control": package.control,
+            f"usr/share/{package.name}/version": package.version,
         }
         for name, text in files.items():
             (tree / name).parent.mkdir(parents=True, exist_ok=True)
@@ -79,6 +106,7 @@ class Mirror:
         target.parent.mkdir(exist_ok=True)
         subprocess.run(
             ["dpkg-deb", "--root-owner-group", "-Znone", "--build", tree, target],
+            env={**os.environ, "SOURCE_DATE_EPOCH": "1"},
             check=True,
             capture_output=True,
         )

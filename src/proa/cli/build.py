@@ -9,7 +9,8 @@ from pathlib import Path
 
 from proa import paths
 from proa.cli import options, progress
-from proa.factory import build, privileges, recipe
+from proa.factory import build, locks, privileges, recipe
+from proa.factory.debian import lock, store
 from proa.server import catalogue
 from proa.wire import manifest
 from proa.wire.errors import UserError
@@ -17,7 +18,8 @@ from proa.wire.version import VersionError, parse
 
 EPILOG = """\
 The first build, and the first one after Debian has published new packages, downloads packages.
-Builds are reproducible: the same recipe, version and packages give the same bytes.
+Builds are reproducible: the same recipe, version and packages give the same bytes. The release's
+packages.lock lists its packages, and $PROA_HOME/packages keeps them (see `proa lock --help`).
 
 Building does not need root where user namespaces are available.
 
@@ -25,10 +27,12 @@ examples:
   proa build --version 1.1.0 --out release-1.1.0
   proa build --recipe web.toml --out web                      use the version in the recipe
   proa build --version 1.2.0 --refresh --out release-1.2.0    use today's Debian packages
+  proa build --version 1.1.0 --lock packages.lock --out r     use exactly these packages
   proa build --version 1.1.0 --compression lz4 --out /tmp/r   build faster
   proa build --version 1.1.0 --extensions all --out r         also docker compose, podman and others
 
-exit status: 0 built; 1 failed (the message says why); 2 wrong usage
+exit status: 0 built; 1 failed (the message says why); 2 wrong usage;
+4 a hold cannot be satisfied
 """
 
 
@@ -53,8 +57,15 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         choices=recipe.COMPRESSIONS,
         help="of /usr: zstd is smaller, lz4 is faster (default: the recipe's)",
     )
-    parser.add_argument(
+    packages = parser.add_mutually_exclusive_group()
+    packages.add_argument(
         "--refresh", action="store_true", help="check for new Debian packages now, not once a day"
+    )
+    packages.add_argument(
+        "--lock",
+        type=Path,
+        metavar="FILE",
+        help="use the packages in this file from `proa lock`, or from an earlier release",
     )
     parser.add_argument(
         "--extensions",
@@ -67,7 +78,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def check(args: argparse.Namespace) -> None:
-    _options(args)
+    chosen = _options(args)
+    if args.lock:
+        locks.check(lock.read(args.lock), recipe.load(chosen.recipe), chosen.extensions)
     options.output_directory(args.out)
     if args.root and not args.root.is_file():
         raise UserError(f"{args.root}: no such file", hint="create keys: proa keys init")
@@ -95,6 +108,8 @@ def _options(args: argparse.Namespace) -> build.BuildOptions:
         compression=args.compression,
         refresh=args.refresh,
         extensions=chosen_extensions(args.extensions, recipe.load(recipe_file)),
+        lock=args.lock,
+        store=paths.data_dir() / store.DIRECTORY,
     )
 
 

@@ -32,6 +32,7 @@ NEEDS = {
     "build": _BUILD,
     "image": _BUILD,
     "install": _SSH,
+    "lock": {"debian-archive-keyring": _BUILD["debian-archive-keyring"]},
     "ssh": _SSH,
     "test": _BUILD | _SSH | _TEST,
     "tour": _BUILD | _SSH,

@@ -34,6 +34,7 @@ COMMANDS = {
     "tour": "watch a machine update itself, reject bad releases and roll back",
     "lab": "simulate a fleet of machines, to try rollouts",
     "test": "check and test this checkout",
+    "lock": "choose the exact Debian packages of a release, and keep them",
     "build": "build a release from Debian packages",
     "image": "make images of a release for clouds, hypervisors and network boot",
     "iso": "put a cloud-config into a CD image or a configuration disk",

@@ -1,7 +1,7 @@
 """Build a release: from a recipe and Debian packages to a directory of images.
 
-Builds are reproducible. The same recipe, version, trusted root and state of Debian's archive give
-the same bytes; the manifest's ``inputs`` name everything that the bytes depend on.
+Builds are reproducible. The same recipe, version, trusted root and lock give the same bytes. The
+manifest's ``inputs`` name everything that the bytes depend on.
 """
 
 from __future__ import annotations
@@ -14,11 +14,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.factory import atomic, cache, digest, privileges, recipe, system
-from proa.factory.debian import archive, dpkg, sdk, snapshot, tree
-from proa.factory.debian.snapshot import Snapshot
+from proa.factory import atomic, cache, digest, locks, privileges, recipe, system
+from proa.factory.debian import archive, dpkg, lock, sdk, tree
+from proa.factory.debian.lock import Lock
+from proa.factory.debian.locking import Locker
 from proa.factory.image import extensions, images, initrd, inventory, kernel, rootfs
-from proa.factory.progress import WARNING, Report, with_time_left
+from proa.factory.progress import Report, with_time_left
 from proa.factory.signing import secureboot
 from proa.wire import manifest
 from proa.wire.errors import UserError
@@ -28,9 +29,8 @@ from proa.wire.version import Version
 def stages(caches: Path) -> dict[str, float]:
     """Return the stages of a build, and their seconds on two cores at a pace of 1."""
     return {
-        "downloading the build tools": 0,
-        "installing the build tools": 20,
         "downloading the packages": 0,
+        "installing the build tools": 20,
         "installing the packages": 22,
         "adding packages": 6,
         "unpacking the packages": 1,
@@ -49,8 +49,7 @@ class BuildOptions:
 
     ``root_json`` is the TUF root that machines of this release trust. If its directory has a key
     for Secure Boot, that key signs the boot images. ``compression`` replaces the recipe's.
-    ``epoch`` (seconds since 1970) is the time stamp of all files; the default is the date of the
-    newest package index.
+    ``epoch`` (seconds since 1970) is the time stamp of all files; the default is the lock's.
     """
 
     version: Version
@@ -63,6 +62,10 @@ class BuildOptions:
     refresh: bool = False
     extensions: tuple[str, ...] = ()
     """The names of extensions to build with the release."""
+    lock: Path | None = None
+    """A lock file with the packages to use. By default, the build makes a lock."""
+    store: Path | None = None
+    """The directory that keeps the packages. By default, they are kept only in the cache."""
 
 
 def build(options: BuildOptions, report: Report) -> Path:
@@ -73,55 +76,48 @@ def build(options: BuildOptions, report: Report) -> Path:
     _check(options)
     report = with_time_left(report, stages(options.cache))
     plan = recipe.load(options.recipe)
-    own = dataclasses.replace(recipe.load(recipe.DEFAULT), kernel=plan.kernel).packages
-    # Without one of Proa's packages, apt would pick a substitute before it sees the owner's.
-    base = own if {*own} <= {*plan.packages} else ()
-    state, tools, packages = prepare(
-        plan.packages, options.cache, report, refresh=options.refresh, base=base
-    )
-    everything = packages
+    caches, kept = options.cache, options.store or sdk.cached_store(options.cache)
+    locker = Locker(caches, kept, report)
+    locked = _lock(plan, options, locker)
+    holds = {**locked.holds, **plan.hold}
+    for line in locks.describe_holds(locked, holds, locker.newer(holds)):
+        report(line)
+    tools = sdk.ensure(caches, locked.tools, kept, report)
+    everything = packages = tree.ensure(locked.packages, locked.added, tools, caches, kept, report)
     if options.extensions:
-        more = [name for key in options.extensions for name in plan.extensions[key].packages]
-        everything = tree.ensure([*plan.packages, *more], tools, options.cache, state, report, base)
-    return build_from(packages, state, tools, options, report, everything)
+        everything = tree.ensure(*_with_extensions(locked), tools, caches, kept, report)
+    out = build_from(packages, locked, tools, options, report, everything)
+    locker.keep(locked, out / lock.FILE, options.recipe, *filter(None, [options.lock]))
+    return out
 
 
-def prepare(
-    packages: Sequence[str],
-    caches: Path,
-    report: Report,
-    *,
-    refresh: bool = False,
-    base: Sequence[str] = (),
-) -> tuple[Snapshot, sdk.Sdk, Path]:
-    """Return the state of the archive to build from, the SDK, and a tar of installed packages.
+def _lock(plan: recipe.Recipe, options: BuildOptions, locker: Locker) -> Lock:
+    """Return the lock to build from. The store then has its packages."""
+    if options.lock is None:
+        return locker.make(locks.request(plan, options.extensions), refresh=options.refresh).lock
+    locked = lock.read(options.lock)
+    locks.check(locked, plan, options.extensions)
+    locker.provide(locked)
+    return locked
 
-    A cached snapshot can name packages that the mirror no longer has. Then the archive's current
-    state is used instead.
-    """
-    mirrors = archive.find_mirrors()
-    report("reading the package lists")
-    state = snapshot.current(mirrors, caches, refresh=refresh)
 
-    def install(state: Snapshot) -> tuple[Snapshot, sdk.Sdk, Path]:
-        if state.warning:
-            report(f"{WARNING}{state.warning}. The release may lack security fixes.")
-        tools = sdk.ensure(caches, state, report)
-        return state, tools, tree.ensure(packages, tools, caches, state, report, base)
+def _with_extensions(locked: Lock) -> tuple[list[lock.Locked], list[str]]:
+    """Return the packages of the system and its extensions, and those to install last."""
+    system = [package for package in locked.packages if package.name not in locked.replaced]
+    added = [*locked.added, *(package.name for package in locked.extensions)]
+    return [*system, *locked.extensions], [] if locked.replaced else added
 
-    try:
-        return install(state)
-    except snapshot.OutdatedSnapshot:
-        newer = snapshot.current(mirrors, caches, refresh=True)
-        if newer.key == state.key:
-            raise
-        report("the mirror has newer packages: starting again with these")
-        return install(newer)
+
+def prepare(packages: Sequence[str], caches: Path, report: Report) -> tuple[Lock, sdk.Sdk, Path]:
+    """Return a lock with today's ``packages``, the SDK, and a tar in which they are installed."""
+    locked, tools = sdk.current(caches, report, packages)
+    kept = sdk.cached_store(caches)
+    return locked, tools, tree.ensure(locked.packages, (), tools, caches, kept, report)
 
 
 def build_from(
     packages: Path,
-    state: Snapshot,
+    locked: Lock,
     tools: sdk.Sdk,
     options: BuildOptions,
     report: Report,
@@ -129,12 +125,12 @@ def build_from(
 ) -> Path:
     """Build a release from a tar of installed packages, and return its directory.
 
-    ``packages`` is the result of :func:`proa.factory.debian.tree.ensure`, and ``state`` the state
-    of the archive that these packages are from. ``everything`` also has those of the extensions.
+    ``packages`` is the result of :func:`proa.factory.debian.tree.ensure`, and ``locked`` the lock
+    with these packages. ``everything`` also has those of the extensions.
     """
     _check(options)
     plan = recipe.load(options.recipe)
-    epoch = state.date if options.epoch is None else options.epoch
+    epoch = locked.date if options.epoch is None else options.epoch
     compression = options.compression or plan.compression
     own = system.directory()
     with cache.scratch(options.cache) as work:
@@ -188,6 +184,7 @@ def build_from(
         serial = images.stable_uuid(f"sbom {usr.root_hash}")
         sbom = inventory.sbom(installed, plan.name, options.version, epoch, serial)
         inventory.write(out, root, owners, sbom)
+        (out / lock.FILE).write_bytes(lock.dump(locked))
         files = {
             path.name: manifest.File(path.stat().st_size, digest.of_file(path))
             for path in sorted(out.iterdir())
@@ -201,7 +198,7 @@ def build_from(
             files=files,
             packages=tuple(details.package for details in installed),
             inputs={
-                **{f"index {suite}": value for suite, value in state.indices.items()},
+                **{f"index {suite}": value for suite, value in locked.indices.items()},
                 **{f"tool {name}": value for name, value in tools.versions().items()},
                 "compression": compression,
                 "update server": _without_secrets(plan.server),

@@ -16,6 +16,7 @@ from pathlib import Path
 # release has up to two libraries, and payloads are made from three old releases.
 KEEP: Mapping[str, int] = {
     "snapshots": 2,
+    "locks": 20,
     "sdk": 2,
     "trees": 3,
     "releases": 16,  # half of them are lock files
@@ -67,6 +68,8 @@ def prune(cache: Path) -> None:
         for entry in surplus(cache / kind, count, now):
             remove(entry)
     prune_patches(cache / "patches", now)
+    for entry in surplus(cache, KEEP["snapshots"], now, "snapshot-*"):
+        remove(entry)
     # Temporary directories of builds that were killed.
     for entry in surplus(cache, 0, now, "work-*"):
         remove(entry)

@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from proa.factory import needs, system
+from proa.factory.debian import lock
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME, SHORT_NAME
 from proa.wire.text import decode, plain
@@ -56,7 +57,7 @@ class Recipe:
     """A recipe, merged with all recipes that it extends.
 
     An empty ``version`` has to be set on the command line. Releases without ``channels`` can go to
-    all channels.
+    all channels. ``hold`` has the version at which each of some source packages stays.
     """
 
     name: str = ""
@@ -79,6 +80,7 @@ class Recipe:
     remove_units: tuple[str, ...] = ()
     files: tuple[ExtraFile, ...] = ()
     extensions: Mapping[str, Extension] = field(default_factory=dict)
+    hold: Mapping[str, str] = field(default_factory=dict)
 
     @property
     def kernel_package(self) -> str:
@@ -102,7 +104,7 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
     "kernel": {"flavour": "kernel", "cmdline": "cmdline", "cmdline_extra": "cmdline"},
     "initrd": {"required": "initrd_required", "drivers": "initrd_drivers"},
     "image": {"compression": "compression"},
-    "packages": {"include": "include", "exclude": "exclude"},
+    "packages": {"include": "include", "exclude": "exclude", "hold": "hold"},
     "remove": {"paths": "remove"},
     "units": {"enable": "enable", "mask": "mask", "remove": "remove_units"},
 }
@@ -213,7 +215,9 @@ def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe
                     raise source.error(table, key, 'must be a string, such as "proa"')
                 continue
             old = changes.get(field, getattr(base, field))
-            if isinstance(old, str):
+            if field == "hold":
+                changes[field] = {**old, **_holds(value, source)}
+            elif isinstance(old, str):
                 if not isinstance(value, str):
                     raise source.error(table, key, "must be a string")
                 changes[field] = value
@@ -222,6 +226,25 @@ def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe
             else:
                 raise source.error(table, key, "must be a list of strings")
     return dataclasses.replace(base, **changes)
+
+
+def _holds(content: Any, source: _Source) -> dict[str, str]:
+    example = 'hold = { openssl = "3.5.1-1" }'
+    if not isinstance(content, dict):
+        raise source.error("packages", "hold", f"must be a table, such as {example}")
+    for name, version in content.items():
+        if isinstance(version, dict):
+            problem = 'quote names that have a dot: hold = { "docker.io" = "26.1.5+dfsg1-9" }'
+        elif not lock.NAME.fullmatch(name):
+            problem = f"{name!r} is not the name of a Debian source package"
+        elif not isinstance(version, str) or not lock.VERSION.fullmatch(version):
+            problem = f"{name} needs an exact version in quotes, such as {example}"
+        else:
+            continue
+        if re.search(r"^\s*\[\s*packages\.hold\s*\]", source.text, re.MULTILINE):
+            raise source.error("packages.hold", "", problem)
+        raise source.error("packages", "hold", problem)
+    return content
 
 
 def _homes(key: str) -> str:

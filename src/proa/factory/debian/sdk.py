@@ -7,18 +7,19 @@ SDK as root directory, and leave no mounts behind on the host.
 
 from __future__ import annotations
 
-import contextlib
 import hashlib
 import os
 import shutil
 import subprocess
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory import cache, privileges
-from proa.factory.debian import archive, dpkg, snapshot
-from proa.factory.debian.snapshot import Snapshot
+from proa.factory.debian import archive, dpkg, install, store
+from proa.factory.debian.lock import Lock, Locked
+from proa.factory.debian.locking import Locker
+from proa.factory.debian.resolve import Request
 from proa.factory.progress import Report
 from proa.wire.errors import UserError
 
@@ -179,22 +180,34 @@ def _unshared(
     return result.returncode, result.stdout, result.stderr
 
 
-def ensure(caches: Path, state: Snapshot, report: Report) -> Sdk:
-    """Return the SDK with the packages of ``state``. Create it unless it is cached.
-
-    Every new snapshot needs a new SDK: images contain boot loaders from the SDK, which need
-    security updates.
-    """
-    listing = "\n".join(sorted(PACKAGES)) + state.key
+def ensure(caches: Path, packages: Sequence[Locked], kept: Path, report: Report) -> Sdk:
+    """Return the SDK with these packages from the store ``kept``. Create it unless it is cached."""
+    listing = "\n".join(package.sha256 for package in packages)
     key = hashlib.sha256(listing.encode()).hexdigest()[:16]
     tree = caches / "sdk" / key
     with cache.locked(caches / "sdk.lock"):
         if not tree.is_dir():
             with cache.scratch(caches) as work:
-                _bootstrap(work / "tree", state, caches / "downloads", report)
+                _bootstrap(work, packages, kept, report)
                 tree.parent.mkdir(parents=True, exist_ok=True)
                 (work / "tree").rename(tree)
     return Sdk(cache.used(tree), key)
+
+
+def current(caches: Path, report: Report, packages: Sequence[str] = ()) -> tuple[Lock, Sdk]:
+    """Return a lock with today's ``packages``, and its SDK, for something that is no release.
+
+    The store is in the cache: see :func:`cached_store`.
+    """
+    locker = Locker(caches, cached_store(caches), report)
+    locked = locker.make(Request(tuple(packages), PACKAGES)).lock
+    locker.keep(locked)
+    return locked, ensure(caches, locked.tools, cached_store(caches), report)
+
+
+def cached_store(caches: Path) -> Path:
+    """Return the store for packages that need not outlive the cache."""
+    return caches / store.DIRECTORY
 
 
 def latest(caches: Path, program: str, report: Report) -> Sdk:
@@ -205,36 +218,22 @@ def latest(caches: Path, program: str, report: Report) -> Sdk:
     """
     trees = [tree for tree in (caches / "sdk").glob("*") if (tree / program).exists()]
     if not trees:
-        return ensure(caches, snapshot.current(archive.find_mirrors(), caches), report)
+        return current(caches, report)[1]
     tree = max(trees, key=lambda tree: tree.stat().st_mtime)
     return Sdk(cache.used(tree), tree.name)
 
 
-def _bootstrap(tree: Path, state: Snapshot, downloads: Path, report: Report) -> None:
-    """Install the SDK with the host's mmdebstrap, and keep the packages in ``downloads``."""
+def _bootstrap(work: Path, packages: Sequence[Locked], kept: Path, report: Report) -> None:
+    """Install the SDK to ``work``/tree with the host's mmdebstrap."""
     if shutil.which("mmdebstrap") is None:
         raise UserError(
             "mmdebstrap is not installed", hint="install it: sudo apt-get install mmdebstrap"
         )
-    with downloading(downloads) as packages:
-        snapshot.download(state, PACKAGES, packages, report, "downloading the build tools")
-        report("installing the build tools")
-        command = [
-            *snapshot.mmdebstrap(state.directory, packages),
-            "--format=directory",
-            f"--keyring={archive.KEYRING}",
-            f"--include={','.join(PACKAGES)}",
-            *(archive.SUITE, str(tree), str(state.directory / "sources.list")),
-        ]
-        status, _, output = _unshared(command)
+    report("installing the build tools")
+    install.make_source(work / "source", packages, kept)
+    options = ("--format=directory", f"--keyring={archive.KEYRING}")
+    status, _, output = _unshared(
+        install.mmdebstrap(work / "source", packages, work / "tree", *options)
+    )
     if status != 0:
-        raise snapshot.failure("cannot install the build tools", output)
-
-
-@contextlib.contextmanager
-def downloading(downloads: Path) -> Iterator[Path]:
-    """Return the directory for downloaded packages, and lock it for one apt at a time."""
-    packages = downloads / "apt"
-    packages.mkdir(parents=True, exist_ok=True)
-    with cache.locked(downloads.with_suffix(".lock")):
-        yield packages
+        raise install.failure("the build tools", output)

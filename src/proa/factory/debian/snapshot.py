@@ -1,30 +1,24 @@
 """Snapshots: the state of Debian's archive at one time, so that builds are reproducible.
 
 A snapshot is a directory with a ``sources.list`` and the package indices in ``lists``, which the
-host's apt has downloaded and verified. Builds install packages from these indices and not from the
-mirror's current ones. Two builds from one snapshot therefore use the same packages, and apt checks
-each package against its hash in the index.
+host's apt has downloaded and verified. Locks are made from these indices and not from the mirror's
+current ones, so they have the same packages and hashes for as long as the snapshot is used.
 """
 
 from __future__ import annotations
 
 import hashlib
-import os
 import re
-import shlex
 import shutil
-import subprocess
-import tempfile
 import time
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 
 from proa.factory import atomic, cache
-from proa.factory.debian import archive
-from proa.factory.progress import Report
+from proa.factory.debian import apt, archive
 from proa.wire.errors import UserError
 
 # Seconds until Proa checks the mirrors for new packages.
@@ -35,13 +29,6 @@ _INDEX = f"main/binary-{archive.ARCHITECTURE}/Packages"
 # apt does not download empty indices. A new suite of updates has one.
 _EMPTY = hashlib.sha256().hexdigest()
 
-# apt's errors about packages that the mirror no longer has, or has in another version.
-_OUTDATED = re.compile(
-    r"Failed to fetch .*( 40[34] | 410 |File not found|Hash Sum mismatch|unexpected size)"
-)
-
-_UNKNOWN = re.compile(r"^E: (?:Unable to locate package |Package ')([^\s']+)", re.MULTILINE)
-
 # apt's messages about a mirror that is down. After any other one, the mirror cannot be trusted.
 _UNREACHABLE = re.compile(
     r"Could not (connect|resolve|wait|handshake)|Unable to connect|failure resolving"
@@ -50,19 +37,18 @@ _UNREACHABLE = re.compile(
     r"|Some index files failed"
 )
 
-# The packages that mmdebstrap always installs.
-_MINBASE = ("?essential", "?priority(required)", "apt")
-
-_COUNT = re.compile(r"\d+ of \d+")
-
-_FETCH_HINT = "check the network, and that `apt-get update` works on this machine"
+FETCH_HINT = "check the network, and that `apt-get update` works on this machine"
 
 
-class OutdatedSnapshot(UserError):
+class MirrorError(UserError):
+    """The mirror cannot be used now. It may work later."""
+
+
+class OutdatedSnapshot(MirrorError):
     """The mirror no longer has the packages of a snapshot."""
 
 
-class Unreachable(UserError):
+class Unreachable(MirrorError):
     """The mirror does not answer."""
 
 
@@ -72,19 +58,26 @@ class Snapshot:
 
     ``indices`` maps each suite to the sha256 of its package index. ``date`` is when the newest
     suite was released, in seconds since 1970, and the time stamp of all files in a build.
-    ``warning`` says why it may lack security fixes.
+    ``warning`` says why it may lack security fixes. ``dates`` has the date of each suite.
     """
 
     indices: Mapping[str, str]
     date: int
     directory: Path
     warning: str = field(default="", compare=False)
+    dates: Mapping[str, int] = field(default_factory=dict, compare=False)
 
     @property
     def key(self) -> str:
         """A short hash of the snapshot's content. It does not depend on the mirror."""
         text = "".join(f"{suite} {self.indices[suite]}\n" for suite in sorted(self.indices))
         return _short(f"{text}{self.date}\n")
+
+    def index(self, suite: str) -> str:
+        """Return the package index of a suite."""
+        if self.indices[suite] == _EMPTY:
+            return ""
+        return _index(self.directory, suite).read_text("utf-8", "replace")
 
 
 def current(
@@ -95,27 +88,69 @@ def current(
     If the mirrors are unreachable, return the cached snapshot with a warning. Lists that cannot be
     verified raise :class:`UserError`.
     """
-    pointer = caches / "snapshot"
     with cache.locked(caches / "snapshots.lock"):
-        cached = None
-        if pointer.exists():
-            cached = _cached(caches / "snapshots" / pointer.read_text().strip(), mirrors)
-        if cached and not refresh and -60 < time.time() - pointer.stat().st_mtime < FRESH_FOR:
-            return cached
+        known = cached(mirrors, caches)
+        age = time.time() - _pointer(mirrors, caches).stat().st_mtime if known else FRESH_FOR
+        if known and not refresh and -60 < age < FRESH_FOR:
+            return known
         try:
             fetched = _fetch(mirrors, caches, keyring)
         except Unreachable:
-            if not cached or refresh:
+            if not known or refresh:
                 raise
             problem = "the Debian mirror is unreachable; using the package lists of"
-            return replace(cached, warning=f"{problem} {day(cached.date)}")
-        if cached and fetched.date < cached.date:
-            problem = f"the mirror's package lists went back from {day(cached.date)} to"
-            return replace(fetched, warning=f"{problem} {day(fetched.date)}")
-        atomic.write(pointer, fetched.directory.name.encode())
-        cache.prune(caches)
-        prune_downloads(caches)
+            return replace(known, warning=f"{problem} {day(known.date)}")
+        if known and (problem := went_back(known, fetched)):
+            return replace(fetched, warning=problem)
+        _adopt(fetched, mirrors, caches)
         return fetched
+
+
+def cached(mirrors: archive.Mirrors, caches: Path) -> Snapshot | None:
+    """Return the last snapshot of these mirrors, however old it is."""
+    pointer = _pointer(mirrors, caches)
+    if not pointer.exists():
+        return None
+    return _cached(caches / "snapshots" / pointer.read_text().strip(), mirrors)
+
+
+def fetch(mirrors: archive.Mirrors, caches: Path) -> Snapshot:
+    """Return the state of the mirrors now. Other builds do not use it before :func:`adopt`."""
+    with cache.locked(caches / "snapshots.lock"):
+        return _fetch(mirrors, caches, archive.KEYRING)
+
+
+def adopt(state: Snapshot, mirrors: archive.Mirrors, caches: Path) -> None:
+    """Make ``state`` the current snapshot, unless another process has found a newer one."""
+    with cache.locked(caches / "snapshots.lock"):
+        known = cached(mirrors, caches)
+        if not known or not went_back(known, state):
+            _adopt(state, mirrors, caches)
+
+
+def went_back(before: Snapshot, after: Snapshot) -> str:
+    """Describe a suite that is older ``after`` than it was ``before``. Return "" if none is."""
+    for suite, date in before.dates.items():
+        if after.dates[suite] < date:
+            days = f"from {day(date)} to {day(after.dates[suite])}"
+            return f"the mirror's package lists of {suite} went back {days}"
+    return ""
+
+
+def _adopt(state: Snapshot, mirrors: archive.Mirrors, caches: Path) -> None:
+    atomic.write(_pointer(mirrors, caches), state.directory.name.encode())
+    cache.prune(caches)
+    prune_downloads(caches)
+
+
+def _pointer(mirrors: archive.Mirrors, caches: Path) -> Path:
+    """Return the file that names the current snapshot. The first mirror has ``snapshot``."""
+    first, own = caches / "snapshot", caches / f"snapshot-{_short(mirrors.sources_list())}"
+    try:
+        sources = (caches / "snapshots" / first.read_text().strip() / "sources.list").read_text()
+    except OSError:
+        return own if own.exists() else first
+    return first if sources == mirrors.sources_list() else own
 
 
 def day(seconds: float) -> str:
@@ -142,22 +177,26 @@ def load(directory: Path) -> Snapshot:
     :class:`ValueError` if a file is missing or modified.
     """
     indices: dict[str, str] = {}
-    newest, warning = 0, ""
+    dates: dict[str, int] = {}
+    warning = ""
     for suite in archive.SUITES:
         release = _list(directory, f"_dists_{suite}_InRelease").read_text("utf-8", "replace")
-        expected, date = parse_release(release, _INDEX)
+        expected, dates[suite] = parse_release(release, _INDEX)
         # The host's apt can be set to accept expired lists.
         until = re.search(r"^Valid-Until: (.+)$", release, re.MULTILINE)
         if until and (end := parsedate_to_datetime(until[1]).timestamp()) < time.time():
             warning = f"the package lists of {suite} expired on {day(end)}"
         if expected != _EMPTY:
-            index = _list(directory, f"_dists_{suite}_{_INDEX.replace('/', '_')}")
+            index = _index(directory, suite)
             with index.open("rb") as file:
                 if hashlib.file_digest(file, "sha256").hexdigest() != expected:
                     raise ValueError(f"{index} does not match its Release file")
         indices[suite] = expected
-        newest = max(newest, date)
-    return Snapshot(indices, newest, directory, warning)
+    return Snapshot(indices, max(dates.values()), directory, warning, dates)
+
+
+def _index(directory: Path, suite: str) -> Path:
+    return _list(directory, f"_dists_{suite}_{_INDEX.replace('/', '_')}")
 
 
 def _list(directory: Path, ending: str) -> Path:
@@ -184,7 +223,8 @@ def _fetch(mirrors: archive.Mirrors, caches: Path, keyring: str) -> Snapshot:
         directory = work / "snapshot"
         (directory / "lists").mkdir(parents=True)
         (directory / "sources.list").write_text(mirrors.sources_list())
-        _update(work, directory / "sources.list", keyring)
+        shutil.copyfile(directory / "sources.list", work / "sources.list")
+        _update(work, keyring)
         for file in (work / "lists").iterdir():
             if file.is_file() and file.name != "lock":
                 # For a mirror on this host, apt only makes links.
@@ -192,8 +232,8 @@ def _fetch(mirrors: archive.Mirrors, caches: Path, keyring: str) -> Snapshot:
         try:
             fetched = load(directory)
         except ValueError as error:
-            raise UserError(
-                f"the Debian mirror is inconsistent: {error}", hint=_FETCH_HINT
+            raise MirrorError(
+                f"the Debian mirror is inconsistent: {error}", hint=FETCH_HINT
             ) from None
         # The names of the index files depend on the mirrors' URLs.
         target = caches / "snapshots" / _short(fetched.key + mirrors.sources_list())
@@ -204,7 +244,7 @@ def _fetch(mirrors: archive.Mirrors, caches: Path, keyring: str) -> Snapshot:
     return replace(fetched, directory=cache.used(target))
 
 
-def _update(work: Path, sources: Path, keyring: str) -> None:
+def _update(work: Path, keyring: str) -> None:
     """Run ``apt-get update`` with its state in ``work``."""
     trusted = work / "trusted"
     (work / "lists/partial").mkdir(parents=True)
@@ -213,168 +253,17 @@ def _update(work: Path, sources: Path, keyring: str) -> None:
     if own := archive.own_keyring():
         # apt recognizes the format of a keyring by its name.
         (trusted / ("own.asc" if own.lstrip().startswith(b"-----") else "own.gpg")).write_bytes(own)
-    try:
-        result = subprocess.run(
-            ["apt-get", "update", "--error-on=any", "-qq"],
-            env=_apt_environment(work, sources, {"Dir::Etc::trustedparts": trusted}),
-            stdin=subprocess.DEVNULL,
-            capture_output=True,
-            text=True,
-        )
-    except FileNotFoundError:
-        raise UserError(
-            "apt-get is not installed", hint="build on Debian or Ubuntu, or install apt"
-        ) from None
+    command = ["apt-get", "update", "--error-on=any", "-qq"]
+    result = apt.run(command, work, {"Dir::Etc::trustedparts": trusted})
     if result.returncode != 0:
-        tail = "\n".join(f"  {line}" for line in result.stderr.splitlines()[-8:])
+        tail = apt.tail(result.stderr)
         problems = re.findall(r"^[EW]: .*", result.stderr, re.MULTILINE)
         if problems and all(map(_UNREACHABLE.search, problems)):
-            raise Unreachable(f"cannot read the Debian mirror:\n{tail}", hint=_FETCH_HINT)
-        raise UserError(
+            raise Unreachable(f"cannot read the Debian mirror:\n{tail}", hint=FETCH_HINT)
+        raise MirrorError(
             f"cannot verify the package lists of the Debian mirror:\n{tail}",
             hint="update debian-archive-keyring, check the clock, or use another PROA_MIRROR",
         )
-
-
-def download(
-    state: Snapshot,
-    names: Iterable[str],
-    packages: Path,
-    report: Report,
-    stage: str,
-    base: Iterable[str] = _MINBASE,
-    installed: Path | None = None,
-) -> None:
-    """Download packages, ``base`` and all dependencies to the directory ``packages``.
-
-    mmdebstrap could do this, but would not report its progress. Packages that the tree
-    ``installed`` has are skipped. Raises :class:`UserError` if a package is not available.
-    """
-    report(stage)
-    (packages / "partial").mkdir(parents=True, exist_ok=True)
-    command = ["apt-get", "install", "--download-only", "--yes", "-qq", "-o", "APT::Status-Fd=1"]
-    with tempfile.TemporaryDirectory() as work:
-        # apt adds directories to its lists, so do not let it use the snapshot itself.
-        lists = Path(work) / "lists"
-        lists.mkdir()
-        for file in (state.directory / "lists").iterdir():
-            (lists / file.name).symlink_to(file.absolute())
-        settings = {"Dir::Cache::archives": packages}
-        if installed:
-            settings["Dir::State::status"] = installed / "var/lib/dpkg/status"
-        process = subprocess.Popen(
-            [*command, *base, *names],
-            env=_apt_environment(Path(work), state.directory / "sources.list", settings),
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            stderr=subprocess.STDOUT,
-            text=True,
-        )
-        errors = ""
-        with process:
-            try:
-                for line in process.stdout or ():
-                    if line.startswith("dlstatus:") and (count := _COUNT.search(line)):
-                        report(f"{stage}: {count[0]}")
-                    elif line.startswith("E: "):
-                        errors += line
-            except BaseException:
-                process.kill()
-                raise
-    if _OUTDATED.search(errors) or _UNKNOWN.search(errors):
-        raise failure("cannot download the packages", errors)
-
-
-def _apt_environment(work: Path, sources: Path, more: Mapping[str, str | Path]) -> dict[str, str]:
-    """Return an environment in which apt uses the directory ``work`` and not those of the host."""
-    settings = {
-        "Dir::Etc::main": "/dev/null",
-        "Dir::Etc::parts": "/dev/null",
-        "Dir::Etc::sourcelist": sources,
-        "Dir::Etc::sourceparts": "/dev/null",
-        "Dir::Etc::preferences": "/dev/null",
-        "Dir::Etc::preferencesparts": "/dev/null",
-        "Dir::Etc::trusted": "/dev/null",
-        "Dir::State": work,
-        "Dir::State::status": "/dev/null",
-        "Dir::Cache": work / "apt-cache",
-        # These large files are not needed.
-        "Dir::Cache::pkgcache": "",
-        "Dir::Cache::srcpkgcache": "",
-        "APT::Architecture": archive.ARCHITECTURE,
-        "APT::Architectures": archive.ARCHITECTURE,
-        "APT::Sandbox::User": "root",
-        "Acquire::Languages": "none",
-        "Acquire::Retries": "2",
-        "APT::Install-Recommends": "false",
-        **more,
-    }
-    lines = [f'{name} "{value}";' for name, value in settings.items()]
-    file = work / "apt.conf"
-    file.write_text("\n".join([*lines, *archive.apt_options()]) + "\n")
-    return {**os.environ, "APT_CONFIG": str(file), "LC_ALL": "C.UTF-8"}
-
-
-def mmdebstrap(directory: str | Path, packages: str | Path) -> list[str]:
-    """Return the command that installs packages from the snapshot in ``directory``.
-
-    Downloads are kept in ``packages``. This needs a private mount namespace.
-    """
-    return [
-        *("mmdebstrap", "--variant=minbase", "--mode=root"),
-        f"--architectures={archive.ARCHITECTURE}",
-        '--aptopt=APT::Install-Recommends "false"',
-        '--aptopt=Acquire::Languages "none"',
-        *(f"--aptopt={line}" for line in archive.apt_options()),
-        *(f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("man", "locale", "doc")),
-        *pinned(directory),
-        *kept_downloads(packages),
-    ]
-
-
-def pinned(directory: str | Path) -> list[str]:
-    """Return the options that make mmdebstrap install from the snapshot in ``directory``.
-
-    The indices are copied, because mmdebstrap deletes them at the end.
-    """
-    lists = f"{shlex.quote(str(directory))}/lists"
-    return ["--skip=update", f'--setup-hook=cp {lists}/* "$1"/var/lib/apt/lists/']
-
-
-def kept_downloads(packages: str | Path) -> list[str]:
-    """Return the options that make mmdebstrap keep downloaded packages in ``packages``.
-
-    The directory is mounted over apt's own, and unmounted before mmdebstrap deletes that. This
-    needs a private mount namespace.
-    """
-    inside = '"$1"/var/cache/apt/archives'
-    mount = f"mkdir -p {inside} && mount --bind {shlex.quote(str(packages))} {inside}"
-    return [
-        '--aptopt=APT::Sandbox::User "root"',
-        "--skip=download/empty",
-        "--skip=essential/unlink",
-        f"--setup-hook={mount}",
-        f"--customize-hook=umount {inside}",
-    ]
-
-
-def failure(what: str, output: str) -> UserError:
-    """Return the error for a failed installation with apt's ``output``."""
-    if unknown := _UNKNOWN.findall(output):
-        return UserError(
-            f"Debian 13 has no package {', '.join(unknown)} in its component main",
-            hint="check the names of the packages in the recipe",
-        )
-    lines = output.splitlines()
-    if missing := [line for line in lines if _OUTDATED.search(line)]:
-        tail = "\n".join(f"  {line}" for line in missing[:5])
-        return OutdatedSnapshot(
-            f"{what}: the mirror does not have packages that are in its index:\n{tail}",
-            hint="the mirror has newer packages, or is being updated; try again with --refresh",
-        )
-    tail = "\n".join(lines[-15:])
-    hint = "check that `apt-get update` works on this machine"
-    return UserError(f"{what}:\n{tail}", hint=hint)
 
 
 def prune_downloads(caches: Path) -> None:

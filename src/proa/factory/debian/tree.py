@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from pathlib import Path
 
 from proa.factory import cache
-from proa.factory.debian import archive, sdk, snapshot
-from proa.factory.debian.snapshot import Snapshot
+from proa.factory.debian import deb, dpkg, install, sdk, store
+from proa.factory.debian.lock import Locked
 from proa.factory.progress import Report
 from proa.wire.errors import UserError
 
 # Increase this when the same packages give another result.
-_REVISION = 3
+_REVISION = 4
+
+# The build tools that can change the result.
+_INSTALLERS = ("apt", "dpkg", "mmdebstrap", "tar")
 
 # Python usually checks byte code by time stamp, but all files of an image have the same one.
 # Unchecked hashes turn this check off.
@@ -31,8 +34,8 @@ _OPTIONS = (
     f"--customize-hook={_BYTE_CODE}",
 )
 
-# Installs the packages "$2" in the tree "$1". It writes no tar file if they replace a package or
-# add an account: the IDs of accounts depend on the order of installation, and machines own files.
+# Installs the packages "$2" in the tree "$1". It writes no tar file if they add an account:
+# the IDs of accounts depend on the order of installation, and machines own files.
 _ADD = f"""
 set -e
 root=$1
@@ -42,15 +45,14 @@ before=$(accounts)
 for d in proc sys dev; do mount --rbind "/$d" "$1/$d"; done
 for d in run tmp var/cache/apt var/lib/apt/lists; do mount -t tmpfs tmpfs "$1/$d"; done
 mkdir "$1"/var/cache/apt/archives
-mount --bind /packages "$1"/var/cache/apt/archives
-cp /snapshot/lists/* "$1"/var/lib/apt/lists
-cp /snapshot/sources.list "$1"/etc/apt/sources.list.d/0000sources.list
+mount --bind /work/source/packages "$1"/var/cache/apt/archives
+cp /work/source/lists/* "$1"/var/lib/apt/lists
+cp /work/source/sources.list "$1"/etc/apt/sources.list.d/0000sources.list
 printf '#!/bin/sh\\nexit 101\\n' | install /dev/stdin "$1"/usr/sbin/policy-rc.d
-apt install --simulate $2 > /work/plan
-if grep -q ^Remv /work/plan; then exit; fi
-apt install -o Dpkg::Use-Pty=0 -o Dpkg::Options::=--force-unsafe-io $2 >&2
+touch /work/started
+apt install --no-remove -o Dpkg::Use-Pty=0 -o Dpkg::Options::=--force-unsafe-io $2 >&2
 [ "$(accounts)" = "$before" ] || exit 0
-if [ "$(find "$1"/usr/lib/python3* -cnewer /work/plan -print -quit)" ]; then
+if [ "$(find "$1"/usr/lib/python3* -cnewer /work/started -print -quit)" ]; then
     {_BYTE_CODE} || exit
 fi
 rm "$1"/usr/sbin/policy-rc.d
@@ -60,32 +62,36 @@ tar -C "$1" --numeric-owner --xattrs --sort=name -cf /work/root.tar .
 
 
 def ensure(
-    packages: Sequence[str],
+    packages: Sequence[Locked],
+    added: Collection[str],
     tools: sdk.Sdk,
     caches: Path,
-    state: Snapshot,
+    kept: Path,
     report: Report,
-    base: Sequence[str] = (),
 ) -> Path:
-    """Return a tar of Debian with ``packages`` installed. Create it unless it is cached.
+    """Return a tar of ``packages`` from the store ``kept``, installed. Create it unless cached.
 
-    The packages that are also in ``base`` are installed first and cached by themselves, so a change
+    The packages that are not in ``added`` are installed first and cached by themselves, so a change
     of the others takes seconds. The result depends only on the arguments, never on the cache.
     """
-    first = [name for name in packages if name in base]
-    added = [name for name in packages if name not in base] if first else []
-    inputs = "\n".join([str(_REVISION), tools.key, state.key, *packages, *added])
-    target = caches / "trees" / f"{hashlib.sha256(inputs.encode()).hexdigest()[:16]}.tar"
+    installers = [d.package for d in dpkg.packages(tools.path) if d.package.name in _INSTALLERS]
+    inputs: list[object] = [_REVISION, *(package.version for package in installers)]
+    inputs += [(package.sha256, package.name in added) for package in packages]
+    target = caches / "trees" / f"{hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]}.tar"
     if target.exists():
         return cache.used(target)
-    lower = ensure(first, tools, caches, state, report) if added else None
+    first = [package for package in packages if package.name not in added]
+    lower = ensure(first, (), tools, caches, kept, report) if added else None
+    # /etc/shadow has this date. That of the lock would make each lock need its own tree.
+    epoch = max(deb.built_at(store.path(kept, package)) for package in packages)
     with cache.locked(caches / "trees.lock"), cache.scratch(caches) as work:
         if not target.exists():
-            with sdk.downloading(caches / "downloads") as downloads:
-                if lower:
-                    _add(work, tools, lower, added, downloads, state, report)
-                if not (work / "root.tar").exists():
-                    _install(work, tools, packages, downloads, state, report)
+            if lower:
+                report("adding packages")
+                _add(work, tools, lower, [one for one in packages if one not in first], kept, epoch)
+            if not (work / "root.tar").exists():
+                report("installing the packages")
+                _install(work, tools, packages, kept, epoch)
             target.parent.mkdir(exist_ok=True)
             (work / "root.tar").rename(target)
             cache.prune_trees(caches)
@@ -104,46 +110,24 @@ def unpack(packages: Path, root: Path) -> None:
 
 
 def _add(
-    work: Path,
-    tools: sdk.Sdk,
-    lower: Path,
-    names: Sequence[str],
-    downloads: Path,
-    state: Snapshot,
-    report: Report,
+    work: Path, tools: sdk.Sdk, lower: Path, packages: Sequence[Locked], kept: Path, epoch: int
 ) -> None:
-    stage, root = "adding packages", work / "tree"
-    report(stage)
-    root.mkdir()
-    unpack(lower, root)
-    snapshot.download(state, names, downloads, report, stage, (), installed=root)
-    _run(["bash", "-c", _ADD, "add", "/work/tree", " ".join(names)], work, tools, downloads, state)
+    (work / "tree").mkdir()
+    unpack(lower, work / "tree")
+    install.make_source(work / "source", packages, kept)
+    names = " ".join(package.name for package in packages)
+    _run(["bash", "-c", _ADD, "add", "/work/tree", names], work, tools, epoch)
 
 
 def _install(
-    work: Path,
-    tools: sdk.Sdk,
-    names: Sequence[str],
-    downloads: Path,
-    state: Snapshot,
-    report: Report,
+    work: Path, tools: sdk.Sdk, packages: Sequence[Locked], kept: Path, epoch: int
 ) -> None:
-    snapshot.download(state, names, downloads, report, "downloading the packages")
-    report("installing the packages")
-    command = [
-        *snapshot.mmdebstrap("/snapshot", "/packages"),
-        *_OPTIONS,
-        f"--include={','.join(names)}",
-        *(archive.SUITE, "/work/root.tar", "/snapshot/sources.list"),
-    ]
-    _run(command, work, tools, downloads, state)
+    install.make_source(work / "all", packages, kept)
+    _run(install.mmdebstrap("/work/all", packages, "/work/root.tar", *_OPTIONS), work, tools, epoch)
 
 
-def _run(
-    command: Sequence[str], work: Path, tools: sdk.Sdk, downloads: Path, state: Snapshot
-) -> None:
-    binds = {"/snapshot": state.directory, "/packages": downloads}
+def _run(command: Sequence[str], work: Path, tools: sdk.Sdk, epoch: int) -> None:
     try:
-        tools.run(command, work=work, epoch=state.date, binds=binds)
+        tools.run(command, work=work, epoch=epoch)
     except sdk.ToolError as error:
-        raise snapshot.failure("cannot install the packages", error.output) from None
+        raise install.failure("the packages", error.output) from None

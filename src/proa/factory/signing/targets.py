@@ -13,6 +13,7 @@ from tuf.api.metadata import (
 )
 
 from proa.factory import atomic
+from proa.factory.debian import lock
 from proa.factory.payload import file as payload_file
 from proa.factory.payload.file import PayloadFile
 from proa.factory.signing.errors import (
@@ -62,7 +63,7 @@ def verify_release(release: Path) -> tuple[Manifest, dict[str, TargetFile]]:
     except ManifestError as error:
         raise PublishError(f"{path}: {error}", code=RELEASE_EXIT) from None
     targets = {MANIFEST: _target(contents.version, MANIFEST, atomic.digest(path))}
-    optional = [name for name in (BOOT, CHANGELOGS) if name in contents.files]
+    optional = [name for name in (BOOT, CHANGELOGS, lock.FILE) if name in contents.files]
     for name in (*PAYLOAD_FILES, *optional):
         if (expected := contents.files.get(name)) is None:
             raise PublishError(

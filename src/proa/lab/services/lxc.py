@@ -8,7 +8,8 @@ import tarfile
 from pathlib import Path
 
 from proa.factory import cache
-from proa.factory.debian import archive, sdk, snapshot
+from proa.factory.debian import install, sdk
+from proa.factory.debian.lock import Lock
 from proa.factory.progress import Report
 
 ROOTFS, METADATA = "rootfs.tar.xz", "meta.tar.xz"
@@ -31,9 +32,8 @@ _METADATA = {
 
 def ensure(caches: Path, page: str, report: Report) -> Path:
     """Return a directory with an image whose web server answers with ``page``."""
-    state = snapshot.current(archive.find_mirrors(), caches)
-    tools = sdk.ensure(caches, state, report)
-    inputs = repr((tools.key, page, _PACKAGES, _SERVICE, _HOSTS, _METADATA))
+    locked, tools = sdk.current(caches, report, _PACKAGES)
+    inputs = repr((locked.packages, page, _SERVICE, _HOSTS, _METADATA))
     target = caches / "lxc" / hashlib.sha256(inputs.encode()).hexdigest()[:16]
     with cache.locked(caches / "lxc.lock"):
         if not target.exists():
@@ -44,7 +44,7 @@ def ensure(caches: Path, page: str, report: Report) -> Path:
                     "srv/index.html": f"{page}\n",
                 }
                 (work / "files.tar").write_bytes(_tar(files))
-                _install(work, tools, caches, state, report)
+                _install(work, tools, caches, locked, report)
                 (work / "image").mkdir()
                 (work / "root.tar.xz").rename(work / "image" / ROOTFS)
                 (work / "image" / METADATA).write_bytes(_tar(_METADATA, "xz"))
@@ -53,21 +53,15 @@ def ensure(caches: Path, page: str, report: Report) -> Path:
     return cache.used(target)
 
 
-def _install(
-    work: Path, tools: sdk.Sdk, caches: Path, state: snapshot.Snapshot, report: Report
-) -> None:
-    with sdk.downloading(caches / "downloads") as packages:
-        snapshot.download(state, _PACKAGES, packages, report, "downloading the packages")
-        report("making an image for LXC")
-        command = [
-            *snapshot.mmdebstrap("/snapshot", "/packages"),
-            f"--include={','.join(_PACKAGES)}",
-            "--customize-hook=tar-in /work/files.tar /",
-            '--customize-hook=chroot "$1" systemctl enable web.service systemd-networkd.service',
-            *(archive.SUITE, "/work/root.tar", "/snapshot/sources.list"),
-        ]
-        binds = {"/snapshot": state.directory, "/packages": packages}
-        tools.run(command, work=work, epoch=state.date, binds=binds)
+def _install(work: Path, tools: sdk.Sdk, caches: Path, locked: Lock, report: Report) -> None:
+    report("making an image for LXC")
+    install.make_source(work / "source", locked.packages, sdk.cached_store(caches))
+    hooks = (
+        "--customize-hook=tar-in /work/files.tar /",
+        '--customize-hook=chroot "$1" systemctl enable web.service systemd-networkd.service',
+    )
+    command = install.mmdebstrap("/work/source", locked.packages, "/work/root.tar", *hooks)
+    tools.run(command, work=work, epoch=locked.date)
     tools.run(["xz", "-1", "--threads=0", "root.tar"], work=work)
 
 

@@ -7,10 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from proa.factory import build, cache
-from proa.factory.debian import sdk, snapshot, tree
-from proa.factory.debian.snapshot import OutdatedSnapshot, Snapshot
-from proa.wire.errors import UserError
+from proa.factory import cache
+from proa.factory.debian import snapshot
+from proa.factory.debian.snapshot import Snapshot
 
 RELEASE = """\
 -----BEGIN PGP SIGNED MESSAGE-----
@@ -42,54 +41,6 @@ def test_the_key_of_a_snapshot_depends_on_its_content() -> None:
     assert first.key != Snapshot({"trixie": "1", "trixie-security": "3"}, 5, Path("a")).key
     # The date is in every time stamp of a build.
     assert first.key != Snapshot({"trixie": "1", "trixie-security": "2"}, 6, Path("a")).key
-
-
-def test_packages_are_installed_from_the_snapshot_only() -> None:
-    command = snapshot.mmdebstrap(Path("/c/s p"), Path("/c/downloads"))
-    assert "--skip=update" in command
-    assert any("cp '/c/s p'/lists/* " in option for option in command)
-
-
-def test_apts_errors_show_whether_the_mirror_has_newer_packages() -> None:
-    missing = "E: Failed to fetch http://m.example/pool/x_1_all.deb  404  Not Found [IP: ::1 80]"
-    unreachable = (
-        "E: Failed to fetch http://m.example/pool/x_1_all.deb  Could not connect to m.example"
-    )
-    assert isinstance(snapshot.failure("no SDK", f"Get:1\n{missing}\nE: Unable"), OutdatedSnapshot)
-    other = snapshot.failure("no SDK", f"Get:1\n{unreachable}\nE: Unable")
-    assert not isinstance(other, OutdatedSnapshot)
-    assert "Could not connect" in other.message
-
-
-@pytest.mark.parametrize("gone", [0, 1, 2])
-def test_a_build_starts_again_once_if_the_mirror_has_newer_packages(
-    gone: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    old, new = Snapshot({"trixie": "1"}, 5, tmp_path), Snapshot({"trixie": "2"}, 6, tmp_path)
-    states = [old, new]
-    broken = {state.key for state in states[:gone]}
-
-    def current(mirrors: object, caches: Path, *, refresh: bool = False) -> Snapshot:
-        return new if refresh else old
-
-    def install(caches: Path, state: Snapshot, report: object) -> sdk.Sdk:
-        if state.key in broken:
-            raise OutdatedSnapshot(f"{state.key} is gone")
-        return sdk.Sdk(caches, state.key)
-
-    monkeypatch.setattr(snapshot, "current", current)
-    monkeypatch.setattr(sdk, "ensure", install)
-    monkeypatch.setattr(tree, "ensure", lambda *_: tmp_path / "tree.tar")
-    monkeypatch.setenv("PROA_MIRROR", "http://m.example/debian")
-    messages: list[str] = []
-    if gone == 2:
-        with pytest.raises(UserError, match=f"{new.key} is gone"):
-            build.prepare(["jq"], tmp_path, messages.append)
-        return
-    state, tools, packages = build.prepare(["jq"], tmp_path, messages.append)
-    assert (state, tools.key) == ((new, new.key) if gone else (old, old.key))
-    assert packages == tmp_path / "tree.tar"
-    assert any("newer packages" in line for line in messages) == bool(gone)
 
 
 def test_the_cache_keeps_recent_entries(tmp_path: Path) -> None:

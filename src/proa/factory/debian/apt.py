@@ -1,0 +1,79 @@
+"""Run the host's apt with its state in a directory, and without the host's packages."""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
+
+from proa.factory.debian import archive
+from proa.wire.errors import UserError
+
+# A source for packages that are on this host. Only its index exists: apt never downloads from it.
+LOCAL_SOURCE = f"deb [trusted=yes] copy:/proa {archive.SUITE} main\n"
+
+
+def run(
+    command: Sequence[str | Path], work: Path, settings: Mapping[str, str | Path]
+) -> subprocess.CompletedProcess[str]:
+    """Run one of apt's programs. It reads ``sources.list`` and ``lists`` in ``work``."""
+    try:
+        return subprocess.run(
+            command,
+            env=_environment(work, settings),
+            stdin=subprocess.DEVNULL,
+            capture_output=True,
+            encoding="utf-8",
+            errors="replace",
+            check=False,
+        )
+    except FileNotFoundError:
+        raise UserError(
+            "apt-get is not installed", hint="build on Debian or Ubuntu, or install apt"
+        ) from None
+
+
+def write_local_index(lists: Path, stanzas: Iterable[str]) -> None:
+    """Write the index of :data:`LOCAL_SOURCE` to the directory ``lists``."""
+    suite, architecture = archive.SUITE, archive.ARCHITECTURE
+    index = "".join(f"{stanza}\n\n" for stanza in stanzas)
+    release = f"Suite: {suite}\nCodename: {suite}\nArchitectures: {architecture}\n"
+    (lists / f"_proa_dists_{suite}_Release").write_text(f"{release}Components: main\n")
+    (lists / f"_proa_dists_{suite}_main_binary-{architecture}_Packages").write_text(index, "utf-8")
+
+
+def tail(output: str, lines: int = 8) -> str:
+    """Return the last lines of a program's output, indented and without control characters."""
+    shown = [line for line in output.splitlines() if line.strip()][-lines:]
+    return "\n".join("  " + re.sub(r"[\x00-\x1f\x7f-\x9f]", " ", line) for line in shown)
+
+
+def _environment(work: Path, more: Mapping[str, str | Path]) -> dict[str, str]:
+    settings = {
+        "Dir::Etc::main": "/dev/null",
+        "Dir::Etc::parts": "/dev/null",
+        "Dir::Etc::sourcelist": work / "sources.list",
+        "Dir::Etc::sourceparts": "/dev/null",
+        "Dir::Etc::preferences": "/dev/null",
+        "Dir::Etc::preferencesparts": "/dev/null",
+        "Dir::Etc::trusted": "/dev/null",
+        "Dir::State": work,
+        "Dir::State::status": "/dev/null",
+        "Dir::Cache": work,
+        # These large files are not needed.
+        "Dir::Cache::pkgcache": "",
+        "Dir::Cache::srcpkgcache": "",
+        "APT::Architecture": archive.ARCHITECTURE,
+        "APT::Architectures": archive.ARCHITECTURE,
+        "APT::Sandbox::User": "root",
+        "Acquire::Languages": "none",
+        "Acquire::Retries": "2",
+        "APT::Install-Recommends": "false",
+        **more,
+    }
+    lines = [f'{name} "{value}";' for name, value in settings.items()]
+    file = work / "apt.conf"
+    file.write_text("\n".join([*lines, *archive.apt_options()]) + "\n")
+    return {**os.environ, "APT_CONFIG": str(file), "LC_ALL": "C.UTF-8"}

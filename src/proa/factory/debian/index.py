@@ -1,0 +1,68 @@
+"""Look up the packages that a snapshot offers."""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+
+from proa.factory.debian import archive, dpkg
+from proa.factory.debian.lock import Locked
+from proa.factory.debian.snapshot import Snapshot
+
+_FIELD = re.compile(r"^(\S+): *(.*)$", re.MULTILINE)
+_NAME = re.compile(r"^Package: (\S+)", re.MULTILINE)
+_SOURCE = re.compile(r"\nSource: (\S+)")
+
+
+class Index:
+    """The packages of all suites. Those from the security archive come first.
+
+    ``required`` are the names of the packages that every Debian system has.
+    """
+
+    def __init__(self, state: Snapshot) -> None:
+        # There are 70,000 stanzas, so only those that are looked up are parsed.
+        self._names: dict[str, list[tuple[str, str]]] = defaultdict(list)
+        self._sources: dict[str, list[tuple[str, str]]] = defaultdict(list)
+        self.required: set[str] = set()
+        for suite in reversed(archive.SUITES):
+            for stanza in state.index(suite).split("\n\n"):
+                if name := _NAME.search(stanza):
+                    self._add(name[1], suite, stanza)
+
+    def _add(self, name: str, suite: str, stanza: str) -> None:
+        source, entry = _SOURCE.search(stanza), (suite, stanza)
+        self._names[name].append(entry)
+        self._sources[source[1] if source else name].append(entry)
+        is_required = "\nEssential: yes" in stanza or "\nPriority: required" in stanza
+        # The priorities in the security archive are not maintained.
+        if suite == archive.SUITE and (is_required or name == "apt"):
+            self.required.add(name)
+
+    def named(self, name: str) -> list[Locked]:
+        """Return all versions of a binary package."""
+        return [_parse(*entry) for entry in self._names.get(name, ())]
+
+    def built_from(self, source: str) -> list[Locked]:
+        """Return all versions of all binary packages of a source package."""
+        return [_parse(*entry) for entry in self._sources.get(source, ())]
+
+    def find(self, package: Locked) -> Locked | None:
+        """Return the entry for the same file. Debian moves files from one suite to another."""
+        return next((one for one in self.named(package.name) if one.sha256 == package.sha256), None)
+
+
+def _parse(suite: str, stanza: str) -> Locked:
+    fields: dict[str, str] = dict(_FIELD.findall(stanza))
+    package = dpkg.package_of(fields)
+    return Locked(
+        name=package.name,
+        version=package.version,
+        architecture=package.architecture,
+        source=package.source,
+        source_version=package.source_version,
+        sha256=fields["SHA256"],
+        size=int(fields["Size"]),
+        suite=suite,
+        filename=fields["Filename"],
+    )

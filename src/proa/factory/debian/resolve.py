@@ -1,0 +1,232 @@
+"""Choose the packages of a lock.
+
+apt takes the highest version of each package, among those of the snapshot and of the old lock. To
+keep a source package at a version, all its other versions are *banned*. A hold always bans them.
+A source that is *frozen* stays at the version in the old lock, unless that makes a conflict.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import functools
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from proa.factory.debian.index import Index
+from proa.factory.debian.lock import Lock, Locked
+from proa.factory.debian.solver import Choice, Conflict, Solver
+from proa.wire.debian import order
+from proa.wire.errors import UserError
+
+HOLD_EXIT = 4
+
+Frozen = frozenset[str]
+
+
+@dataclass(frozen=True)
+class Request:
+    """The names of the packages to lock, and the rules for their versions.
+
+    Those of ``packages`` that are also in ``base`` are installed first. With ``only``, all other
+    source packages stay at their versions in ``old``.
+    """
+
+    packages: tuple[str, ...]
+    tools: tuple[str, ...]
+    base: tuple[str, ...] = ()
+    extensions: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    holds: Mapping[str, str] = field(default_factory=dict)
+    old: Lock | None = None
+    only: tuple[str, ...] | None = None
+
+    @property
+    def before(self) -> tuple[Locked, ...]:
+        """The packages of the old lock."""
+        return self.old.everything if self.old else ()
+
+    def allows(self, package: Locked) -> bool:
+        """Return whether the holds allow this version."""
+        return self.holds.get(package.source, package.source_version) == package.source_version
+
+    def updates(self, source: str) -> bool:
+        """Return whether a source package is meant to get its highest version."""
+        return self.only is None or source in self.only
+
+
+def dropped(request: Request, index: Index) -> tuple[list[Locked], list[Locked]]:
+    """Return the old packages that the mirror has dropped: the needed ones, and the others."""
+    needed: list[Locked] = []
+    replaced: list[Locked] = []
+    for old in request.before:
+        if request.allows(old) and not index.find(old):
+            offered = [one.version for one in index.named(old.name)]
+            # A package that is gone with its name, such as a kernel, has no version to compare.
+            is_higher = offered and all(order(old.version) > order(at) for at in offered)
+            stays = old.source in request.holds or not request.updates(old.source)
+            (needed if stays or is_higher else replaced).append(old)
+    return needed, replaced
+
+
+class Resolver:
+    """Chooses among the packages of ``index`` and ``kept``, which ``solver`` must both know."""
+
+    def __init__(self, request: Request, index: Index, kept: Sequence[Locked], solver: Solver):
+        self._request, self._index, self._kept, self._solver = request, index, kept, solver
+        self._attempt = functools.cache(self._try)
+
+    def resolve(self) -> tuple[Lock, list[str]]:
+        """Return a lock without a date, and the sources whose update a conflict has prevented."""
+        request = self._request
+        for source, version in request.holds.items():
+            self._check_hold(source, version)
+        released = {old.source for old in request.before if not request.allows(old)}
+        sources = {old.source for old in request.before} - released
+        outdated = frozenset(source for source in sources if self._freeze(source))
+        wish = frozenset(source for source in outdated if not request.updates(source))
+        frozen = wish if self._works(wish) else self._compromise(wish, outdated)
+        result = self._attempt(frozen)
+        if isinstance(result, Conflict):
+            raise self._explain(result)
+        return result, sorted(frozen - wish - {*request.holds})
+
+    def _compromise(self, wish: Frozen, outdated: Frozen) -> Frozen:
+        """Update all that can be updated, then freeze again as much of ``wish`` as possible."""
+        frozen: Frozen = frozenset()
+        if not self._works(frozen):
+            if not self._works(outdated):
+                return wish
+            frozen = approach(outdated, frozen, self._works)
+        return approach(frozen, frozen | wish, self._works)
+
+    def _works(self, frozen: Frozen) -> bool:
+        return isinstance(self._attempt(frozen), Lock)
+
+    def _try(self, frozen: Frozen) -> Lock | Conflict:
+        banned = {choice for source in frozen for choice in self._freeze(source)}
+        for source, version in self._request.holds.items():
+            held = (one for one in self._built_from(source) if one.source_version == version)
+            banned |= self._others(source, list(held))
+        try:
+            return self._choose(banned | self._lower())
+        except Conflict as conflict:
+            return conflict
+
+    def _freeze(self, source: str) -> set[Choice]:
+        return self._others(source, [one for one in self._request.before if one.source == source])
+
+    def _others(self, source: str, allowed: Collection[Locked]) -> set[Choice]:
+        """Return what to ban so that a source package stays at the versions of ``allowed``."""
+        at = {one.source_version for one in allowed}
+        others = [one for one in self._built_from(source) if one.source_version not in at]
+        others += [other for one in allowed for other in self._named(one.name)]
+        return _choices(others) - _choices(allowed)
+
+    def _lower(self) -> set[Choice]:
+        """Return the versions below those of the old lock. Only a hold can choose one."""
+        return _choices(
+            one
+            for old in self._request.before
+            for one in self._named(old.name)
+            if self._request.allows(old) and order(one.version) < order(old.version)
+        )
+
+    def _choose(self, banned: Collection[Choice]) -> Lock:
+        request = self._request
+
+        def solve(names: Iterable[str]) -> set[Choice]:
+            return self._solver.solve([*self._index.required, *names], banned)
+
+        def extend(lower: set[Choice], named: Sequence[str], more: Sequence[str]) -> set[Choice]:
+            if not more:
+                return lower
+            try:
+                return solve([*(name for name, _ in lower), *more])
+            except Conflict:
+                return solve([*named, *more])
+
+        first = [name for name in request.packages if name in request.base] or request.packages
+        base = solve(first)
+        system = extend(base, first, [name for name in request.packages if name not in first])
+        more = [name for names in request.extensions.values() for name in names]
+        everything = extend(system, request.packages, more)
+        return Lock(
+            self._describe(system),
+            self._describe(everything - system),
+            self._describe(solve(request.tools)),
+            holds=request.holds,
+            requested=request.packages,
+            requested_extensions=request.extensions,
+            added=tuple(sorted(name for name, _ in system - base)) if base <= system else (),
+            replaced=tuple(sorted(name for name, _ in system - everything)),
+        )
+
+    def _describe(self, choices: Iterable[Choice]) -> tuple[Locked, ...]:
+        # An unchanged package keeps its line, even if Debian has moved it to another suite.
+        old = {(one.name, one.version): one for one in self._request.before}
+        return tuple(
+            old.get((name, at)) or next(one for one in self._named(name) if one.version == at)
+            for name, at in sorted(choices)
+        )
+
+    def _named(self, name: str) -> list[Locked]:
+        return [*self._index.named(name), *(one for one in self._kept if one.name == name)]
+
+    def _built_from(self, source: str) -> list[Locked]:
+        kept = (one for one in self._kept if one.source == source)
+        return [*self._index.built_from(source), *kept]
+
+    def _check_hold(self, source: str, version: str) -> None:
+        known = sorted({one.source_version for one in self._built_from(source)}, key=order)
+        if version in known:
+            return
+        problem = "neither the Debian mirror nor the kept packages have this version"
+        hint = f"hold one of these source versions, or remove the hold: {', '.join(known)}"
+        if not known:
+            problem, hint = "there is no such source package", source_hint(self._named(source))
+        raise UserError(f"cannot hold {source} at {version}: {problem}", hint=hint, code=HOLD_EXIT)
+
+    def _explain(self, conflict: Conflict) -> UserError:
+        """Return the error for a conflict. It names the holds that cause it."""
+        holds = self._request.holds
+
+        def works(kept: Frozen) -> bool:
+            fewer = {source: holds[source] for source in kept}
+            request = dataclasses.replace(self._request, holds=fewer)
+            return Resolver(request, self._index, self._kept, self._solver)._works(frozenset())
+
+        if not holds or not works(frozenset()):
+            return conflict
+        blamed = sorted({*holds} - approach(frozenset(), frozenset(holds), works)) or sorted(holds)
+        names = " and ".join(f"{source} at {holds[source]}" for source in blamed)
+        return UserError(
+            f"cannot hold {names}: the other packages do not fit this version:\n{conflict.reason}",
+            hint="also hold the packages that need another version, or remove the hold",
+            code=HOLD_EXIT,
+        )
+
+
+def approach(start: Frozen, goal: Frozen, works: Callable[[Frozen], bool]) -> Frozen:
+    """Change the set ``start``, which works, towards ``goal`` as far as it keeps working."""
+
+    def change(current: Frozen, names: Sequence[str]) -> Frozen:
+        if works(changed := current ^ frozenset(names)):
+            return changed
+        half = len(names) // 2
+        return change(change(current, names[:half]), names[half:]) if half else current
+
+    # One change can make another possible.
+    while (closer := change(start, sorted(start ^ goal))) != start:
+        start = closer
+    return start
+
+
+def source_hint(binaries: Sequence[Locked]) -> str:
+    """Return the hint for an unknown source package. ``binaries`` are those with its name."""
+    if not binaries:
+        return "check the name; `source` in packages.lock is the source package of each package"
+    one = binaries[0]
+    return f"{one.name} is a binary package; its source package is {one.source}"
+
+
+def _choices(packages: Iterable[Locked]) -> set[Choice]:
+    return {(one.name, one.version) for one in packages}

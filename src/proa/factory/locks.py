@@ -1,0 +1,76 @@
+"""Relate recipes and locks: what a recipe needs locked, and whether a lock fits it."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from proa import paths
+from proa.factory import recipe
+from proa.factory.debian import sdk
+from proa.factory.debian.lock import Lock
+from proa.factory.debian.resolve import HOLD_EXIT, Request
+from proa.factory.progress import WARNING
+from proa.factory.recipe import Recipe
+from proa.wire.errors import UserError
+
+
+def request(plan: Recipe, extensions: Sequence[str] = ()) -> Request:
+    """Return what to lock for a recipe and some of its extensions."""
+    own = dataclasses.replace(recipe.load(recipe.DEFAULT), kernel=plan.kernel).packages
+    return Request(
+        plan.packages,
+        sdk.PACKAGES,
+        # Without one of Proa's packages, apt would pick a substitute before it sees the owner's.
+        base=own if {*own} <= {*plan.packages} else (),
+        extensions={name: plan.extensions[name].packages for name in sorted(extensions)},
+        holds=dict(sorted(plan.hold.items())),
+    )
+
+
+def check(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> None:
+    """Raise :class:`UserError` unless a lock was made for this recipe and these extensions."""
+    chosen = sorted({*extensions, *(plan.extensions.keys() & lock.requested_extensions.keys())})
+    more = f" --extensions {' '.join(chosen)}" if chosen else ""
+    command = f"{paths.command()} lock --recipe RECIPE{more} --from LOCK --only --out LOCK"
+    hint = f"use the recipe that it was made for, or update it: {command}"
+    if problems := "; ".join(_differences(lock, plan, extensions)):
+        raise UserError(f"the lock does not fit the recipe: {problems}", hint=hint)
+    for one in lock.everything:
+        held = plan.hold.get(one.source, one.source_version)
+        if held != one.source_version:
+            problem = f"{one.source} is held at {held}, but the lock has {one.source_version}"
+            raise UserError(
+                f"the lock does not fit the recipe: {problem}", hint=hint, code=HOLD_EXIT
+            )
+
+
+def _differences(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> Iterator[str]:
+    if missing := {*plan.packages} - {*lock.requested}:
+        yield f"it was made without {_names(missing)}"
+    if surplus := {*lock.requested} - {*plan.packages}:
+        yield f"the recipe does not include {_names(surplus)}"
+    for name in extensions:
+        if name not in lock.requested_extensions:
+            yield f"it was made without the extension {name}"
+        elif {*lock.requested_extensions[name]} != {*plan.extensions[name].packages}:
+            yield f"the extension {name} had other packages"
+    if tools := {*sdk.PACKAGES} - {package.name for package in lock.tools}:
+        yield f"it lacks the build tools {_names(tools)}, which this version of Proa needs"
+
+
+def _names(names: Collection[str]) -> str:
+    listed = ", ".join(sorted(names)[:5])
+    return f"{listed} and {len(names) - 5} more" if len(names) > 5 else listed
+
+
+def describe_holds(lock: Lock, holds: Mapping[str, str], newer: Mapping[str, str]) -> list[str]:
+    """Return a warning for each hold. ``newer`` has the versions that the holds keep out."""
+    shipped = {package.source for package in (*lock.packages, *lock.extensions)}
+    lines = []
+    for source, version in sorted(holds.items()):
+        line = f"{WARNING}{source} is held at {version}"
+        if source not in shipped:
+            line += ", but the release has no package from this source"
+        lines.append(line + (f"; Debian has {newer[source]}" if source in newer else ""))
+    return lines
