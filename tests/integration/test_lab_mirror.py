@@ -14,6 +14,7 @@ import pytest
 from proa.factory.debian import archive, download, snapshot, store
 from proa.factory.debian.index import Index
 from proa.lab.services.mirror import Mirror
+from proa.server.vulnerabilities import tracker
 from proa.wire.errors import UserError
 from support import mirror
 
@@ -85,8 +86,9 @@ def test_the_mirror_is_inconsistent_only_for_a_while(lab: Mirror, tmp_path: Path
     assert unpack(state, tmp_path).is_dir()
 
 
-def test_an_upload_names_a_package_that_does_not_exist(lab: Mirror) -> None:
+def test_an_upload_names_a_package_that_does_not_exist(lab: Mirror, tmp_path: Path) -> None:
     with pytest.raises(UserError, match="no source package huge"):
         lab.upload("huge")
     with pytest.raises(UserError, match="tiny has no package libtiny"):
         lab.upload("tiny", files={"libtiny": {}})
+    assert not tracker.load(str(lab.tracker), tmp_path).record("tiny").entries

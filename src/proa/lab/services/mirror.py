@@ -61,14 +61,16 @@ class Mirror:
         self.tracker = self._directory / "tracker.json"
         self._key = Ed25519PrivateKey.generate()
         self._changelogs: dict[str, list[str]] = {}
-        self._fixed: dict[str, dict[str, Any]] = {}
+        # For each source: its newest version, and the version that has fixed each vulnerability.
+        self._fixed: dict[str, tuple[str, dict[str, str]]] = {}
         self._fault = ""
 
     def __enter__(self) -> Self:
         self._upstream = Upstream(self._caches)
         (self._directory / "pool").mkdir(parents=True, exist_ok=True)
         (self._directory / "keyring.gpg").write_bytes(openpgp.keyring(self._key))
-        self._record({})
+        # An empty tracker counts as damaged. Version 0 means that Debian was never affected.
+        self._track("proa-lab", "0", ["CVE-1999-0000"])
         self._publish(self._upstream.index(SECURITY), self._upstream.date(SECURITY))
         self._server = _Server(self)
         threading.Thread(target=self._server.serve_forever, args=(0.05,), daemon=True).start()
@@ -115,7 +117,7 @@ class Mirror:
             for each in needed
         ]
         dropped = {each.name for each in real if each in needed or not _is_other_kernel(each.name)}
-        self._record(_tracked(upload, added, fixes))
+        self._track(*_tracked_as(upload, added), fixes)
         self._replace(dropped, added, date)
         return upload.version
 
@@ -166,10 +168,11 @@ class Mirror:
         files = frozenset(re.findall(r"^Filename: (.+)$", index, re.MULTILINE))
         self._suite = _Suite(index, date, openpgp.clearsign(self._key, text), files)
 
-    def _record(self, tracked: Mapping[str, Mapping[str, Any]]) -> None:
-        for source, issues in tracked.items():
-            self._fixed[source] = {**issues, **self._fixed.get(source, {})}
-        atomic.write(self.tracker, json.dumps(self._fixed, indent=2).encode())
+    def _track(self, source: str, version: str, fixes: Sequence[str]) -> None:
+        fixed = dict.fromkeys(fixes, version) | self._fixed.get(source, ("", {}))[1]
+        self._fixed[source] = version, fixed
+        document = {name: _issues(*known) for name, known in self._fixed.items() if known[1]}
+        atomic.write(self.tracker, json.dumps(document, indent=2).encode())
 
 
 def release_file(suite: str, index: str, date: str) -> str:
@@ -198,18 +201,21 @@ def _changelog_entry(source: str, version: str, fixes: Sequence[str], date: int)
     )
 
 
-def _tracked(upload: Upload, stanzas: Sequence[str], fixes: Sequence[str]) -> dict[str, Any]:
-    """Return the tracker's entries for an upload. It lists signed kernels under ``linux``."""
+def _tracked_as(upload: Upload, stanzas: Sequence[str]) -> tuple[str, str]:
+    """Return the tracker's name and version of an upload. Signed kernels are under ``linux``."""
     kernel = re.search(r"^Built-Using: linux \(= (.+?)\)", "\n".join(stanzas), re.MULTILINE)
-    source, version = ("linux", kernel[1]) if kernel else (upload.source, upload.version)
-    state = {
-        "status": "resolved",
-        "repositories": {SECURITY: version},
-        "fixed_version": version,
-        "urgency": "high",
+    return ("linux", kernel[1]) if kernel else (upload.source, upload.version)
+
+
+def _issues(newest: str, fixed: Mapping[str, str]) -> dict[str, Any]:
+    state = {"status": "resolved", "repositories": {SECURITY: newest}, "urgency": "high"}
+    return {
+        name: {
+            "description": "A made-up vulnerability.",
+            "releases": {archive.SUITE: state | {"fixed_version": version}},
+        }
+        for name, version in fixed.items()
     }
-    issue = {"description": "A made-up vulnerability.", "releases": {archive.SUITE: state}}
-    return {source: dict.fromkeys(fixes, issue)} if fixes else {}
 
 
 class _Server(http.server.ThreadingHTTPServer):
