@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from proa.factory.signing import keys
+from proa.factory.signing import builder, keys, repository
 from proa.machine.commands import status, update_engine_client
 from proa.machine.system import downloads, http
 from proa.machine.system.errors import Code
@@ -26,6 +26,7 @@ from proa.machine.update import progress
 from proa.machine.update.state import Store
 from proa.wire import manifest, omaha
 from proa.wire.event import Event
+from support import thief
 from support.machine import FragileFiles, Nature, make_release, make_verified_release
 from support.updater import World, world_at
 
@@ -534,3 +535,15 @@ def _on_start(world: World, action: Callable[[], int]) -> None:
 def output(capsys: pytest.CaptureFixture[str]) -> pytest.CaptureFixture[str]:
     """Capture the output of commands."""
     return capsys
+
+
+def test_a_release_of_a_revoked_build_machine_is_rejected(world: World, capsys: Output) -> None:
+    owner, stolen = world.path / "keys", world.path / "stolen"
+    world.publish(make_release("1.0.1"))
+    builder.create(owner, stolen, world.now, unattended=True)
+    builder.revoke(owner, world.now)
+    repository.resign(world.repository, owner, world.now)
+    release = make_release("1.1.0").write(world.path / "planted")
+    thief.plant(world.repository, stolen, owner / "online", release)
+    world.offer("1.1.0")
+    check_fails(world, Code.METADATA_UNTRUSTED, capsys, "not signed by the keys")

@@ -146,7 +146,7 @@ def run(args: argparse.Namespace) -> int:
 def _warn_if_published(version: str) -> None:
     repository = paths.data_dir() / "repository"
     published = catalogue.load_or_empty(repository)
-    if version in {*published.releases, *published.withdrawn}:
+    if version in published.versions:
         progress.warn(
             f"warning: {version} is already published in {repository}\n"
             "  A published version cannot be changed. To ship a change, use a higher --version."

@@ -106,7 +106,7 @@ def describe(
     on_server: bool = False,
 ) -> str:
     """Return the changes as text, with at most ``limit`` vulnerabilities of a source package."""
-    download = _download(found.download, found.old) or f"none, {found.new} is withdrawn"
+    download = _download(found.download, found.old) or f"none, {found.new} is withdrawn or removed"
     result = found.fixes
     facts = {
         "Packages:": _count(found.packages),

@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli import options
+from proa.cli import options, revoke_builder
 from proa.factory.signing import builder, keys, secureboot
 
 EPILOG = """\
@@ -24,6 +24,7 @@ examples:
   proa keys secure-boot                       let future releases boot with Secure Boot
   proa keys builder --out builder-keys        let a build machine prepare releases
   proa keys builder --unattended --out DIR    let it sign them too
+  proa keys revoke-builder                    review what it has signed, and revoke its key
 
 exit status:
   0  success
@@ -48,16 +49,19 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="also create a key with which the build machine signs releases",
     )
-    for action in (init, rotate, renew, show, secure, build):
+    revoke = actions.add_parser("revoke-builder", help="revoke the key of the build machine")
+    revoke_builder.arguments(revoke)
+    for action in (init, rotate, renew, show, secure, build, revoke):
         action.add_argument(
             "--dir",
+            *(("--keys",) if action in (build, revoke) else ()),
             type=Path,
             default=paths.data_dir() / "keys",
             metavar="DIR",
             help="the key directory (default: $PROA_HOME/keys)",
         )
         options.add(action, "--json")
-    for action in (init, rotate, renew, build):
+    for action in (init, rotate, renew, build, revoke):
         options.add(action, "--passphrase-file")
         action.add_argument(
             "--expires-root",
@@ -74,6 +78,8 @@ def run(args: argparse.Namespace) -> int:
         return _list(args.dir, args.json)
     if args.action == "secure-boot":
         return _create_secure_boot(args.dir, now, args.json)
+    if args.action == "revoke-builder":
+        return revoke_builder.run(args)
     secret = options.passphrase(args.passphrase_file)
     if args.action == "builder":
         return _create_builder(args, now, secret)

@@ -94,6 +94,13 @@ def download_backup(server: Client, releases: bool) -> Generator[bytes, None, No
         ) from None
 
 
+def describe_change(server: Client | None, repository: Path) -> str:
+    """Say which repository a command has changed."""
+    if server:
+        return f"Changed the server {server.url}."
+    return f"Changed {repository.absolute()}. If your server has a copy, update that too."
+
+
 def warn_of_losses(receipt: Receipt, report: Report) -> None:
     """Report the published files that a server lacks."""
     if receipt.lost:

@@ -12,13 +12,13 @@ from pathlib import Path
 from tuf.api.metadata import Targets
 
 from proa import paths
-from proa.cli import fetch, options, progress, remote
+from proa.cli import fetch, options, progress, prune, remote
 from proa.cli.client import Client
 from proa.factory.remote.mirror import Mirror, retrying
 from proa.factory.signing import repository, targets
 from proa.factory.signing.signer import Lifetimes
 from proa.server import listing
-from proa.server.fleet import releases
+from proa.server.fleet import releases, words
 from proa.server.listing import Listing, PublishedRelease
 from proa.wire.back import WayBack
 
@@ -46,6 +46,7 @@ examples:
   proa repo allow-back 1.2.0     let machines on 1.2.0 return to one of the last three versions
   proa repo allow-back 1.2.0 --to 1.1.0 --valid 7d
   proa repo allow-back 1.2.0 --revoke
+  proa repo prune                remove old releases that nothing uses
 
 exit status:
    0  success
@@ -84,6 +85,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     withdraw.add_argument("version", help="the version to withdraw")
     back = actions.add_parser("allow-back", help="let machines return to an older version")
     _add_back(back)
+    pruning = actions.add_parser("prune", help="remove old releases to free disk space")
+    prune.arguments(pruning)
     options.add(refresh, "--repo", "--json")
     refresh.set_defaults(server=None)
     for action in (show, resign, withdraw, back):
@@ -91,7 +94,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         options.add(action, "--json")
     for action in (resign, withdraw, back):
         options.add(action, "--keys", "--passphrase-file")
-    for action in (refresh, resign, withdraw, back):
+    for action in (refresh, resign, withdraw, back, pruning):
         add_lifetimes(action)
 
 
@@ -135,6 +138,8 @@ def lifetimes(args: argparse.Namespace) -> Lifetimes:
 def run(args: argparse.Namespace) -> int:
     if args.action == "fetch":
         return fetch.run(args)
+    if args.action == "prune":
+        return prune.run(args)
     with remote.connect(args) as server:
         if args.action == "refresh":
             now = datetime.now(UTC)
@@ -152,11 +157,7 @@ def run(args: argparse.Namespace) -> int:
         _print_list(found)
     else:
         print(f"{_outcome(args, found)}.\n{_expiries(found)}", flush=True)
-        progress.warn(
-            f"Changed the server {server.url}."
-            if server
-            else f"Changed {args.repo.absolute()}. If your server has a copy, update that too."
-        )
+        progress.warn(remote.describe_change(server, args.repo))
     return 0
 
 
@@ -230,6 +231,7 @@ def _document(found: Listing) -> dict[str, object]:
     return {
         "versions": [dataclasses.asdict(one) for one in found.versions],
         "back": {version: way.dump() for version, way in found.back.items()},
+        "removed": found.removed,
         "expires": {role: moment.isoformat() for role, moment in found.expires.items()},
     }
 
@@ -242,6 +244,9 @@ def _print_list(found: Listing) -> None:
     for one in found.versions:
         if one.version in found.back:
             print(f"{describe_back(found.back, one.version)}.")
+    if found.removed:
+        count = words.count(len(found.removed), "old release")
+        print(f"Removed to free disk space: {count}, up to {found.removed[-1]}.")
     print(_expiries(found), flush=True)
     if lost := [one.version for one in found.versions if one.incomplete]:
         progress.warn(remote.describe_losses(lost))

@@ -14,7 +14,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from proa.wire import back, manifest
+from proa.wire import back, manifest, removed
 from proa.wire.back import WayBack
 from proa.wire.errors import UserError
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, ManifestError
@@ -54,6 +54,19 @@ class Catalogue:
     ways_back: Mapping[str, WayBack] = field(default_factory=dict)
     expiry: Mapping[str, datetime] = field(default_factory=dict)
     """When the signature of each role expires."""
+    removed: frozenset[str] = frozenset()
+    """Old versions whose files were deleted to free disk space."""
+
+    @property
+    def versions(self) -> frozenset[str]:
+        """Return the published, withdrawn and removed versions."""
+        return self.withdrawn.union(self.releases, self.removed)
+
+    def absence(self, version: str) -> str:
+        """Say why a version is not among the releases."""
+        if version in self.removed:
+            return "was removed by `proa repo prune`"
+        return "was withdrawn" if version in self.withdrawn else "is not published"
 
 
 class Reader:
@@ -93,7 +106,8 @@ def load(repository: Path) -> Catalogue:
         if roots := [int(path.name.partition(".")[0]) for path in folder.glob("[0-9]*.root.json")]:
             roles["root"] = _signed(folder / f"{max(roots)}.root.json")
         expiry = {role: datetime.fromisoformat(one["expires"]) for role, one in roles.items()}
-        return Catalogue(releases, withdrawn, back.load(targets), expiry)
+        gone = frozenset(removed.load(targets))
+        return Catalogue(releases, withdrawn, back.load(targets), expiry, gone)
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         why = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else repr(error)
         raise UserError(

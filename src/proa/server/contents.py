@@ -40,7 +40,7 @@ class Contents:
 
 
 def published(parts: Mapping[str, Current], version: str) -> Contents:
-    """Return a published or withdrawn release. ``parts`` is the result of ``metadata.parts``."""
+    """Return a release, even a retired one. ``parts`` is the result of ``metadata.parts``."""
     found = {
         name: _load(file, "Publish the release again.", REPOSITORY_EXIT)
         for name, part in parts.items()
@@ -74,11 +74,11 @@ def versions(parts: Mapping[str, Current]) -> list[str]:
 
 
 def manifest_file(part: Current, version: str) -> Path | None:
-    """Return the manifest of a version. Machines may still run one that is withdrawn."""
+    """Return the manifest of a version. Machines may still run one that is withdrawn or removed."""
     path = f"{version}/{MANIFEST}"
-    if path not in part.targets and version not in part.withdrawn:
+    if path not in part.targets and version not in part.retired:
         return None
-    return part.file(path, part.withdrawn.get(version, ""))
+    return part.file(path, part.retired.get(version, ""))
 
 
 def _load(file: Path, hint: str, code: int) -> Manifest:

@@ -47,13 +47,15 @@ class Listing:
     """The versions, oldest first, and the permissions to go ``back`` from them.
 
     ``expires`` has the earliest expiry of each role's signatures, also in extensions. It is empty
-    before the first publication. ``extensions`` are the names of all extensions.
+    before the first publication. ``extensions`` are the names of all extensions. Old versions
+    that were ``removed`` to free disk space are not in ``versions``.
     """
 
     versions: tuple[PublishedRelease, ...]
     back: dict[str, WayBack]
     expires: dict[str, datetime]
     extensions: tuple[str, ...] = ()
+    removed: tuple[str, ...] = ()
 
 
 def read(repository: Path) -> Listing:
@@ -75,6 +77,7 @@ def read(repository: Path) -> Listing:
             for role in _ROLES
         },
         tuple(content),
+        tuple(sorted(system.retired.keys() - system.withdrawn.keys(), key=parse)),
     )
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from proa.wire import removed
 from proa.wire.errors import UserError
 from proa.wire.manifest import EXTENSIONS
 
@@ -39,8 +40,13 @@ class Current:
         withdrawn: Mapping[str, str] = self.signed["targets"].get("x-proa-withdrawn", {})
         return withdrawn
 
+    @property
+    def retired(self) -> Mapping[str, str]:
+        """Return the withdrawn and the removed versions with the sha256 of their manifests."""
+        return {**removed.load(self.signed["targets"]), **self.withdrawn}
+
     def file(self, path: str, sha256: str = "") -> Path:
-        """Return the file of a target. For a withdrawn one, pass its ``sha256``."""
+        """Return the file of a target. For a retired one, pass its ``sha256``."""
         version, _, name = path.partition("/")
         sha256 = sha256 or self.targets[path]["hashes"]["sha256"]
         return self.directory / "targets" / version / f"{sha256}.{name}"

@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import re
 from dataclasses import asdict, dataclass
+from datetime import datetime
 
 UPLOADS = ".uploads"
 """The directory of unfinished uploads in the server's repository."""
@@ -71,6 +72,15 @@ class Destination:
     extensions: tuple[str, ...]
     online_keys: tuple[str, ...]
     lost: tuple[str, ...]
+
+
+@dataclass(frozen=True)
+class Revision:
+    """A version of the targets metadata of an extension, or of the system if that is empty."""
+
+    extension: str
+    version: int
+    written: datetime
 
 
 def dump(draft: Draft) -> bytes:

@@ -20,7 +20,7 @@ from tuf.api.metadata import Metadata, TargetFile, Targets
 from proa.factory import atomic, cache, publish
 from proa.factory.progress import Report
 from proa.factory.remote.transfer import NETWORK_EXIT, Transport
-from proa.factory.signing import builder, keys
+from proa.factory.signing import builder, keys, sweep
 from proa.factory.signing.errors import LOCKED_EXIT, REPOSITORY_EXIT, PublishError
 from proa.factory.signing.storage import State, load_state, target_path
 from proa.factory.signing.targets import version_of
@@ -302,3 +302,4 @@ def _prune(part: Path, targets: Targets) -> None:
     wanted = {target_path(part, targets.targets[path]) for path in kept}
     for file in set(part.glob("targets/*/*")) - wanted:
         cache.remove(file)
+    sweep.remove_empty(part / "targets")

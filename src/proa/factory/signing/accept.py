@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -11,7 +11,7 @@ from pathlib import Path
 from tuf.api.metadata import Metadata, MetaFile, Root, TargetFile, Targets
 
 from proa.factory import atomic
-from proa.factory.signing import drafts, keys
+from proa.factory.signing import drafts, keys, sweep
 from proa.factory.signing.errors import RELEASE_EXIT, REPOSITORY_EXIT, PublishError
 from proa.factory.signing.signer import DEFAULT_LIFETIMES, Signer, accepted_roots, with_roots
 from proa.factory.signing.storage import (
@@ -25,7 +25,7 @@ from proa.factory.signing.storage import (
 from proa.factory.signing.targets import version_of
 from proa.wire import manifest
 from proa.wire.manifest import EXTENSIONS, MANIFEST, ManifestError
-from proa.wire.publication import UPLOADS, Draft, Receipt, Upload
+from proa.wire.publication import UPLOADS, Draft, Receipt, Revision, Upload
 
 
 @dataclass(frozen=True)
@@ -54,8 +54,19 @@ class Publisher:
             if draft.base != current or targets.version <= current:
                 return Receipt("outdated")
             drafts.check_unchanged(old, targets)
+            _, signers = drafts.read_revision(draft.targets.encode(), [roots[-1].signed])
+            if keys.builder_id(roots[-1].signed) in signers:
+                drafts.check_builder(old, targets, current)
             metadata = self._sign(draft.targets.encode(), targets.version, state, roots, now)
             return self._complete(part, old, targets, metadata)
+
+    def sweep(self, in_use: Collection[str], now: datetime) -> int:
+        """Delete the files that the repository no longer needs, and return their size."""
+        return sweep.sweep(self.repository, in_use, now)
+
+    def revisions(self) -> list[Revision]:
+        """Return the versions of the targets metadata that are on disk."""
+        return sweep.revisions(self.repository)
 
     def _check_same_keys(self, roots: Sequence[Metadata[Root]]) -> None:
         """Require all roots that the server has, so that a replaced key cannot add an extension."""

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Collection, Iterator, Sequence
 from datetime import datetime
 
 from securesystemslib.exceptions import Error as KeyFormatError
 from tuf.api.exceptions import RepositoryError as TufError
 from tuf.api.metadata import Metadata, Root, TargetFile, Targets
 
+from proa.factory.signing import retention
 from proa.factory.signing.errors import RELEASE_EXIT, TAKEN_EXIT, PublishError
 from proa.factory.signing.keys import KeysError
-from proa.factory.signing.targets import payload_of, version_of, withdrawn_versions
-from proa.wire import back, version
+from proa.factory.signing.storage import signers_of
+from proa.factory.signing.targets import WITHDRAWN, payload_of, version_of, withdrawn_versions
+from proa.wire import back, removed, version
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES
 from proa.wire.publication import MAX_METADATA_VERSION, SHA256
 
@@ -69,6 +71,16 @@ def verify_targets(text: str, root: Root, now: datetime) -> Targets:
     return metadata.signed
 
 
+def read_revision(data: bytes, roots: Sequence[Root]) -> tuple[Targets, frozenset[str]]:
+    """Return earlier targets metadata with the keys that signed it, or no keys if it is invalid."""
+    try:
+        metadata = Metadata[Targets].from_bytes(data)
+        _check_content(metadata.signed)
+        return metadata.signed, signers_of(metadata, roots)
+    except _INVALID:
+        return Targets(), frozenset()
+
+
 def _check_content(targets: Targets) -> None:
     if targets.delegations is not None:
         raise ValueError("delegations are not supported")
@@ -80,10 +92,13 @@ def _check_content(targets: Targets) -> None:
         for file in (MANIFEST, *PAYLOAD_FILES):
             if f"{name}/{file}" not in targets.targets:
                 raise ValueError(f"{name} has no {file}")
-    for name, digest in withdrawn_versions(targets).items():
-        version.parse(name)
-        if not SHA256.fullmatch(digest):
-            raise ValueError(f"the withdrawn version {name} has no sha256")
+    fields = targets.unrecognized_fields
+    for kind, field in (("withdrawn", WITHDRAWN), ("removed", removed.FIELD)):
+        for name, digest in fields.get(field, {}).items():
+            version.parse(name)
+            if not SHA256.fullmatch(digest):
+                raise ValueError(f"the {kind} version {name} has no sha256")
+    version.parse(fields.get(removed.FORGOTTEN, "0.0.0"))
 
 
 def _check_target(path: str, target: TargetFile) -> None:
@@ -100,6 +115,8 @@ def _check_target(path: str, target: TargetFile) -> None:
 
 def check_unchanged(old: Targets, new: Targets) -> None:
     """Raise :class:`PublishError` if ``new`` has other content for a version of ``old``."""
+    for name in retention.published(new):
+        retention.check_not_forgotten(old, name)
     before, after = _fixed_digests(old), _fixed_digests(new)
     for path in sorted(before.keys() & after.keys()):
         if before[path] != after[path]:
@@ -110,10 +127,24 @@ def check_unchanged(old: Targets, new: Targets) -> None:
             )
 
 
+def check_builder(old: Targets, new: Targets, current: int) -> None:
+    """Raise :class:`KeysError` if a build machine's key may not replace ``old`` with ``new``.
+
+    Otherwise, a thief could use up the metadata's version numbers, or reuse a release's version.
+    """
+    hint = "Run this command with the offline keys."
+    if new.version != current + 1:
+        raise KeysError("a build machine's key cannot skip versions of the metadata", hint=hint)
+    unlisted = retention.known(old).keys() - retention.known(new).keys()
+    for name in filter(None, (*unlisted, old.unrecognized_fields.get(removed.FORGOTTEN))):
+        if not removed.is_forgotten(new.unrecognized_fields, name):
+            raise KeysError(f"a build machine's key cannot free the version {name}", hint=hint)
+
+
 def _fixed_digests(targets: Targets) -> dict[str, str]:
     """Return the sha256 of each file that may never change."""
-    withdrawn = {f"{name}/{MANIFEST}": sha for name, sha in withdrawn_versions(targets).items()}
-    return withdrawn | {
+    retired = {f"{name}/{MANIFEST}": sha for name, sha in retention.retired(targets).items()}
+    return retired | {
         path: target.hashes["sha256"]
         for path, target in targets.targets.items()
         if not path.endswith(".payload")
@@ -121,17 +152,45 @@ def _fixed_digests(targets: Targets) -> dict[str, str]:
 
 
 def describe(old: Targets, new: Targets) -> list[str]:
+    """Return what the metadata ``new`` changes, as phrases. There is at least one."""
+    return changes(old, new) or ["renewed the signatures"]
+
+
+def changes(old: Targets, new: Targets) -> list[str]:
     """Return what the metadata ``new`` changes, as phrases."""
-    before, after = ({version_of(path) for path in one.targets} for one in (old, new))
-    touched = {
-        version_of(path) for path, one in new.targets.items() if old.targets.get(path) != one
-    }
-    had, has = (back.load(one.unrecognized_fields) for one in (old, new))
-    allowed = {name: ", ".join(way.to) for name, way in has.items() if had.get(name) != way}
+    before, after = retention.published(old), retention.published(new)
+    withdrawn = withdrawn_versions(new).keys() - withdrawn_versions(old).keys()
+    gone = [name for name in before if name not in after and name not in withdrawn]
+    forgotten = [one.unrecognized_fields.get(removed.FORGOTTEN) for one in (old, new)]
     return [
-        *(f"published {name}" for name in sorted(after - before)),
-        *(f"added payloads to {name}" for name in sorted(touched & before)),
-        *(f"withdrew {name}" for name in sorted(before - after)),
-        *(f"allowed downgrades from {name} to {to}" for name, to in allowed.items()),
-        *(f"revoked downgrades from {name}" for name in sorted(had.keys() - has.keys())),
-    ] or ["renewed the signatures"]
+        *(f"published {name}" for name in after if name not in before),
+        *_changed_files(old, new, before.keys() & after.keys()),
+        *(f"withdrew {name}" for name in sorted(withdrawn, key=version.parse)),
+        *([f"removed {', '.join(gone)}"] if gone else []),
+        *(
+            [f"forgot versions up to {forgotten[1]}"]
+            if forgotten[1] not in (None, forgotten[0])
+            else []
+        ),
+        *_changed_permissions(old, new),
+    ]
+
+
+def _changed_files(old: Targets, new: Targets, names: Collection[str]) -> Iterator[str]:
+    had, has = old.targets, new.targets
+    for phrase, paths in (
+        ("added {} to {}", has.keys() - had.keys()),
+        ("replaced {} of {}", {path for path in has.keys() & had.keys() if has[path] != had[path]}),
+        ("dropped {} of {}", had.keys() - has.keys()),
+    ):
+        found = {(version_of(path), path.endswith(".payload")) for path in paths}
+        for name, is_payload in sorted(one for one in found if one[0] in names):
+            yield phrase.format("payloads" if is_payload else "files", name)
+
+
+def _changed_permissions(old: Targets, new: Targets) -> Iterator[str]:
+    had, has = (back.load(one.unrecognized_fields) for one in (old, new))
+    for name, way in has.items():
+        if had.get(name) != way:
+            yield f"allowed downgrades from {name} to {', '.join(way.to)}"
+    yield from (f"revoked downgrades from {name}" for name in sorted(had.keys() - has.keys()))

@@ -35,7 +35,7 @@ from tuf.api.metadata import (
 )
 
 from proa.factory import atomic
-from proa.factory.signing import keys
+from proa.factory.signing import keys, retention
 from proa.factory.signing.errors import TAKEN_EXIT, UNKNOWN_EXIT, PublishError, damaged
 from proa.factory.signing.signer import (
     DEFAULT_LIFETIMES,
@@ -138,7 +138,8 @@ def publish(
         targets = next_metadata(Targets, state)
         withdrawn = withdrawn_versions(targets)
         existing = targets.targets.get(f"{name}/{MANIFEST}")
-        published_digest = existing.hashes["sha256"] if existing else withdrawn.get(name)
+        retention.check_not_forgotten(targets, name)
+        published_digest = retention.known(targets).get(name)
         if published_digest not in (None, release_targets[MANIFEST].hashes["sha256"]):
             raise PublishError(
                 f"cannot publish {name}: {repository} has this version with different content",
@@ -156,6 +157,7 @@ def publish(
             if back_until:
                 allow_back(targets, name, back_until)
             set_withdrawn(targets, {k: v for k, v in withdrawn.items() if k != name})
+            retention.revive(targets, name)
             metadata = sign_all(targets, state, roots, keys_dir, now, lifetimes, passphrase, draft)
             if not dry_run:
                 atomic.sweep(repository)

@@ -101,6 +101,7 @@ def sign_all(
     lifetimes: Lifetimes,
     passphrase: bytes | None,
     draft: bool = False,
+    revoking: bool = False,
 ) -> list[tuple[str, bytes]]:
     """Return the metadata files that publish ``targets``, in the order to write them.
 
@@ -114,11 +115,23 @@ def sign_all(
         )
     roles = (Targets.type, *(() if draft else keys.ONLINE))
     signer = Signer(keys_dir, roles, accepted_roots(state, roots), now, lifetimes, passphrase)
+    if state and not revoking:
+        _check_reviewed(state, newest)
     reference = signer.sign(targets)
     if draft:
         return signer.files
     signer.sign_online(reference, state)
     return with_roots(signer.files, state, roots)
+
+
+def _check_reviewed(state: State, newest: Root) -> None:
+    """Do not approve by accident what a revoked key has signed."""
+    builder = keys.builder_id(state.root)
+    if builder in state.signers and builder != keys.builder_id(newest):
+        raise keys.KeysError(
+            "cannot sign: the repository is signed with a build machine's key that you revoked",
+            hint="Run `proa keys revoke-builder` with the same --server or --repo first.",
+        )
 
 
 def accepted_roots(state: State | None, roots: Sequence[Metadata[Root]]) -> list[Root]:

@@ -34,12 +34,13 @@ Role = TypeVar("Role", Root, Snapshot, Targets, Timestamp)
 
 @dataclass(frozen=True)
 class State:
-    """The current metadata of a repository."""
+    """The current metadata of a repository. ``signers`` are the keys that signed ``targets``."""
 
     root: Root
     targets: Targets
     snapshot: Snapshot
     timestamp: Timestamp
+    signers: frozenset[str]
 
 
 @contextlib.contextmanager
@@ -86,15 +87,22 @@ def load_state(repository: Path, trusted: Sequence[Metadata[Root]] | None) -> St
         raise damaged(folder / "1.root.json", "it is missing")
     # After an interrupted rotation, signatures can be from the new root, which is not published.
     roots = [root] if trusted is None else [root, trusted[-1].signed]
-    timestamp = _read(folder / "timestamp.json", Timestamp, roots)
+    timestamp = _read(folder / "timestamp.json", Timestamp, roots).signed
     number = timestamp.snapshot_meta.version
-    snapshot = _read(folder / f"{number}.snapshot.json", Snapshot, roots)
+    snapshot = _read(folder / f"{number}.snapshot.json", Snapshot, roots).signed
     number = snapshot.meta["targets.json"].version
     targets = _read(folder / f"{number}.targets.json", Targets, roots)
-    return State(root, targets, snapshot, timestamp)
+    return State(root, targets.signed, snapshot, timestamp, signers_of(targets, roots))
 
 
-def _read(path: Path, kind: type[Role], roots: Sequence[Root]) -> Role:
+def signers_of(metadata: Metadata[Targets], roots: Sequence[Root]) -> frozenset[str]:
+    """Return the IDs of the targets keys in ``roots`` whose signatures are valid."""
+    data, signatures = metadata.signed_bytes, metadata.signatures
+    results = (root.get_verification_result("targets", data, signatures) for root in roots)
+    return frozenset(key_id for result in results for key_id in result.signed)
+
+
+def _read(path: Path, kind: type[Role], roots: Sequence[Root]) -> Metadata[Role]:
     try:
         metadata = Metadata[Role].from_bytes(path.read_bytes())
     except (OSError, TufError) as error:
@@ -104,7 +112,7 @@ def _read(path: Path, kind: type[Role], roots: Sequence[Root]) -> Role:
     for root in roots:
         with contextlib.suppress(TufError):
             root.verify_delegate(kind.type, metadata.signed_bytes, metadata.signatures)
-            return metadata.signed
+            return metadata
     raise damaged(path, "it is not signed by the keys in the root")
 
 

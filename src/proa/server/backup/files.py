@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import fcntl
 import hashlib
+import itertools
 import re
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,7 +15,7 @@ from proa.server.backup import archive
 from proa.server.backup.archive import ONLINE, REPOSITORY, Archive
 from proa.server.metadata import REPOSITORY_EXIT, TIMESTAMP, Current
 from proa.wire.errors import UserError
-from proa.wire.manifest import EXTENSIONS, MANIFEST
+from proa.wire.manifest import CHANGELOGS, EXTENSIONS, MANIFEST
 
 LOCKED_EXIT = 6
 # Never the offline keys, even if the directory has them.
@@ -24,14 +25,16 @@ _ONLINE_KEY = re.compile(r"(snapshot|timestamp)[A-Za-z0-9-]*\.pem(\.next)?")
 def of_repository(repository: Path, releases: bool) -> Iterator[tuple[str, Path | bytes]]:
     """Yield one state of a repository. Without ``releases``, its only targets are manifests.
 
-    This needs no lock, because published files never change and are never deleted.
+    This needs no lock, because published files never change. It fails if one is pruned meanwhile.
     """
     for part in metadata.parts(repository).values():
         prefix = REPOSITORY / part.directory.relative_to(repository)
         yield from ((f"{prefix}/metadata/{name}", data) for name, data in part.files.items())
         paths = [path for path in part.targets if releases or path.endswith(f"/{MANIFEST}")]
         files = [part.file(path) for path in paths]
-        files += [part.file(f"{name}/{MANIFEST}", sha) for name, sha in part.withdrawn.items()]
+        files += [part.file(f"{name}/{MANIFEST}", sha) for name, sha in part.retired.items()]
+        for name, pattern in itertools.product(part.retired, ("*.lock", f"*.{CHANGELOGS}")):
+            files += part.directory.glob(f"targets/{name}/{pattern}")
         for file in filter(Path.is_file, files):
             yield f"{REPOSITORY}/{file.relative_to(repository)}", file
 

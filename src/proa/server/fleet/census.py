@@ -31,7 +31,7 @@ def take(store: Store, catalogue: Catalogue) -> Census:
     with store.read() as db:
         cells, followed = machines.cells(db), channels.followed(db)
         rollouts = [*channels.current_rollouts(db).values(), *channels.queued_rollouts(db).values()]
-    census, versions = Census(), {*catalogue.releases, *catalogue.withdrawn}
+    census, versions = Census(), catalogue.versions
     for cell, number in cells.items():
         channel = followed.get(cell.group_name)
         group = cell.group_name if channel else OTHER

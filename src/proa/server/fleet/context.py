@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pwd
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -22,7 +22,7 @@ from proa.server.vulnerabilities.tracker import Feed
 from proa.wire import version
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME
-from proa.wire.publication import Draft, Receipt
+from proa.wire.publication import Draft, Receipt, Revision
 from proa.wire.text import printable
 
 USAGE_EXIT = 2
@@ -40,6 +40,10 @@ class Publisher(Protocol):
     def key_ids(self) -> tuple[str, ...]: ...
 
     def accept(self, extension: str, draft: Draft, now: datetime) -> Receipt: ...
+
+    def sweep(self, in_use: Collection[str], now: datetime) -> int: ...
+
+    def revisions(self) -> list[Revision]: ...
 
 
 @dataclass(frozen=True)
@@ -86,8 +90,8 @@ def published(fleet: Fleet, name: str, action: str, channel: str = "") -> Releas
     """Return a release, which must be built for ``channel``, or say that ``action`` has failed."""
     known = catalogue.load(fleet.repository)
     if name not in known.releases:
-        state = "was withdrawn" if name in known.withdrawn else "is not published"
-        where = "" if name in known.withdrawn else f" in {fleet.repository}"
+        state = known.absence(name)
+        where = "" if name in known.versions else f" in {fleet.repository}"
         versions = ", ".join(sorted(known.releases, key=version.parse))
         hint = f"Published versions: {versions}." if versions else "Publish it with `proa publish`."
         message = printable(f"cannot {action}: version {name} {state}{where}")

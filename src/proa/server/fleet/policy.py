@@ -85,8 +85,7 @@ def _offer(
 ) -> Decision:
     release = catalogue.releases.get(version)
     if release is None:
-        state = "was withdrawn" if version in catalogue.withdrawn else "is not published"
-        return Decision(None, f"{version} of {source} {state}")
+        return Decision(None, f"{version} of {source} {catalogue.absence(version)}")
     if machine.version == version:
         return Decision(None, f"already runs the version of {source}")
     if machine.board.partition("-")[0] not in ("", release.architecture):

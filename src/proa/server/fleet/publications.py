@@ -23,7 +23,7 @@ def destination(fleet: Fleet) -> Destination:
         for name, part in parts.items()
         for path in part.lost()
     )
-    return Destination(tuple(filter(None, parts)), _publisher(fleet).key_ids(), tuple(lost))
+    return Destination(tuple(filter(None, parts)), publisher(fleet).key_ids(), tuple(lost))
 
 
 def submit_draft(fleet: Fleet, draft: str, extension: str = "") -> Receipt:
@@ -31,15 +31,16 @@ def submit_draft(fleet: Fleet, draft: str, extension: str = "") -> Receipt:
     if extension and not SHORT_NAME.fullmatch(extension):
         raise UserError(f"{extension!r} is not the name of an extension", code=USAGE_EXIT)
     content = uploads.read_draft(fleet.repository, draft)
-    receipt = _publisher(fleet).accept(extension, content, fleet.now)
+    receipt = publisher(fleet).accept(extension, content, fleet.now)
     if receipt.outcome != "incomplete":
         uploads.discard(fleet.repository, draft)
     if receipt.changes:
-        _audit(fleet, extension or "system", "; ".join(receipt.changes))
+        audit(fleet, extension or "system", "; ".join(receipt.changes))
     return receipt
 
 
-def _audit(fleet: Fleet, subject: str, text: str) -> None:
+def audit(fleet: Fleet, subject: str, text: str) -> None:
+    """Add a change of the repository to the audit log."""
     try:
         with fleet.store.write() as db:
             fleet.log(db, "repository", subject, text)
@@ -48,7 +49,8 @@ def _audit(fleet: Fleet, subject: str, text: str) -> None:
         _log.error("not in the audit log: %s: %s: %s: %s", fleet.actor, subject, text, error)
 
 
-def _publisher(fleet: Fleet) -> Publisher:
+def publisher(fleet: Fleet) -> Publisher:
+    """Return what changes the repository, or say why the server cannot do that."""
     if fleet.publisher is None:
         raise UserError(
             "the server cannot publish, because it has no online keys",

@@ -136,6 +136,13 @@ def cells(db: Connection, groups: Collection[str] | None = None) -> dict[Cell, i
     return _cells(db.execute(cell.select().where(chosen)))
 
 
+def versions_seen(db: Connection, since: str) -> list[tuple[str, str, int]]:
+    """Count recent machines by their running and their staged version. This reads all machines."""
+    versions = (machine.c.version, machine.c.next_version)
+    counted = sa.select(*versions, sa.func.count()).where(machine.c.last_seen >= since)
+    return [(row[0], row[1], row[2]) for row in db.execute(counted.group_by(*versions))]
+
+
 def total(db: Connection) -> int:
     """Return the number of machines."""
     return int(db.execute(sa.select(sa.func.sum(cell.c.machines))).scalar() or 0)

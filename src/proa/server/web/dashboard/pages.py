@@ -136,7 +136,7 @@ def _machine(fleet: Fleet, query: QueryParams) -> Context:
 def _releases(fleet: Fleet, query: QueryParams) -> Context:
     listing, running = releases.list_releases(fleet), status.fleet_status(fleet)
     usable = [one.version for one in reversed(listing.versions) if not one.withdrawn]
-    known = [one.version for one in listing.versions]
+    known = [*listing.removed, *(one.version for one in listing.versions)]
     commonest = next((one for one in running.versions if one in known), None)
     old = query.get("from") or commonest or next(iter(usable[1:]), None)
     new = query.get("version") or next(iter(usable), None)

@@ -1,0 +1,130 @@
+"""``proa repo prune``: remove old releases, and delete their files."""
+
+from __future__ import annotations
+
+import argparse
+import dataclasses
+from datetime import UTC, datetime
+from pathlib import Path
+
+from proa.cli import options, progress, remote, target
+from proa.cli.client import Client
+from proa.factory import prune as pruning
+from proa.factory.editor import Editor
+from proa.factory.remote.mirror import Mirror
+from proa.factory.signing import retention, storage, sweep
+from proa.factory.signing.signer import Lifetimes
+from proa.server.fleet import context, upkeep, words
+from proa.wire.errors import UserError
+
+RULE = f"""\
+A release stays if one of these is true:
+  - It is one of the newest {retention.NEWEST}, or as many as --keep says.
+  - A channel, a rollout, a pin or a valid permission to go back names it.
+  - A machine that was seen in the last {upkeep.SEEN_WITHIN.days} days runs it or has staged it.
+
+The others are removed with their extensions and payloads. They do not count as withdrawn, and their
+version numbers stay used. Machines that still run one can update, and `proa changes` and
+`proa audit` still work for it. To get a removed release back, publish it again.
+
+examples:
+  proa repo prune --dry-run      show which releases stay, and why
+  proa repo prune --keep 10
+
+The exit status is that of `proa repo --help`.
+"""
+
+
+@dataclasses.dataclass(frozen=True)
+class Pruned:
+    """The ``kept`` releases with the reasons, the ``removed`` ones, and the ``freed`` bytes."""
+
+    kept: dict[str, list[str]]
+    removed: list[str]
+    freed: int
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    parser.epilog, parser.formatter_class = RULE, argparse.RawDescriptionHelpFormatter
+    parser.add_argument(
+        "--keep",
+        type=_positive,
+        metavar="N",
+        help=f"keep at least the newest N releases (default: {retention.NEWEST})",
+    )
+    parser.add_argument("--dry-run", action="store_true", help="show the result, change nothing")
+    remote.add_options(parser)
+    options.add(parser, "--db", "--keys", "--passphrase-file", "--json")
+
+
+def _positive(text: str) -> int:
+    if not text.isdecimal() or not 1 <= int(text) <= 1000:
+        raise argparse.ArgumentTypeError(f"{text!r} is not a number from 1 to 1000")
+    return int(text)
+
+
+def run(args: argparse.Namespace) -> int:
+    with remote.connect(args) as server, remote.mirror(server, args) as mirror:
+        if not server:
+            storage.current_state(args.repo)  # raises an error if there is no repository
+        with progress.announced("Removing old releases"):
+            pruned = prune(server, mirror, args, keep=args.keep, dry_run=args.dry_run)
+    if args.json:
+        where = server.url if server else None
+        options.show_json(vars(pruned) | {"dry_run": args.dry_run, "server": where})
+        return 0
+    if pruned.kept:
+        rows = [(name, ", ".join(reasons)) for name, reasons in pruned.kept.items()]
+        print(options.table(("KEPT", "BECAUSE"), rows))
+    print(describe(pruned, dry_run=args.dry_run), flush=True)
+    if not args.dry_run and (pruned.removed or pruned.freed):
+        progress.warn(remote.describe_change(server, args.repo))
+    return 0
+
+
+def prune(
+    server: Client | None,
+    mirror: Mirror | None,
+    args: argparse.Namespace,
+    *,
+    keep: int | None = None,
+    dry_run: bool = False,
+) -> Pruned:
+    """Prune the server's repository, or else ``args.repo``, with the keys that ``args`` names."""
+    now = datetime.now(UTC)
+    in_use = server.call(upkeep.versions_in_use) if server else _in_use_here(args, keep)
+    secret = options.passphrase(args.passphrase_file)
+    lifetimes = Lifetimes(args.expires_targets, args.expires_snapshot, args.expires_timestamp)
+    editor = Editor(args.repo, mirror, args.keys, secret, lifetimes, progress.warn)
+    selection = pruning.prune(editor, in_use, keep or retention.NEWEST, now, dry_run=dry_run)
+    if dry_run:
+        freed = 0
+    elif server:
+        freed = server.call(upkeep.sweep_repository).freed
+    else:
+        freed = sweep.sweep(args.repo, in_use, now)
+    return Pruned(selection.kept, selection.removed, freed)
+
+
+def _in_use_here(args: argparse.Namespace, keep: int | None) -> dict[str, list[str]]:
+    named = getattr(args, "db", None)
+    database = target.database(argparse.Namespace(db=named))
+    if isinstance(database, Path) and not database.exists() and not named:
+        if keep is None:
+            raise UserError(
+                f"cannot tell which releases are in use: there is no database {database}",
+                hint="Pass --server or --db. To keep only the newest releases, pass --keep N.",
+                code=2,
+            )
+        return {}
+    with context.opened(database, args.repo, create=False, reading=True) as fleet:
+        return upkeep.versions_in_use(fleet)
+
+
+def describe(pruned: Pruned, *, dry_run: bool = False) -> str:
+    """Say which releases were removed, and how much disk space this has freed."""
+    names = f"{words.count(len(pruned.removed), 'old release')}: {', '.join(pruned.removed)}"
+    if dry_run:
+        return f"Would remove {names}." if pruned.removed else "No release would be removed."
+    freed = f" Freed {options.size(pruned.freed)}." if pruned.freed else ""
+    return (f"Removed {names}." if pruned.removed else "No release was removed.") + freed

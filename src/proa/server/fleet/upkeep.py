@@ -1,0 +1,61 @@
+"""Operations for removing old releases, and for reviewing what a key has signed."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from dataclasses import dataclass
+from datetime import timedelta
+
+from proa.server.fleet import publications, words
+from proa.server.fleet.context import Fleet
+from proa.server.model import stamp
+from proa.server.store import channels, machines
+from proa.wire.publication import Revision
+
+SEEN_WITHIN = timedelta(days=30)
+
+
+@dataclass(frozen=True)
+class Swept:
+    """The size of the deleted files in bytes."""
+
+    freed: int
+
+
+def versions_in_use(fleet: Fleet) -> dict[str, list[str]]:
+    """List the versions that channels, rollouts, pins and recent machines need, and why."""
+    uses = defaultdict[str | None, list[str]](list)
+    with fleet.store.read() as db:
+        for channel in channels.channels(db).values():
+            uses[channel.version].append(f"channel {channel.name}")
+        current, queued = channels.current_rollouts(db), channels.queued_rollouts(db)
+        cells = machines.cells(db)
+        seen = machines.versions_seen(db, stamp(fleet.now - SEEN_WITHIN))
+    for rollout in (*current.values(), *queued.values()):
+        uses[rollout.version].append(f"rollout on {rollout.channel}")
+        uses[rollout.previous].append(f"before the rollout on {rollout.channel}")
+    counts = {how: Counter[str]() for how in ("pinned on", "runs on", "staged on")}
+    for cell, number in cells.items():
+        counts["pinned on"][cell.pin] += number
+    for running, staged, number in seen:
+        counts["runs on"][running] += number
+        counts["staged on"][staged] += number
+    for how, counted in counts.items():
+        for name, number in (+counted).items():
+            uses[name].append(f"{how} {words.count(number)}")
+    # Machines can report any text as their version.
+    known = fleet.reader.read().versions
+    return {name: reasons for name, reasons in uses.items() if name and name in known}
+
+
+def sweep_repository(fleet: Fleet) -> Swept:
+    """Delete the files of removed and withdrawn releases, and old metadata."""
+    freed = publications.publisher(fleet).sweep(versions_in_use(fleet), fleet.now)
+    if freed:
+        publications.audit(fleet, "files", f"deleted {words.size(freed)} of old files")
+    return Swept(freed)
+
+
+def list_revisions(fleet: Fleet) -> list[Revision]:
+    """List the versions of the targets metadata that the server has, and when it got them."""
+    return publications.publisher(fleet).revisions()
