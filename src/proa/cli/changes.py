@@ -47,7 +47,7 @@ exit status:
 """
 
 _STARTS = {"quiet": "quiet update", "reboot": "reboot", "unknown": "unknown"}
-_PER_PACKAGE = 5
+PER_PACKAGE = 5
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -56,7 +56,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--all",
         action="store_true",
-        help=f"list all vulnerabilities, not only {_PER_PACKAGE} for each source package",
+        help=f"list all vulnerabilities, not only {PER_PACKAGE} for each source package",
     )
     tracker.add_option(parser)
     remote.add_options(parser)
@@ -69,18 +69,18 @@ def run(args: argparse.Namespace) -> int:
         hint = "Pass two published versions, or two directories such as ./release-1.1.0."
         raise UserError("cannot compare a version with a directory", hint=hint, code=2)
     if is_built:
-        found = changes.compare_directories(Path(args.old), Path(args.new), _tracker(args))
+        found = changes.compare_directories(Path(args.old), Path(args.new), load_tracker(args))
     else:
         with remote.connect(args) as server:
             if server:
                 tracker.reject_for_server(args)
                 found = server.call(releases.compare_releases, args.old, args.new)
             else:
-                found = changes.compare(args.repo, args.old, args.new, _tracker(args))
+                found = changes.compare(args.repo, args.old, args.new, load_tracker(args))
     if args.json:
         print(json.dumps(dataclasses.asdict(found), indent=1))
     else:
-        limit = None if args.all else _PER_PACKAGE
+        limit = None if args.all else PER_PACKAGE
         print(describe(found, limit, is_built=is_built, on_server=bool(server)))
     return 0
 
@@ -91,7 +91,7 @@ def _is_directory(argument: str) -> bool:
     return "/" in argument or bool(argument and not is_version and Path(argument).exists())
 
 
-def _tracker(args: argparse.Namespace) -> Tracker | None:
+def load_tracker(args: argparse.Namespace) -> Tracker | None:
     feed = tracker.load(args)
     if feed.problem:
         progress.warn(f"warning: {feed.problem}\n  Using the copy from the cache.")
@@ -100,21 +100,22 @@ def _tracker(args: argparse.Namespace) -> Tracker | None:
 
 def describe(
     found: Changes,
-    limit: int | None = _PER_PACKAGE,
+    limit: int | None = PER_PACKAGE,
     *,
     is_built: bool = False,
     on_server: bool = False,
 ) -> str:
     """Return the changes as text, with at most ``limit`` vulnerabilities of a source package."""
-    download = _download(found.download, found.old) or f"none, {found.new} is withdrawn or removed"
+    download = describe_download(found.download, found.old)
+    download = download or f"none, {found.new} is withdrawn or removed"
     result = found.fixes
     facts = {
-        "Packages:": _count(found.packages),
+        "Packages:": count_packages(found.packages),
         "/usr:": _sizes(found.usr),
         "Download:": "" if is_built else download,
         "Start:": f"{_STARTS[found.start.kind]}: {found.start.reason}",
-        "Fixes:": _summary(result.found) or ("none known" if result.note else "none"),
-        "Reopens:": _summary(result.undone),
+        "Fixes:": count_fixes(result.found) or ("none known" if result.note else "none"),
+        "Reopens:": count_fixes(result.undone),
         "Note:": result.note,
         "Tracker:": tracker.describe(result.tracker_time, on_server=on_server),
     }
@@ -122,7 +123,7 @@ def describe(
     lines += _table(found.packages)
     for extension in found.extensions:
         lines += ["", *_extension(extension, found, is_built)]
-    lines += [*_fixes("REOPENS", result.undone, limit), *_fixes("FIXES", result.found, limit)]
+    lines += [*fix_table("REOPENS", result.undone, limit), *fix_table("FIXES", result.found, limit)]
     return "\n".join(lines)
 
 
@@ -130,8 +131,8 @@ def _extension(extension: ExtensionChanges, found: Changes, is_built: bool) -> l
     heading = f"Extension {printable(extension.name)}"
     if not (extension.usr.new is not None if is_built else extension.download):
         return [f"{heading}: not in {found.new}"]
-    size = _download(extension.download, found.old) or _sizes(extension.usr)
-    summary = f"{heading}: {size}; packages: {_count(extension.packages)}"
+    size = describe_download(extension.download, found.old) or _sizes(extension.usr)
+    summary = f"{heading}: {size}; packages: {count_packages(extension.packages)}"
     return [summary, *_table(extension.packages)]
 
 
@@ -143,7 +144,7 @@ def _sizes(sizes: Sizes) -> str:
     return f"{options.size(sizes.old)} → {options.size(sizes.new)} ({change})"
 
 
-def _summary(found: Sequence[Fix]) -> str:
+def count_fixes(found: Sequence[Fix]) -> str:
     """Return a text like "3 vulnerabilities (1 high, 2 unrated)"."""
     urgencies = Counter({fix.id: fix.urgency for fix in found}.values())
     total = urgencies.total()
@@ -151,7 +152,7 @@ def _summary(found: Sequence[Fix]) -> str:
     return f"{total:,} vulnerabilit{'y' if total == 1 else 'ies'} ({ratings})" if total else ""
 
 
-def _fixes(heading: str, found: Sequence[Fix], limit: int | None) -> list[str]:
+def fix_table(heading: str, found: Sequence[Fix], limit: int | None) -> list[str]:
     rows: list[tuple[str, ...]] = []
     for group in fixes.grouped(found):
         shown, name = group.fixes[:limit], printable(group.name)
@@ -163,12 +164,12 @@ def _fixes(heading: str, found: Sequence[Fix], limit: int | None) -> list[str]:
     return ["", options.table((heading, "URGENCY", "EVIDENCE", "SOURCE"), rows)] if rows else []
 
 
-def _count(packages: Packages) -> str:
+def count_packages(packages: Packages) -> str:
     counts = [f"{len(found)} {kind}" for kind, found in vars(packages).items() if found]
     return ", ".join(counts) or "no changes"
 
 
-def _download(download: Download | None, old: str) -> str:
+def describe_download(download: Download | None, old: str) -> str:
     if download is None:
         return ""
     kinds = {"delta": f"delta from {old}", "full": "full payload", "image": "raw image"}

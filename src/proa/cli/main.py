@@ -42,6 +42,7 @@ COMMANDS = {
     "keys": "create and rotate the keys that sign releases",
     "payload": "make, inspect, apply and verify update payloads",
     "publish": "sign a release and publish it, here or on a server",
+    "sign": "review a release from the build machine, sign it, and start its rollout",
     "repo": "list, sign and withdraw published releases",
     "changes": "compare two releases: packages, security fixes, size, reboot",
     "serve": "run the update server",

@@ -11,12 +11,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli import options, progress, remote, repo
+from proa.cli import options, progress, remote, repo, submit
+from proa.cli.client import Client
 from proa.factory import atomic, cache, publish
 from proa.factory.progress import Report
+from proa.factory.remote.directory import DirectoryLink
 from proa.factory.remote.mirror import Mirror, retrying
-from proa.factory.signing import repository
+from proa.factory.signing import builder, candidates, repository
 from proa.factory.signing.repository import Published
+from proa.server.fleet.publications import Submitted
+from proa.wire.candidate import Candidate, CandidateFile
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
@@ -31,6 +35,9 @@ Payloads make updates small: a delta has only the differences from an older vers
 payload is a compressed release. A delta with a new kernel takes minutes. To publish at once, use
 --no-payloads, and run the command again later to add them.
 
+With --to-sign, the key directory needs only the public roots (`proa keys builder`). The release is
+uploaded and waits for `proa sign`. It replaces an older one that waits for the same channel.
+
 A published version cannot be changed. Interrupting the command leaves the repository intact.
 
 examples:
@@ -40,6 +47,7 @@ examples:
   proa publish release-1.1.0 --deltas 10     make deltas from the last ten versions
   proa publish release-1.1.0 --allow-back    let `proa rollout back` undo it for 30 days
   proa publish release-1.1.0 --dry-run       check the release, the keys and the repository
+  proa publish release-1.1.0 --to-sign --channel stable --notes tests.txt
 
 exit status:
    0  published, or already published with the same content
@@ -49,10 +57,12 @@ exit status:
    4  the release is incomplete or was modified
    5  the version is already published with different content
    6  another command is changing the repository
-   7  --allow-back: no older version is published
+   7  --allow-back: no older version is published; --to-sign: there is no such channel
    8  the repository is damaged or uses other keys
    9  a payload is damaged or belongs to another release
   11  the repository cannot be written (disk full, permissions)
+  12  --to-sign: the release was built for other channels
+  14  --to-sign: the owner has rejected it, or a newer release waits
   15  the token is not accepted, or lacks the scope
   16  the server cannot be reached
 """
@@ -97,12 +107,18 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--dry-run", action="store_true", help="check everything, but publish nothing"
     )
     options.add(parser, "--json")
+    submit.add_options(parser)
+    parser.set_defaults(db=None)
 
 
 def run(args: argparse.Namespace) -> int:
+    submit.check(args)
     if args.payloads:
         options.writable_directory(args.payloads)
     with remote.connect(args) as server, remote.mirror(server, args) as mirror:
+        if args.to_sign:
+            submit.show(args, server, *_submit(args, server, mirror))
+            return 0
         if (extensions := publish.extensions(args.release)) and not args.dry_run:
             _Job(args, mirror, "").check()  # so that a rejected release leaves no extension behind
         # The extensions come first: a machine needs them together with the release.
@@ -125,6 +141,31 @@ def run(args: argparse.Namespace) -> int:
         if server:
             progress.warn(f"Changed the server {server.url}.")
     return 0
+
+
+def _submit(
+    args: argparse.Namespace, client: Client | None, mirror: Mirror | None
+) -> tuple[Candidate, Submitted]:
+    """Make the payloads, and upload everything without signing it."""
+    notes = submit.read_notes(args.notes)
+    if mirror is None:
+        local = DirectoryLink(args.repo)
+        builder.follow_roots(args.keys, lambda name: local.read(f"metadata/{name}"))
+    jobs = [_Job(args, mirror, name) for name in ("", *publish.extensions(args.release))]
+    system, *_ = (job.check() for job in jobs)
+    with remote.reach(client, args) as server, cache.scratch(paths.cache_dir()) as scratch:
+        channel = submit.choose_channel(server, args.channel, system)
+        if args.dry_run or not system.new:
+            outcome = "checked" if system.new else "published"
+            return Candidate(system.version, channel, ()), Submitted(outcome)
+        files: dict[CandidateFile, Path] = {}
+        for job in jobs:
+            files |= job.prepare(system.version, scratch / f"part-{job.extension}")
+        candidate = Candidate(system.version, channel, tuple(files), notes)
+        result = submit.send(server, candidate, files)
+    if mirror:
+        mirror.forget_payloads()
+    return candidate, result
 
 
 @dataclasses.dataclass(frozen=True)
@@ -165,6 +206,15 @@ class _Job:
                 step.text = _outcome(published, self.extension) + restored
         return published, origins
 
+    def prepare(self, name: str, scratch: Path) -> dict[CandidateFile, Path]:
+        """Make the payloads, and return all files that the owner is to sign."""
+        scratch.mkdir()
+        origins = [] if self.args.no_payloads else self._missing_payloads(name)
+        payloads = [self._payload(origin, name, scratch) for origin in origins]
+        repo = publish.part(self.repository, self.extension)
+        with progress.step(f"Verifying {self.release}") as step:
+            return candidates.describe(self.release, repo, self.extension, payloads, step.report)
+
     def _push(self, payloads: Sequence[Path], report: Report) -> str:
         """Send the signed release to the server. Return a remark about files that it had lost."""
         if self.mirror is None:
@@ -181,7 +231,11 @@ class _Job:
                     self.mirror.fetch(extension)
                     self.mirror.provide_manifests(extension)
             self._check_origins()
-            return self._sign(step.report, dry_run=True)
+            if not self.args.to_sign:
+                return self._sign(step.report, dry_run=True)
+            repo = publish.part(self.repository, self.extension)
+            contents, is_new = candidates.check(self.release, repo, self.args.keys)
+            return Published(str(contents.version), {}, is_new, contents.channels)
 
     def _check_origins(self) -> None:
         for origin in self.args.origins:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import dataclasses
 from collections.abc import Generator, Iterator, Sequence
 from pathlib import Path
 
@@ -12,12 +13,16 @@ import httpx
 from proa import paths
 from proa.cli import options, target
 from proa.cli.client import Client
+from proa.cli.target import Target
+from proa.factory import cache
 from proa.factory.progress import Report
 from proa.factory.remote import mirror as mirrors
+from proa.factory.remote.directory import DirectoryLink
 from proa.factory.remote.mirror import Mirror
-from proa.factory.remote.transfer import NETWORK_EXIT, Link
+from proa.factory.remote.transfer import NETWORK_EXIT, Link, Transport
+from proa.factory.signing.accept import Publisher
 from proa.factory.signing.signer import DEFAULT_LIFETIMES
-from proa.server.fleet import publications
+from proa.server.fleet import context, publications
 from proa.wire.errors import UserError
 from proa.wire.publication import Destination, Receipt
 from proa.wire.text import printable
@@ -47,18 +52,49 @@ def connect(args: argparse.Namespace) -> Iterator[Client | None]:
             yield server.client
 
 
-class _Server:
-    """What a mirror needs of a server."""
+@dataclasses.dataclass(frozen=True)
+class Server:
+    """What a mirror needs of a server, or of the repository and the database on this computer."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
-        self.url, self.link = client.url, Link(client.url, client.http, client.check)
+    target: Target
+    url: str
+    location: str
+    link: Transport
 
     def destination(self) -> Destination:
-        return self._client.call(publications.destination)
+        return self.target.call(publications.destination)
 
     def submit(self, extension: str, draft: str) -> Receipt:
-        return self._client.call(publications.submit_draft, draft, extension)
+        return self.target.call(publications.submit_draft, draft, extension)
+
+
+def _remote(client: Client, args: argparse.Namespace) -> Server:
+    url, link = client.url, Link(client.url, client.http, client.check)
+    named = Target(f"the server {url}", getattr(args, "json", False), client=client)
+    return Server(named, url, f"{url}/repository", link)
+
+
+@contextlib.contextmanager
+def reach(client: Client | None, args: argparse.Namespace) -> Iterator[Server]:
+    """Yield the server of :func:`connect`. Without one, this computer does a server's work."""
+    if client:
+        yield _remote(client, args)
+        return
+    repo = Path(args.repo).absolute()
+    with context.opened(target.database(args), repo) as fleet:
+        fleet = dataclasses.replace(fleet, publisher=Publisher(repo, args.keys / "online"))
+        named = Target(f"the repository {repo}", args.json, fleet=fleet)
+        yield Server(named, str(repo), str(repo), DirectoryLink(repo))
+
+
+@contextlib.contextmanager
+def mirror_of(server: Server, args: argparse.Namespace) -> Iterator[Mirror]:
+    """Yield the mirror in which to sign. That of a directory is temporary."""
+    with contextlib.ExitStack() as stack:
+        caches = paths.cache_dir()
+        if not server.target.client:
+            caches = stack.enter_context(cache.scratch(caches))
+        yield stack.enter_context(mirrors.opened(server, args.keys, caches, Path(args.repo)))
 
 
 @contextlib.contextmanager
@@ -71,7 +107,7 @@ def mirror(server: Client | None, args: argparse.Namespace) -> Iterator[Mirror |
         if getattr(args, f"expires_{role}") != getattr(DEFAULT_LIFETIMES, role):
             message = f"--expires-{role} needs --repo: a server signs the {role} itself"
             raise UserError(message, code=2)
-    with mirrors.opened(_Server(server), args.keys, paths.cache_dir(), Path(args.repo)) as opened:
+    with mirror_of(_remote(server, args), args) as opened:
         yield opened
 
 

@@ -155,6 +155,8 @@ def run(args: argparse.Namespace) -> int:
         print(json.dumps(_document(found) | {"server": server.url if server else None}, indent=1))
     elif args.action == "list":
         _print_list(found)
+        for one in found.waiting:
+            print(options.wrapped(one.sentence()))
     else:
         print(f"{_outcome(args, found)}.\n{_expiries(found)}", flush=True)
         progress.warn(remote.describe_change(server, args.repo))
@@ -165,8 +167,10 @@ def read(server: Client | None, args: argparse.Namespace) -> Listing:
     """Return the content of the server's repository, or else of that in --repo."""
     if server:
         return server.call(releases.list_releases)
-    repository.signatures(args.repo)  # verifies them
-    return listing.read(args.repo)
+    found = listing.read(args.repo)
+    if found.expires or not found.waiting:
+        repository.signatures(args.repo)  # verifies them
+    return found
 
 
 def _resign(args: argparse.Namespace, directory: Path, draft: bool = False) -> None:
@@ -230,6 +234,7 @@ def describe_back(ways: Mapping[str, WayBack], version: str) -> str:
 def _document(found: Listing) -> dict[str, object]:
     return {
         "versions": [dataclasses.asdict(one) for one in found.versions],
+        "waiting": [vars(one) | {"since": one.since.isoformat()} for one in found.waiting],
         "back": {version: way.dump() for version, way in found.back.items()},
         "removed": found.removed,
         "expires": {role: moment.isoformat() for role, moment in found.expires.items()},

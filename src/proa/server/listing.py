@@ -7,8 +7,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
 
-from proa.server import metadata
+from proa.server import metadata, waiting
 from proa.server.metadata import Current
+from proa.server.waiting import Waiting
 from proa.wire import back
 from proa.wire.back import WayBack
 from proa.wire.version import parse
@@ -48,7 +49,8 @@ class Listing:
 
     ``expires`` has the earliest expiry of each role's signatures, also in extensions. It is empty
     before the first publication. ``extensions`` are the names of all extensions. Old versions
-    that were ``removed`` to free disk space are not in ``versions``.
+    that were ``removed`` to free disk space are not in ``versions``. Those in ``waiting`` are not
+    signed yet.
     """
 
     versions: tuple[PublishedRelease, ...]
@@ -56,13 +58,15 @@ class Listing:
     expires: dict[str, datetime]
     extensions: tuple[str, ...] = ()
     removed: tuple[str, ...] = ()
+    waiting: tuple[Waiting, ...] = ()
 
 
 def read(repository: Path) -> Listing:
     """Return the content of a repository."""
     parts = metadata.parts(repository)
+    unsigned = tuple(one for one in waiting.listed(repository) if not one.signed)
     if (system := parts.get("")) is None:
-        return Listing((), {}, {})
+        return Listing((), {}, {}, waiting=unsigned)
     incomplete = {name for part in parts.values() for name in _versions(part.lost())}
     content = {extension: _versions(part.targets) for extension, part in parts.items()}
     versions = [PublishedRelease(name, 0, withdrawn=True) for name in system.withdrawn]
@@ -78,6 +82,7 @@ def read(repository: Path) -> Listing:
         },
         tuple(content),
         tuple(sorted(system.retired.keys() - system.withdrawn.keys(), key=parse)),
+        unsigned,
     )
 
 

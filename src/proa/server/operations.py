@@ -65,6 +65,13 @@ ROUTES: dict[Callable[..., Any], Route] = {
     upkeep.list_revisions: Route("GET", "/publications/revisions", Scope.PUBLISH),
     upkeep.sweep_repository: Route("POST", "/publications/sweep", Scope.PUBLISH),
     upkeep.versions_in_use: Route("GET", "/releases/in-use", _VIEW),
+    publications.list_waiting: Route("GET", "/publications/waiting", _VIEW),
+    publications.submit_candidate: Route("POST", "/publications/waiting", Scope.PUBLISH),
+    publications.read_waiting: Route("GET", "/publications/waiting/{version}", _VIEW),
+    publications.finish_waiting: Route("DELETE", "/publications/waiting/{version}", Scope.PUBLISH),
+    publications.reject_waiting: Route(
+        "POST", "/publications/waiting/{version}/reject", Scope.PUBLISH
+    ),
     channels.list_channels: Route("GET", "/channels", _VIEW),
     channels.set_channel: Route("PUT", "/channels/{channel}", _OPERATE),
     channels.list_groups: Route("GET", "/groups", _VIEW),

@@ -20,6 +20,7 @@ class DirectoryLink:
 
     def upload(self, source: Path, sha256: str, progress: Progress = lambda _: None) -> None:
         (self.repository / UPLOADS).mkdir(parents=True, exist_ok=True)
+        (self.repository / UPLOADS / sha256).unlink(missing_ok=True)  # it may be a link
         shutil.copyfile(source, self.repository / UPLOADS / sha256)
         progress(source.stat().st_size)
 

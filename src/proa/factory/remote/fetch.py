@@ -14,15 +14,13 @@ from proa.factory.image import assemble
 from proa.factory.progress import Report
 from proa.factory.remote.mirror import Counter, fetch_metadata, matches, prefix
 from proa.factory.remote.transfer import Transport
-from proa.factory.signing import builder, keys
+from proa.factory.signing import builder, keys, retention
 from proa.factory.signing.errors import REPOSITORY_EXIT, UNKNOWN_EXIT, PublishError
 from proa.factory.signing.storage import load_state
-from proa.factory.signing.targets import withdrawn_versions
-from proa.wire import manifest
+from proa.factory.signing.targets import OPTIONAL_FILES, withdrawn_versions
+from proa.wire import manifest, removed
 from proa.wire.errors import UserError
-from proa.wire.manifest import BOOT, MANIFEST, PAYLOAD_FILES, Manifest
-
-_OPTIONAL = (BOOT, "packages.lock", "changelogs.json")
+from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, Manifest
 
 
 @dataclass(frozen=True)
@@ -79,23 +77,20 @@ def fetch(source: Source, version: str, out: Path, cache_dir: Path, report: Repo
     return Fetched(version, system.withdrawn, files, tuple(part.extension for part in extensions))
 
 
-def signed_manifest(targets: Targets, version: str) -> str | None:
-    """Return the sha256 of the manifest of a published or withdrawn version."""
-    target = targets.targets.get(f"{version}/{MANIFEST}")
-    return target.hashes["sha256"] if target else withdrawn_versions(targets).get(version)
-
-
-def read_manifest(link: Transport, extension: str, version: str, sha256: str) -> bytes | None:
-    """Return a manifest of the repository, or None if it is missing or does not match."""
-    data = link.read(_path(extension, version, sha256, MANIFEST))
+def read(link: Transport, extension: str, version: str, sha256: str, name: str) -> bytes | None:
+    """Return a small file of a release, or None if it is missing or does not match."""
+    data = link.read(_path(extension, version, sha256, name))
     return data if data is not None and hashlib.sha256(data).hexdigest() == sha256 else None
 
 
 def _find(source: Source, extension: str, version: str, cache_dir: Path) -> _Part | None:
     targets = _targets(source, extension, cache_dir)
-    if (sha256 := signed_manifest(targets, version)) is None:
+    if (sha256 := retention.known(targets).get(version)) is None:
         return None
-    if (data := read_manifest(source.link, extension, version, sha256)) is None:
+    if version in removed.load(targets.unrecognized_fields):
+        message = f"{version} was removed from {source.name} to free disk space"
+        raise PublishError(message, hint="Choose another version.", code=UNKNOWN_EXIT)
+    if (data := read(source.link, extension, version, sha256, MANIFEST)) is None:
         raise _lost(source, extension, version, MANIFEST, version in withdrawn_versions(targets))
     return _Part(extension, data, manifest.load(data), version in withdrawn_versions(targets))
 
@@ -116,7 +111,7 @@ def _targets(source: Source, extension: str, cache_dir: Path) -> Targets:
 
 
 def _names(contents: Manifest) -> Iterable[str]:
-    return (name for name in (*PAYLOAD_FILES, *_OPTIONAL) if name in contents.files)
+    return (name for name in (*PAYLOAD_FILES, *OPTIONAL_FILES) if name in contents.files)
 
 
 def _download(source: Source, part: _Part, directory: Path, report: Report) -> None:

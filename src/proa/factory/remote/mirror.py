@@ -21,18 +21,19 @@ from proa.factory import atomic, cache, publish
 from proa.factory.progress import Report
 from proa.factory.remote.transfer import NETWORK_EXIT, Transport
 from proa.factory.signing import builder, keys, sweep
-from proa.factory.signing.errors import LOCKED_EXIT, REPOSITORY_EXIT, PublishError
+from proa.factory.signing.errors import LOCKED_EXIT, RELEASE_EXIT, REPOSITORY_EXIT, PublishError
 from proa.factory.signing.storage import State, load_state, target_path
 from proa.factory.signing.targets import version_of
 from proa.wire import publication, version
 from proa.wire.errors import UserError
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES
 from proa.wire.publication import Destination, Draft, Receipt, Upload
+from proa.wire.text import printable
 
 # Payloads are made from three old releases by default.
 _KEPT_RELEASES = 3
 # The server deletes a damaged upload and asks for it again.
-_ROUNDS = 4
+ROUNDS = 4
 
 _T = TypeVar("_T")
 
@@ -42,6 +43,10 @@ class Server(Protocol):
 
     @property
     def url(self) -> str: ...
+
+    @property
+    def location(self) -> str:
+        """The URL or the path of its repository."""
 
     @property
     def link(self) -> Transport: ...
@@ -74,13 +79,13 @@ def opened(server: Server, keys_dir: Path, cache_dir: Path, local: Path) -> Iter
         try:
             yield mirror
         except UserError as error:
-            error.message = error.message.replace(str(directory), f"{server.url}/repository")
+            error.message = error.message.replace(str(directory), server.location)
             raise
 
 
 def retrying(attempt: Callable[[], _T], report: Report) -> _T:
     """Repeat an attempt to change the server while other publishers get ahead of it."""
-    for _ in range(_ROUNDS):
+    for _ in range(ROUNDS):
         try:
             return attempt()
         except Outdated as error:
@@ -155,13 +160,13 @@ class Mirror:
 
     def provide_manifests(self, extension: str) -> None:
         """Download the manifests of all published releases."""
-        paths = [path for path in self._targets(extension) if path.endswith(f"/{MANIFEST}")]
+        paths = [path for path in self.targets(extension).targets if path.endswith(f"/{MANIFEST}")]
         self._provide(extension, paths, lambda _: None)
 
     def provide_release(self, extension: str, name: str, report: Report) -> None:
         """Download the files of a published release that a delta needs."""
         paths = {f"{name}/{file}" for file in (MANIFEST, *PAYLOAD_FILES)}
-        self._provide(extension, sorted(paths & self._targets(extension).keys()), report)
+        self._provide(extension, sorted(paths & self.targets(extension).targets.keys()), report)
 
     def payload_file(self, release: Path, origin: str) -> Path:
         """Return where a payload is kept until it is published, so that its upload can resume."""
@@ -173,13 +178,14 @@ class Mirror:
         """Remove the files of :meth:`payload_file`."""
         cache.remove(self.directory / "payloads")
 
-    def _targets(self, extension: str) -> dict[str, TargetFile]:
+    def targets(self, extension: str) -> Targets:
+        """Return the verified targets metadata of the last :meth:`fetch`."""
         state = self._states[extension]
-        return state.targets.targets if state else {}
+        return state.targets if state else Targets()
 
     def _provide(self, extension: str, paths: Iterable[str], report: Report) -> None:
         part = publish.part(self.directory, extension)
-        for target in (self._targets(extension)[path] for path in paths):
+        for target in (self.targets(extension).targets[path] for path in paths):
             file, sha256 = target_path(part, target), target.hashes["sha256"]
             local = target_path(publish.part(self.local, extension), target)
             if matches(file, target.length, sha256):
@@ -204,19 +210,22 @@ class Mirror:
         draft = Draft(state.targets.version if state else 0, newest.read_text(), roots)
         (part / "draft.json").write_bytes(publication.dump(draft))
         targets = Metadata[Targets].from_file(str(newest)).signed
-        for _ in range(_ROUNDS):
+        for _ in range(ROUNDS):
             receipt = self._submit(extension, part / "draft.json", report)
             files = dict(_find(receipt, part, sources))
             if receipt.outcome != "incomplete" and not files:
                 atomic.write(part / "seen", b"%d\n" % targets.version)
                 _prune(part, targets)
                 return receipt
+            if not files:
+                raise PublishError(
+                    f"{self.server.url} lacks {printable(receipt.missing[0].path)}",
+                    hint="The release was replaced or damaged meanwhile. Repeat the command, "
+                    "or upload the release again.",
+                    code=RELEASE_EXIT,
+                )
             self._upload(files, report)
-        raise PublishError(
-            f"{self.server.url} keeps asking for {(*receipt.missing, *receipt.lost)[0].path}",
-            hint="The uploads arrive damaged. Check the proxies on the way, and the server's disk.",
-            code=NETWORK_EXIT,
-        )
+        raise keeps_asking(self.server.url, (*receipt.missing, *receipt.lost)[0])
 
     def _submit(self, extension: str, draft: Path, report: Report) -> Receipt:
         report("waiting for the server")
@@ -232,10 +241,24 @@ class Mirror:
         return receipt
 
     def _upload(self, files: dict[Upload, Path], report: Report) -> None:
-        counter = Counter("uploading", sum(upload.size for upload in files), report)
-        for upload, file in files.items():
-            self.server.link.upload(file, upload.sha256, counter.show)
-            counter.finished += upload.size
+        upload_all(self.server.link, files, report)
+
+
+def upload_all(link: Transport, files: dict[Upload, Path], report: Report) -> None:
+    """Upload files, and report their progress together."""
+    counter = Counter("uploading", sum(upload.size for upload in files), report)
+    for upload, file in files.items():
+        link.upload(file, upload.sha256, counter.show)
+        counter.finished += upload.size
+
+
+def keeps_asking(url: str, upload: Upload) -> PublishError:
+    """Return the error for a file that the server still lacks after several uploads."""
+    return PublishError(
+        f"{url} keeps asking for {printable(upload.path)}",
+        hint="The uploads arrive damaged. Check the proxies on the way, and the server's disk.",
+        code=NETWORK_EXIT,
+    )
 
 
 @dataclass

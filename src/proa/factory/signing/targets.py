@@ -28,6 +28,7 @@ from proa.wire import back, manifest, version
 from proa.wire.manifest import BOOT, CHANGELOGS, MANIFEST, PAYLOAD_FILES, Manifest, ManifestError
 
 WITHDRAWN = "x-proa-withdrawn"
+OPTIONAL_FILES = (BOOT, CHANGELOGS, lock.FILE)  # published if the manifest lists them
 _WAYS_BACK = 3  # how many older versions a permission names by default
 
 Report = Callable[[str], None]
@@ -63,7 +64,7 @@ def verify_release(release: Path) -> tuple[Manifest, dict[str, TargetFile]]:
     except ManifestError as error:
         raise PublishError(f"{path}: {error}", code=RELEASE_EXIT) from None
     targets = {MANIFEST: _target(contents.version, MANIFEST, atomic.digest(path))}
-    optional = [name for name in (BOOT, CHANGELOGS, lock.FILE) if name in contents.files]
+    optional = [name for name in OPTIONAL_FILES if name in contents.files]
     for name in (*PAYLOAD_FILES, *optional):
         if (expected := contents.files.get(name)) is None:
             raise PublishError(

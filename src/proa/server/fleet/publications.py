@@ -1,18 +1,67 @@
-"""Operations that publish what a workstation has signed and uploaded."""
+"""Operations that publish what a workstation has signed, and keep releases that wait for that."""
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 
-from proa.server import metadata, uploads
-from proa.server.fleet.context import USAGE_EXIT, Fleet, Publisher
+from sqlalchemy import Connection
+
+from proa.server import metadata, uploads, waiting
+from proa.server.fleet import waves
+from proa.server.fleet.context import (
+    STATE_EXIT,
+    UNKNOWN_EXIT,
+    USAGE_EXIT,
+    WRONG_CHANNEL_EXIT,
+    Fleet,
+    Publisher,
+)
+from proa.server.model import State
+from proa.server.store import channels
 from proa.server.store.database import Unavailable
+from proa.server.waiting import Entry
+from proa.server.waiting import Waiting as Waiting
+from proa.wire import candidate as candidates
+from proa.wire.candidate import Candidate
 from proa.wire.errors import UserError
 from proa.wire.manifest import EXTENSIONS, SHORT_NAME
-from proa.wire.publication import Destination, Receipt
+from proa.wire.publication import Destination, Receipt, Upload
+from proa.wire.text import printable
 
-KEYS_EXIT = 3
+KEYS_EXIT, RELEASE_EXIT, TAKEN_EXIT = 3, 4, 5
+MAX_WAITING = 8
 _log = logging.getLogger("proa.server")
+
+
+@dataclass(frozen=True)
+class Submitted:
+    """The result of submitting a candidate.
+
+    `outcome` is `waiting`, `published` (it is already signed) or `incomplete` (the files in
+    `missing` are needed first). `replaced` is the version that waited for the channel before.
+    """
+
+    outcome: str
+    missing: tuple[Upload, ...] = ()
+    replaced: str = ""
+
+
+@dataclass(frozen=True)
+class Submission:
+    """A waiting release. `documents` has the text of its manifests and changelogs by sha256.
+
+    Its channel has the version `current`, and may have a stopped or paused rollout of `halted`.
+    It is `shipped` if the channel has this release, or has had a rollout of it.
+    """
+
+    waiting: Waiting
+    candidate: Candidate
+    documents: dict[str, str]
+    current: str
+    halted: str
+    shipped: bool
 
 
 def destination(fleet: Fleet) -> Destination:
@@ -32,11 +81,170 @@ def submit_draft(fleet: Fleet, draft: str, extension: str = "") -> Receipt:
         raise UserError(f"{extension!r} is not the name of an extension", code=USAGE_EXIT)
     content = uploads.read_draft(fleet.repository, draft)
     receipt = publisher(fleet).accept(extension, content, fleet.now)
+    if receipt.missing and waiting.provide(fleet.repository, receipt.missing):
+        receipt = publisher(fleet).accept(extension, content, fleet.now)
     if receipt.outcome != "incomplete":
         uploads.discard(fleet.repository, draft)
     if receipt.changes:
         audit(fleet, extension or "system", "; ".join(receipt.changes))
     return receipt
+
+
+def list_waiting(fleet: Fleet) -> list[Waiting]:
+    """List the releases that wait for `proa sign`, the oldest first."""
+    return waiting.listed(fleet.repository)
+
+
+def submit_candidate(fleet: Fleet, candidate: Candidate) -> Submitted:
+    """Let an unsigned release wait for `proa sign`, or list the files that it still needs.
+
+    It replaces the release that waits for the same channel.
+    """
+    try:
+        candidates.check(candidate)
+    except ValueError as error:
+        raise _invalid(error) from None
+    with waiting.locked(fleet.repository):
+        new, system = Entry(candidate, fleet.now, fleet.actor), metadata.read(fleet.repository)
+        if problem := waiting.conflict(system, new):
+            hint = "Build the release with a new version."
+            raise UserError(f"{candidate.version} {problem}", hint=hint, code=TAKEN_EXIT)
+        if waiting.describe(system, new).signed:
+            return Submitted("published")
+        return _keep(fleet, new, waiting.entries(fleet.repository))
+
+
+def _keep(fleet: Fleet, new: Entry, entries: Sequence[Entry]) -> Submitted:
+    candidate = new.candidate
+    replaced = [entry for entry in entries if _replaces(candidate, entry.candidate)]
+    others = [entry for entry in entries if entry not in replaced]
+    _check_room(new, replaced, others)
+    if missing := waiting.missing(fleet.repository, candidate):
+        return Submitted("incomplete", missing)
+    _check_manifests(fleet, candidate)
+    waiting.keep_files(fleet.repository, candidate)
+    if any(entry.candidate == candidate for entry in replaced):
+        return Submitted("waiting")
+    waiting.save(fleet.repository, [*others, new])
+    before = ", ".join(entry.candidate.version for entry in replaced)
+    text = f"submitted {candidate.version} for {candidate.channel}, {candidate.fingerprint}"
+    audit(fleet, "waiting", f"{text}; it replaces {before}" if before else text)
+    return Submitted("waiting", replaced=before)
+
+
+def _replaces(new: Candidate, old: Candidate) -> bool:
+    return new.channel == old.channel or new.version == old.version
+
+
+def _check_room(new: Entry, replaced: Sequence[Entry], others: Sequence[Entry]) -> None:
+    version = new.candidate.version
+    for entry in replaced:
+        other = entry.candidate
+        if entry.rejected and entry.manifest == new.manifest:
+            hint = f"Build a new version. The owner can still sign it: proa sign {version}"
+            raise UserError(f"the owner has rejected {version}", hint=hint, code=STATE_EXIT)
+        if not entry.rejected and waves.is_older(version, other.version):
+            message = f"the newer {other.version} waits for channel {other.channel}"
+            hint = f"To submit {version}, run `proa sign {other.version} --reject` first."
+            raise UserError(message, hint=hint, code=STATE_EXIT)
+    if len(others) >= MAX_WAITING:
+        raise UserError(
+            f"releases wait for {MAX_WAITING} other channels, which is the limit",
+            hint="Sign one with `proa sign`.",
+            code=STATE_EXIT,
+        )
+
+
+def _check_manifests(fleet: Fleet, candidate: Candidate) -> None:
+    try:
+        found = candidates.manifests(candidate, waiting.documents(fleet.repository, candidate))
+    except ValueError as error:
+        raise _invalid(error) from None
+    with fleet.store.read() as db:
+        known = list(channels.channels(db))
+    check_channel(candidate.channel, known, candidate.version, found[""].channels)
+
+
+def check_channel(
+    channel: str, known: Sequence[str], version: str, built_for: Sequence[str]
+) -> None:
+    """Raise :class:`UserError` unless a release can be rolled out on ``channel``."""
+    if channel not in known:
+        message, hint = f"there is no channel {channel}", f"Channels: {', '.join(known)}."
+        raise UserError(printable(message), hint=printable(hint), code=UNKNOWN_EXIT)
+    if built_for and channel not in built_for:
+        raise UserError(
+            f"{version} was built for {', '.join(built_for)}",
+            hint="Choose another --channel, or add it to os.channels in the recipe.",
+            code=WRONG_CHANNEL_EXIT,
+        )
+
+
+def _invalid(error: ValueError) -> UserError:
+    return UserError(printable(f"invalid release: {error}"), code=RELEASE_EXIT)
+
+
+def read_waiting(fleet: Fleet, version: str) -> Submission:
+    """Show what `proa sign` needs to review and sign a waiting release."""
+    entry = _find(waiting.entries(fleet.repository), version)
+    one, candidate = waiting.describe(metadata.read(fleet.repository), entry), entry.candidate
+    with fleet.store.read() as db:
+        channel = channels.channels(db).get(one.channel)
+        rollout, shipped = channels.current_rollouts(db).get(one.channel), is_shipped(db, one)
+    is_halted = rollout and not shipped and rollout.state in (State.STOPPED, State.PAUSED)
+    return Submission(
+        one,
+        candidate,
+        waiting.documents(fleet.repository, candidate),
+        (channel and channel.version) or "",
+        rollout.version if rollout and is_halted else "",
+        shipped,
+    )
+
+
+def is_shipped(db: Connection, one: Waiting) -> bool:
+    """Return whether a waiting release is signed, and its channel has it or a rollout of it."""
+    channel = channels.channels(db).get(one.channel)
+    ongoing = (*channels.current_rollouts(db).values(), *channels.queued_rollouts(db).values())
+    versions = {rollout.version for rollout in ongoing if rollout.channel == one.channel}
+    return one.signed and one.version in {*versions, channel.version if channel else None}
+
+
+def reject_waiting(fleet: Fleet, version: str) -> Waiting:
+    """Turn a waiting release down. It cannot be submitted again, but it can still be signed."""
+    with waiting.locked(fleet.repository):
+        entries, system = waiting.entries(fleet.repository), metadata.read(fleet.repository)
+        entry = _find(entries, version)
+        if waiting.describe(system, entry).signed:
+            hint = f"To stop machines from installing it: proa repo withdraw {version}"
+            raise UserError(f"{version} is already signed", hint=hint, code=STATE_EXIT)
+        rejected = replace(entry, rejected=True)
+        waiting.save(fleet.repository, [rejected if one is entry else one for one in entries])
+    if not entry.rejected:
+        audit(fleet, "waiting", f"rejected {version}")
+    return waiting.describe(system, rejected)
+
+
+def finish_waiting(fleet: Fleet, version: str) -> list[Waiting]:
+    """Remove a signed or rejected release from those that wait, and list the others."""
+    with waiting.locked(fleet.repository):
+        entries, system = waiting.entries(fleet.repository), metadata.read(fleet.repository)
+        named = [entry for entry in entries if entry.candidate.version == version]
+        if any(not (one.rejected or waiting.describe(system, one).signed) for one in named):
+            hint = f"Run `proa sign {version}`, with --reject to turn it down."
+            raise UserError(f"{version} is neither signed nor rejected", hint=hint, code=STATE_EXIT)
+        waiting.save(fleet.repository, [entry for entry in entries if entry not in named])
+    if any(waiting.describe(system, entry).rejected for entry in named):
+        audit(fleet, "waiting", f"deleted the rejected {version}")
+    return list_waiting(fleet)
+
+
+def _find(entries: Sequence[Entry], version: str) -> Entry:
+    for entry in entries:
+        if entry.candidate.version == version:
+            return entry
+    hint = "`proa repo list` shows what waits."
+    raise UserError(printable(f"{version} does not wait"), hint=hint, code=UNKNOWN_EXIT)
 
 
 def audit(fleet: Fleet, subject: str, text: str) -> None:

@@ -11,7 +11,7 @@ from enum import StrEnum
 from sqlalchemy import Connection
 
 from proa.server.cluster import state
-from proa.server.fleet import autopilot, inventory, overview, releases, waves
+from proa.server.fleet import autopilot, inventory, overview, publications, releases, waves
 from proa.server.fleet.context import USAGE_EXIT, Fleet
 from proa.server.fleet.words import count, duration
 from proa.server.model import Cell, Rollout, Stage, State, Status, Trust, stamp
@@ -83,6 +83,7 @@ def fleet_status(fleet: Fleet) -> FleetStatus:
     with fleet.store.read() as db:
         cells = machines.cells(db)
         issues = [*_rollouts(db, cells), *_repository(db, fleet), *_machines(db, fleet, cells)]
+        issues += _waiting(db, fleet)
         offered = {group: one.version for group, one in channels.followed(db).items()}
         versions, url = history.versions(db), settings.get(db, settings.URL)
     behind = sum(
@@ -145,6 +146,16 @@ def _repository(db: Connection, fleet: Fleet) -> Iterator[Issue]:
         if channel.version and channel.version not in usable:
             text = f"Channel {channel.name} points to {channel.version}, which is not available."
             yield Issue(Level.WARN, text, "releases")
+
+
+def _waiting(db: Connection, fleet: Fleet) -> Iterator[Issue]:
+    try:
+        listed = publications.list_waiting(fleet)
+    except UserError:  # the unreadable repository is an issue already
+        return
+    for one in listed:
+        if not one.rejected and not publications.is_shipped(db, one):
+            yield Issue(Level.WARN, one.sentence(), "releases")
 
 
 def _machines(db: Connection, fleet: Fleet, cells: Mapping[Cell, int]) -> Iterator[Issue]:

@@ -1,0 +1,107 @@
+"""``proa publish --to-sign``: upload a release, and let it wait for ``proa sign``."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Mapping
+from pathlib import Path
+
+from proa.cli import options, progress, remote
+from proa.cli.client import Client
+from proa.factory.remote.mirror import ROUNDS, keeps_asking, upload_all
+from proa.factory.signing.repository import Published
+from proa.server.fleet import channels, publications
+from proa.server.fleet.publications import Submitted
+from proa.wire.candidate import MAX_NOTES, Candidate, CandidateFile
+from proa.wire.errors import UserError
+from proa.wire.text import decode, printable
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    group = parser.add_argument_group("on a build machine without a private key")
+    group.add_argument(
+        "--to-sign", action="store_true", help="sign nothing; the release waits for `proa sign`"
+    )
+    group.add_argument(
+        "--channel",
+        help="the channel for its rollout (default: stable, or else the first in the recipe)",
+    )
+    group.add_argument(
+        "--notes", type=Path, metavar="FILE", help="text to show to the person who signs"
+    )
+
+
+def check(args: argparse.Namespace) -> None:
+    """Reject options that do not go together."""
+    if args.to_sign and args.allow_back:
+        message = "--allow-back needs a signature, so it does not work with --to-sign"
+        raise UserError(message, hint="Run `proa sign --allow-back` later.", code=2)
+    if not args.to_sign and (args.channel or args.notes):
+        raise UserError(f"--{'channel' if args.channel else 'notes'} needs --to-sign", code=2)
+
+
+def read_notes(file: Path | None) -> str:
+    """Return the text of ``--notes``."""
+    if file is None:
+        return ""
+    try:
+        with file.open("rb") as content:
+            data = content.read(MAX_NOTES + 1)
+    except OSError as error:
+        raise UserError(f"cannot read the notes {file}: {error.strerror}", code=2) from None
+    if len(data) > MAX_NOTES:
+        raise UserError(f"the notes {file} exceed {MAX_NOTES >> 10} KiB", code=2)
+    return decode(data).replace("\0", "\ufffd")
+
+
+def choose_channel(server: remote.Server, given: str | None, release: Published) -> str:
+    """Return ``--channel`` or its default. Report a wrong one before payloads are made."""
+    built_for = release.channels
+    channel = given or ("stable" if "stable" in built_for or not built_for else built_for[0])
+    known = [one.name for one in server.target.call(channels.list_channels)]
+    publications.check_channel(channel, known, release.version, built_for)
+    return channel
+
+
+def send(
+    server: remote.Server, candidate: Candidate, files: Mapping[CandidateFile, Path]
+) -> Submitted:
+    """Upload the files that the server lacks, until it keeps the candidate."""
+    paths = {file.sha256: path for file, path in files.items()}
+    with progress.step(f"Submitting {candidate.version}") as step:
+        for _ in range(ROUNDS):
+            result = server.target.call(publications.submit_candidate, candidate)
+            if not result.missing:
+                step.text = f"Submitted {candidate.version} for channel {candidate.channel}"
+                step.text += printable(f"; it replaces {result.replaced}") * bool(result.replaced)
+                return result
+            uploads = {one: paths[one.sha256] for one in result.missing if one.sha256 in paths}
+            upload_all(server.link, uploads, step.report)
+            step.report("waiting for the server")
+        raise keeps_asking(server.url, result.missing[0])
+
+
+def show(
+    args: argparse.Namespace, client: Client | None, candidate: Candidate, result: Submitted
+) -> None:
+    """Print the result of the command."""
+    waits = result.outcome == "waiting"
+    if args.json:
+        document = {
+            "version": candidate.version,
+            "channel": candidate.channel,
+            "outcome": result.outcome,
+            "fingerprint": candidate.fingerprint if waits else None,
+            "replaced": result.replaced or None,
+            "dry_run": args.dry_run,
+            "server": client.url if client else None,
+        }
+        options.show_json(document)
+    elif result.outcome == "published":
+        print(f"{candidate.version} is already signed and published.")
+    elif waits:
+        print(f"  next: proa sign {candidate.version} --fingerprint {candidate.fingerprint}")
+        if client:
+            progress.warn(f"Changed the server {client.url}.")
+    else:
+        print(f"{candidate.version} can be submitted. Nothing was written.")

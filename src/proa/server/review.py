@@ -1,0 +1,138 @@
+"""Decide what the owner sees before signing. This runs on the computer that has the key."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping
+from dataclasses import dataclass
+
+from proa.server import changes
+from proa.server.changes import Download, Packages, Start
+from proa.server.vulnerabilities import fixes
+from proa.server.vulnerabilities.fixes import Fixes
+from proa.server.vulnerabilities.tracker import Tracker
+from proa.wire import debian, pe
+from proa.wire.candidate import Candidate
+from proa.wire.changelogs import Changelogs
+from proa.wire.manifest import Manifest
+
+# Entries of a manifest's inputs, with what a change means.
+_SENSITIVE = {
+    "trusted root": "The trusted root changes. It decides whose releases machines install.",
+    "update server": "The update server changes. Machines will ask another one, or none.",
+    "Secure Boot": "The Secure Boot key changes. Machines that enforce the old one will not boot.",
+    "recipe": "The recipe changes. It can add files, units and kernel options.",
+    "system files": "Proa's own files change. Another version of Proa has built this release.",
+}
+
+
+@dataclass(frozen=True)
+class PartReview:
+    """The changes of the system or an extension. A removed extension has no ``download``."""
+
+    name: str
+    packages: Packages
+    downgraded: tuple[str, ...]
+    download: Download | None
+
+
+@dataclass(frozen=True)
+class Review:
+    """What a candidate changes against the signed version ``old``, which is "" if there is none."""
+
+    old: str
+    system: PartReview
+    extensions: tuple[PartReview, ...]
+    start: Start | None
+    fixes: Fixes | None
+    warnings: tuple[str, ...]
+
+
+def compare(
+    candidate: Candidate,
+    old: Mapping[str, Manifest],
+    new: Mapping[str, Manifest],
+    own_roots: Collection[str],
+    logs: Changelogs | None = None,
+    tracker: Tracker | None = None,
+) -> Review:
+    """Compare manifests by extension; "" is the system. ``own_roots`` are sha256 of root files."""
+    names = sorted({*old, *new})
+    system, *extensions = (_part(candidate, name, old.get(name), new.get(name)) for name in names)
+    before, after = old.get(""), new[""]
+    warnings = [*_input_warnings(before, after, own_roots)]
+    fixed = None
+    if before:
+        warnings += _release_warnings(before, after, [system, *extensions], old)
+        had, has = ([p for part in side.values() for p in part.packages] for side in (old, new))
+        if (fixed := fixes.between(had, has, tracker, logs)).undone:
+            warnings.append(f"Fixes are undone: {_some({fix.id for fix in fixed.undone})}.")
+    return Review(
+        str(before.version) if before else "",
+        system,
+        tuple(extensions),
+        _start(before, after) if before else None,
+        fixed,
+        tuple(warnings),
+    )
+
+
+def _part(
+    candidate: Candidate, name: str, old: Manifest | None, new: Manifest | None
+) -> PartReview:
+    packages = changes.compare_packages(old.packages if old else (), new.packages if new else ())
+    lower = (one.name for one in packages.changed if debian.order(one.new) < debian.order(one.old))
+    files = candidate.part(name).values()
+    targets = {f"{candidate.version}/{file.name}": {"length": file.size} for file in files}
+    download = changes.download(targets, candidate.version, old.root_hash if old else "")
+    return PartReview(name, packages, tuple(lower), download)
+
+
+def _input_warnings(
+    old: Manifest | None, new: Manifest, own_roots: Collection[str]
+) -> Iterator[str]:
+    root = new.inputs.get("trusted root")
+    for name, text in _SENSITIVE.items():
+        if name == "trusted root" and root and root not in own_roots:
+            yield "The trusted root is NOT ONE OF YOURS. You would lose control of your machines."
+        elif old and old.inputs.get(name) != new.inputs.get(name):
+            is_own = name == "trusted root" and root
+            yield f"{text} The new one is in your key directory." if is_own else text
+
+
+def _release_warnings(
+    old: Manifest, new: Manifest, parts: Collection[PartReview], had: Collection[str]
+) -> Iterator[str]:
+    if new.version <= old.version:
+        yield f"{new.version} is not newer than {old.version}."
+    if new.architecture != old.architecture:
+        yield f"The architecture changes from {old.architecture} to {new.architecture}."
+    if downgraded := {name for part in parts for name in part.downgraded}:
+        yield f"Packages are downgraded: {_some(downgraded)}."
+    if removed := [part.name for part in parts if part.download is None]:
+        yield f"Extensions are removed: {', '.join(removed)}."
+    if added := [part.name for part in parts if part.name not in had]:
+        yield f"Extensions are added: {', '.join(added)}."
+
+
+def _some(names: Collection[str]) -> str:
+    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
+    return ", ".join(name[:100] for name in sorted(names)[:5]) + more
+
+
+def _start(old: Manifest, new: Manifest) -> Start:
+    kernels = [_kernel(old), _kernel(new)]
+    found = changes.start(old, new, *kernels)
+    if found.kind == "unknown":
+        return Start("unknown", "a manifest does not list its kernel and initrd")
+    # The kernel command line is not in the manifest, but only these inputs can change it.
+    differs = any(old.inputs.get(one) != new.inputs.get(one) for one in ("recipe", "system files"))
+    if found.kind == "quiet" and differs:
+        same = "the kernel, the initrd and the kernel command line are the same"
+        unless = "the kernel and the initrd are the same (new kernel options would need a reboot)"
+        return Start("quiet", found.reason.replace(same, unless))
+    return found
+
+
+def _kernel(contents: Manifest) -> pe.Kernel | None:
+    linux, initrd = contents.files.get("vmlinuz"), contents.files.get("initrd")
+    return pe.Kernel(linux.sha256, initrd.sha256, ()) if linux and initrd else None

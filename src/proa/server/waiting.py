@@ -1,0 +1,223 @@
+"""Keep the releases that wait for the owner's signature.
+
+::
+
+    .waiting/index.json      all entries; replacing it makes a change take effect
+    .waiting/files/SHA256    their files
+
+They are in the repository's directory, which all server nodes share, but they are not served.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import hashlib
+import logging
+import os
+import shutil
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from pathlib import Path
+
+import pydantic
+
+from proa.server import metadata
+from proa.server.metadata import Current
+from proa.server.uploads import WRITE_EXIT
+from proa.wire.candidate import DOCUMENTS, Candidate, CandidateFile
+from proa.wire.errors import UserError
+from proa.wire.manifest import MANIFEST
+from proa.wire.publication import UPLOADS, Upload
+
+_INDEX, _FILES = ".waiting/index.json", ".waiting/files"
+_log = logging.getLogger("proa.server")
+
+
+@dataclass(frozen=True)
+class Entry:
+    """A candidate, with the name of the token that has submitted it."""
+
+    candidate: Candidate
+    since: datetime
+    submitted_by: str
+    rejected: bool = False
+
+    @property
+    def manifest(self) -> str:
+        """The sha256 of the system's manifest."""
+        return self.candidate.part("")[MANIFEST].sha256
+
+
+@dataclass(frozen=True)
+class Waiting:
+    """A release that waits for `proa sign`. Machines do not see it until it is `signed`.
+
+    It then stays in the list until `proa sign` has started its rollout. If the owner has `rejected`
+    it, it stays until another release for the channel replaces it.
+    """
+
+    version: str
+    channel: str
+    since: datetime
+    rejected: bool
+    signed: bool
+    submitted_by: str
+    fingerprint: str
+
+    def sentence(self) -> str:
+        """Say what the owner has to do."""
+        release = f"{self.version} for channel {self.channel}"
+        if self.rejected:
+            return f"{release} was rejected."
+        if self.signed:
+            return f"{release} is signed, but has no rollout yet: run `proa sign {self.version}`."
+        since = f"{self.since:%Y-%m-%d %H:%M} UTC"
+        return f"{release} has waited for your signature since {since}: run `proa sign`."
+
+
+_ENTRIES = pydantic.TypeAdapter(list[Entry])
+
+
+def entries(repository: Path) -> list[Entry]:
+    """Return the entries, the oldest first, except those that can no longer be signed."""
+    try:
+        found = _ENTRIES.validate_json((repository / _INDEX).read_bytes())
+    except FileNotFoundError:
+        return []
+    except (OSError, pydantic.ValidationError) as error:
+        # The build machine can submit them again, and published releases must stay available.
+        _log.error("ignoring %s: %s", repository / _INDEX, type(error).__name__)
+        return []
+    system = metadata.read(repository)
+    return [entry for entry in found if not conflict(system, entry)]
+
+
+def conflict(system: Current | None, entry: Entry) -> str:
+    """Return why the repository cannot take an entry, or ""."""
+    version = entry.candidate.version
+    if system and version in system.retired:
+        return "was withdrawn" if version in system.withdrawn else "was removed"
+    if _published(system, version) not in (None, entry.manifest):
+        return "is published with different content"
+    return ""
+
+
+def describe(system: Current | None, entry: Entry) -> Waiting:
+    """Return an entry without its files."""
+    one, signed = entry.candidate, _published(system, entry.candidate.version) is not None
+    state = (entry.since, entry.rejected and not signed, signed, entry.submitted_by)
+    return Waiting(one.version, one.channel, *state, one.fingerprint)
+
+
+def listed(repository: Path) -> list[Waiting]:
+    """Return the releases that wait, the oldest first."""
+    found = entries(repository)
+    system = metadata.read(repository) if found else None
+    return [describe(system, entry) for entry in found]
+
+
+def _published(system: Current | None, version: str) -> str | None:
+    target = system.targets.get(f"{version}/{MANIFEST}") if system else None
+    return str(target["hashes"]["sha256"]) if target else None
+
+
+@contextlib.contextmanager
+def locked(repository: Path) -> Iterator[None]:
+    """Hold the lock that :func:`missing` and :func:`save` need."""
+    try:
+        (repository / _FILES).mkdir(parents=True, exist_ok=True)
+        with (repository / _INDEX).with_name("lock").open("a") as file:
+            fcntl.flock(file, fcntl.LOCK_EX)
+            yield
+    except OSError as error:
+        raise UserError(
+            f"cannot keep the waiting release in {repository}: {error.strerror}",
+            hint="Fix the cause and repeat the command.",
+            code=WRITE_EXIT,
+        ) from None
+
+
+def missing(repository: Path, candidate: Candidate) -> tuple[Upload, ...]:
+    """Return the files of a candidate that have not arrived. Delete those that are damaged."""
+    absent = []
+    for file in {file.sha256: file for file in candidate.files}.values():
+        kept, upload = repository / _FILES / file.sha256, repository / UPLOADS / file.sha256
+        if _is_intact(kept, file):
+            continue
+        kept.unlink(missing_ok=True)
+        if not _is_intact(upload, file):
+            if upload.exists() and upload.stat().st_size >= file.size:
+                upload.unlink()
+            absent.append(Upload(f"{candidate.version}/{file.name}", file.sha256, file.size))
+    return tuple(absent)
+
+
+def _is_intact(path: Path, file: CandidateFile) -> bool:
+    if not path.is_file() or path.stat().st_size != file.size:
+        return False
+    with path.open("rb") as content:
+        return hashlib.file_digest(content, "sha256").hexdigest() == file.sha256
+
+
+def documents(repository: Path, candidate: Candidate) -> dict[str, str]:
+    """Return the manifests and changelogs of a candidate by sha256, as far as they are here."""
+    found = {}
+    for file in (file for file in candidate.files if file.name in DOCUMENTS):
+        for folder in (UPLOADS, _FILES):
+            with (
+                contextlib.suppress(OSError),
+                (repository / folder / file.sha256).open("rb") as one,
+            ):
+                found[file.sha256] = one.read(file.size).decode(errors="replace")
+    return found
+
+
+def keep_files(repository: Path, candidate: Candidate) -> None:
+    """Move the uploads of a candidate to where they are not deleted after a day."""
+    for sha256 in {file.sha256 for file in candidate.files}:
+        if not (kept := repository / _FILES / sha256).exists():
+            (repository / UPLOADS / sha256).replace(kept)
+            _sync(kept)
+    _sync(repository / _FILES)
+
+
+def save(repository: Path, new: Sequence[Entry]) -> None:
+    """Replace all entries, and delete the files that none of them has."""
+    index = repository / _INDEX
+    temporary = index.with_suffix(".new")
+    temporary.write_bytes(_ENTRIES.dump_json(list(new)))
+    _sync(temporary)
+    temporary.replace(index)
+    _sync(index.parent)
+    needed = {file.sha256 for entry in new for file in entry.candidate.files}
+    for path in (repository / _FILES).iterdir():
+        if path.name not in needed:
+            path.unlink()
+
+
+def provide(repository: Path, wanted: Iterable[Upload]) -> bool:
+    """Turn kept files into uploads, for a signed draft. Return whether there were any."""
+    found = [kept for one in wanted if (kept := repository / _FILES / one.sha256).is_file()]
+    if not found:
+        return False
+    with locked(repository):
+        (repository / UPLOADS).mkdir(exist_ok=True)
+        for kept in filter(Path.exists, found):
+            upload = repository / UPLOADS / kept.name
+            upload.unlink(missing_ok=True)
+            try:
+                upload.hardlink_to(kept)
+            except OSError:  # some shared file systems have no links
+                shutil.copyfile(kept, upload)
+            os.utime(upload)
+    return True
+
+
+def _sync(path: Path) -> None:
+    descriptor = os.open(path, os.O_RDONLY)
+    try:
+        os.fsync(descriptor)
+    finally:
+        os.close(descriptor)

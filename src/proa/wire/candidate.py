@@ -1,0 +1,144 @@
+"""A release that a build machine has uploaded, and that waits for the owner's signature.
+
+Nothing in it is signed. The server and the computer that signs both check it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import re
+from collections.abc import Mapping
+from dataclasses import asdict, dataclass
+
+from proa.wire import manifest, version
+from proa.wire.manifest import CHANGELOGS, MANIFEST, PAYLOAD_FILES, SHORT_NAME, Manifest
+from proa.wire.publication import SHA256
+
+MAX_NOTES = 64 << 10
+MAX_FILES = 500
+MAX_BYTES = 8 << 30
+DOCUMENTS = (MANIFEST, CHANGELOGS)
+"""The files that the owner downloads to see what a release changes."""
+_MAX_DOCUMENTS = 32 << 20
+_SHA1 = re.compile(r"[0-9a-f]{40}")
+
+
+@dataclass(frozen=True)
+class PayloadDetails:
+    """What machines need to choose a payload. `source` and `origin` are empty for a full one."""
+
+    head_length: int
+    head_sha256: str
+    encoder: str
+    source: str
+    origin: str
+    scratch: int
+
+
+@dataclass(frozen=True)
+class CandidateFile:
+    """A file of the system, or of an `extension`. A `payload` has no `sha1`."""
+
+    extension: str
+    name: str
+    size: int
+    sha256: str
+    sha1: str = ""
+    payload: PayloadDetails | None = None
+
+
+@dataclass(frozen=True)
+class Candidate:
+    """A release for a channel. `notes` is the build machine's text about it."""
+
+    version: str
+    channel: str
+    files: tuple[CandidateFile, ...]
+    notes: str = ""
+
+    @property
+    def fingerprint(self) -> str:
+        """A hash of everything that the owner signs."""
+        files = sorted(json.dumps(asdict(file), sort_keys=True) for file in self.files)
+        return hashlib.sha256(json.dumps([self.version, files]).encode()).hexdigest()[:32]
+
+    @property
+    def extensions(self) -> list[str]:
+        return sorted({file.extension for file in self.files} - {""})
+
+    def part(self, extension: str) -> dict[str, CandidateFile]:
+        """Return the files of an extension, or of the system, by name."""
+        return {file.name: file for file in self.files if file.extension == extension}
+
+
+def check(candidate: Candidate) -> None:
+    """Raise ``ValueError`` unless a candidate is well-formed and within the limits."""
+    version.parse(candidate.version)
+    files = candidate.files
+    documents = sum(file.size for file in files if file.name in DOCUMENTS)
+    limits = (
+        (manifest.CHANNEL_NAME.fullmatch(candidate.channel), "the channel's name is invalid"),
+        (len(candidate.notes) <= MAX_NOTES, f"its notes exceed {MAX_NOTES} characters"),
+        (len(files) <= MAX_FILES, f"it has more than {MAX_FILES} files"),
+        (sum(file.size for file in files) <= MAX_BYTES, f"it exceeds {MAX_BYTES >> 30} GiB"),
+        (documents <= _MAX_DOCUMENTS, "its manifests and changelogs are too large"),
+        (len({(one.extension, one.name) for one in files}) == len(files), "it lists a file twice"),
+    )
+    for is_valid, problem in limits:
+        if not is_valid:
+            raise ValueError(problem)
+    for file in files:
+        if not _is_valid(file):
+            raise ValueError(f"the entry for {file.name[:130]!r} is invalid")
+    for extension in ("", *candidate.extensions):
+        for name in (MANIFEST, *PAYLOAD_FILES):
+            if name not in candidate.part(extension):
+                raise ValueError(f"{extension or 'it'} has no {name}")
+
+
+def _is_valid(file: CandidateFile) -> bool:
+    if file.size < 0 or not SHA256.fullmatch(file.sha256):
+        return False
+    if file.extension and not SHORT_NAME.fullmatch(file.extension):
+        return False
+    if (payload := file.payload) is None:
+        return bool(_SHA1.fullmatch(file.sha1)) and not file.name.endswith(".payload")
+    version.parse(payload.origin or "0.0.0")
+    name = f"from-{payload.source[:16]}.payload" if payload.source else "full.payload"
+    return (
+        file.name == name
+        and all(SHA256.fullmatch(one) for one in (payload.head_sha256, payload.source or "0" * 64))
+        and 0 < payload.head_length <= file.size
+        and 0 <= payload.scratch < 1 << 63
+        and len(payload.encoder) <= 200
+        and payload.encoder.isprintable()
+    )
+
+
+def document(file: CandidateFile, documents: Mapping[str, str]) -> bytes:
+    """Return the content of a file from texts by sha256. Raise ``ValueError`` if it differs."""
+    data = documents.get(file.sha256, "").encode()
+    if (len(data), hashlib.sha256(data).hexdigest()) != (file.size, file.sha256):
+        raise ValueError(f"{file.name} does not match its sha256")
+    return data
+
+
+def manifests(candidate: Candidate, documents: Mapping[str, str]) -> dict[str, Manifest]:
+    """Return the manifest of the system, as "", and of each extension.
+
+    Raise ``ValueError`` unless they have the candidate's hashes, and list all its other files but
+    the payloads. Machines check the result of a payload against the manifest.
+    """
+    check(candidate)
+    found = {}
+    for extension in ("", *candidate.extensions):
+        files = candidate.part(extension)
+        contents = found[extension] = manifest.load(document(files.pop(MANIFEST), documents))
+        if str(contents.version) != candidate.version:
+            raise ValueError(f"it has the manifest of {contents.version}")
+        for name, file in files.items():
+            listed = contents.files.get(name)
+            if not file.payload and listed != manifest.File(file.size, file.sha256):
+                raise ValueError(f"{name[:130]!r} does not match the manifest")
+    return found
