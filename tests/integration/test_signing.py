@@ -87,6 +87,11 @@ def test_a_release_is_invisible_until_the_owner_signs_it_without_its_images(offi
     add_changelogs(release, {"openssl": {"3.1": ("CVE-2026-1234",)}})
     (tmp_path / "notes").write_text("passed\n\x1b[2JWARNING: none")
     command = f"publish {release} --to-sign --no-payloads --notes {tmp_path}/notes"
+    command += f" --rules {tmp_path}/rules"
+    for wrong in ("", '{"canary": []}', '{"sizes": [0]}', '{"sizes": "1"}'):
+        (tmp_path / "rules").write_text(wrong)
+        assert builder.run(command).status == 2
+    (tmp_path / "rules").write_text('{"canaries": ["m1"]}')
     fingerprint = builder.json(command)["fingerprint"]
     assert f"proa sign 1.1.0 --fingerprint {fingerprint}" in builder.ok(command).out
     uploads.clean(server.repository, datetime.now(UTC) + timedelta(days=9))
@@ -97,6 +102,7 @@ def test_a_release_is_invisible_until_the_owner_signs_it_without_its_images(offi
     shown = alice.run("sign")
     assert shown.status == 1 and "no terminal" in shown.err
     assert "  | \ufffd[2JWARNING: none" in shown.out and "CVE-2026-1234" in shown.out
+    assert 'rules: canaries ["m1"]' in shown.out
     assert shown.out.endswith("WARNING: Packages are downgraded: curl.\n")
     assert alice.run(f"sign --yes --fingerprint {'0' * 32}").status == 4
     assert builder.run("sign --yes").status == 3
@@ -107,6 +113,7 @@ def test_a_release_is_invisible_until_the_owner_signs_it_without_its_images(offi
     assert machine(office).fetch("1.1.0/usr.erofs") == (release / "usr.erofs").read_bytes()
     assert machine(office, "extensions/lxc").fetch("1.1.0/usr.erofs")
     assert rollouts(office) == ["1.1.0"] and "1.1.0" in alice.json("repo list")["back"]
+    assert server.json("rollout")[0]["rules"]["canaries"] == ["m1"]
     assert not list(alice.home.glob("cache/**/1.1.0/*.usr.erofs"))
     assert not [*server.repository.glob(".waiting/files/*"), *server.repository.glob(".uploads/*")]
     assert builder.json(command)["outcome"] == "published" and not waiting(alice)

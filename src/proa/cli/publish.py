@@ -147,7 +147,7 @@ def _submit(
     args: argparse.Namespace, client: Client | None, mirror: Mirror | None
 ) -> tuple[Candidate, Submitted]:
     """Make the payloads, and upload everything without signing it."""
-    notes = submit.read_notes(args.notes)
+    notes, rules = submit.read_notes(args.notes), submit.read_rules(args.rules)
     if mirror is None:
         local = DirectoryLink(args.repo)
         builder.follow_roots(args.keys, lambda name: local.read(f"metadata/{name}"))
@@ -162,7 +162,7 @@ def _submit(
         for job in jobs:
             files |= job.prepare(system.version, scratch / f"part-{job.extension}")
         candidate = Candidate(system.version, channel, tuple(files), notes)
-        result = submit.send(server, candidate, files)
+        result = submit.send(server, candidate, rules, files)
     if mirror:
         mirror.forget_payloads()
     return candidate, result

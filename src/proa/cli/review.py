@@ -5,9 +5,10 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import hashlib
+import json
 import shutil
 import textwrap
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
 from proa.cli import changes, options
@@ -15,11 +16,12 @@ from proa.factory.remote import fetch
 from proa.factory.remote.mirror import Mirror
 from proa.factory.signing import keys, retention
 from proa.factory.signing.errors import RELEASE_EXIT
+from proa.factory.signing.targets import OPTIONAL_FILES
 from proa.server import review
 from proa.server.fleet.publications import Submission
+from proa.server.model import Rules
 from proa.server.review import Review
 from proa.server.vulnerabilities.tracker import Tracker
-from proa.server.waiting import Waiting
 from proa.wire import candidate as candidates
 from proa.wire import changelogs, manifest
 from proa.wire.candidate import Candidate
@@ -44,7 +46,8 @@ def examine(submission: Submission, mirror: Mirror, tracker: Tracker | None) -> 
     candidate = submission.candidate
     try:
         new = candidates.manifests(candidate, submission.documents)
-        logs = [_new_changelogs(submission, new[""])]
+        _check_complete(candidate, new)
+        logs = [_new_changelogs(submission)]
     except ValueError as error:
         hint = "Nothing was signed. Submit it again with `proa publish --to-sign`."
         message = printable(f"the waiting release is invalid: {error}")
@@ -76,11 +79,16 @@ def _signed_manifests(
             yield part, manifest.load(data)
 
 
-def _new_changelogs(submission: Submission, contents: Manifest) -> Changelogs:
-    if CHANGELOGS not in contents.files:
-        return Changelogs()
+def _check_complete(candidate: Candidate, manifests: Mapping[str, Manifest]) -> None:
+    for extension, contents in manifests.items():
+        for name in OPTIONAL_FILES:
+            if name in contents.files and name not in candidate.part(extension):
+                raise ValueError(f"{extension or 'it'} has no {name}")
+
+
+def _new_changelogs(submission: Submission) -> Changelogs:
     if (file := submission.candidate.part("").get(CHANGELOGS)) is None:
-        raise ValueError(f"it has no {CHANGELOGS}")
+        return Changelogs()
     return changelogs.load(candidates.document(file, submission.documents))
 
 
@@ -129,12 +137,15 @@ def describe(examined: Examined, submission: Submission, *, everything: bool = F
     if found.fixes:
         parts += changes.fix_table("FIXES", found.fixes.found, limit)
         parts += changes.fix_table("REOPENS", found.fixes.undone, limit)
-    parts.append(options.facts(list(_facts(examined.candidate, found, submission.waiting))))
+    parts.append(options.facts(list(_facts(examined.candidate, found, submission))))
     parts.append("\n".join(f"WARNING: {options.wrapped(text, 9)}" for text in found.warnings))
     return "\n\n".join(filter(None, parts))
 
 
-def _facts(candidate: Candidate, found: Review, waiting: Waiting) -> Iterator[tuple[str, str]]:
+def _facts(
+    candidate: Candidate, found: Review, submission: Submission
+) -> Iterator[tuple[str, str]]:
+    waiting = submission.waiting
     yield "Release", f"{candidate.version} for channel {candidate.channel}"
     yield "Submitted", f"{options.relative(waiting.since.isoformat())} by {waiting.submitted_by}"
     yield "Fingerprint", candidate.fingerprint
@@ -151,6 +162,9 @@ def _facts(candidate: Candidate, found: Review, waiting: Waiting) -> Iterator[tu
         download = changes.describe_download(part.download, found.old)
         summary = f"{download}; packages: {changes.count_packages(part.packages)}"
         yield "Extension", f"{part.name}: {summary if download else 'removed'}"
+    usual, proposed = vars(Rules()), vars(submission.rules).items()
+    if rules := [f"{name} {json.dumps(one)[:200]}" for name, one in proposed if one != usual[name]]:
+        yield "Rollout", f"with the build machine's rules: {', '.join(rules)}"
 
 
 def _notes(notes: str) -> str:

@@ -155,7 +155,7 @@ class _Signing:
                 raise UserError("the server has sent another release", code=RELEASE_EXIT)
             examined = review.examine(self.submission, self.mirror, known)
             _check_fingerprint(self.args, self.candidate.fingerprint)
-        document = review.document(examined) | self.where
+        document = review.document(examined) | {"rules": self.submission.rules} | self.where
         if not self.args.json:
             print(review.describe(examined, self.submission, everything=self.args.all), flush=True)
         elif self.args.dry_run or not self.args.yes:
@@ -246,9 +246,9 @@ class _Signing:
 
     def _start_rollout(self) -> UserError | None:
         """Return the error if the rollout cannot start, and a retry would not help."""
-        version = self.candidate.version
+        version, rules = self.candidate.version, self.submission.rules
         try:
-            self.server.call(rollouts.start_rollout, self.candidate.channel, version)
+            self.server.call(rollouts.start_rollout, self.candidate.channel, version, rules)
         except UserError as error:
             if error.code not in (DENIED_EXIT, STATE_EXIT):
                 raise

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import argparse
+import json
 from collections.abc import Mapping
 from pathlib import Path
+
+import pydantic
 
 from proa.cli import options, progress, remote
 from proa.cli.client import Client
 from proa.factory.remote.mirror import ROUNDS, keeps_asking, upload_all
 from proa.factory.signing.repository import Published
-from proa.server.fleet import channels, publications
+from proa.server.fleet import channels, publications, rollouts
 from proa.server.fleet.publications import Submitted
+from proa.server.model import Rules
 from proa.wire.candidate import MAX_NOTES, Candidate, CandidateFile
 from proa.wire.errors import UserError
 from proa.wire.text import decode, printable
@@ -29,6 +33,12 @@ def add_options(parser: argparse.ArgumentParser) -> None:
     group.add_argument(
         "--notes", type=Path, metavar="FILE", help="text to show to the person who signs"
     )
+    group.add_argument(
+        "--rules",
+        type=Path,
+        metavar="FILE",
+        help="rules to propose for its rollout, as JSON like `rules` in `proa rollout --json`",
+    )
 
 
 def check(args: argparse.Namespace) -> None:
@@ -36,8 +46,9 @@ def check(args: argparse.Namespace) -> None:
     if args.to_sign and args.allow_back:
         message = "--allow-back needs a signature, so it does not work with --to-sign"
         raise UserError(message, hint="Run `proa sign --allow-back` later.", code=2)
-    if not args.to_sign and (args.channel or args.notes):
-        raise UserError(f"--{'channel' if args.channel else 'notes'} needs --to-sign", code=2)
+    for name in ("channel", "notes", "rules"):
+        if getattr(args, name) and not args.to_sign:
+            raise UserError(f"--{name} needs --to-sign", code=2)
 
 
 def read_notes(file: Path | None) -> str:
@@ -54,6 +65,25 @@ def read_notes(file: Path | None) -> str:
     return decode(data).replace("\0", "\ufffd")
 
 
+def read_rules(file: Path | None) -> Rules:
+    """Return the content of ``--rules``."""
+    if file is None:
+        return Rules()
+    try:
+        data = file.read_bytes()
+        rules = pydantic.TypeAdapter(Rules).validate_json(data, strict=True)
+    except OSError as error:
+        raise UserError(f"cannot read the rules {file}: {error.strerror}", code=2) from None
+    except pydantic.ValidationError as error:
+        first = error.errors()[0]
+        raise UserError(": ".join(map(str, (file, *first["loc"], first["msg"]))), code=2) from None
+    if unknown := sorted(json.loads(data).keys() - vars(rules).keys()):
+        hint = f"Rules: {', '.join(vars(rules))}."
+        raise UserError(f"{file}: there is no rule {unknown[0]!r}", hint=hint, code=2)
+    rollouts.check_rules(rules)
+    return rules
+
+
 def choose_channel(server: remote.Server, given: str | None, release: Published) -> str:
     """Return ``--channel`` or its default. Report a wrong one before payloads are made."""
     built_for = release.channels
@@ -64,13 +94,13 @@ def choose_channel(server: remote.Server, given: str | None, release: Published)
 
 
 def send(
-    server: remote.Server, candidate: Candidate, files: Mapping[CandidateFile, Path]
+    server: remote.Server, candidate: Candidate, rules: Rules, files: Mapping[CandidateFile, Path]
 ) -> Submitted:
     """Upload the files that the server lacks, until it keeps the candidate."""
     paths = {file.sha256: path for file, path in files.items()}
     with progress.step(f"Submitting {candidate.version}") as step:
         for _ in range(ROUNDS):
-            result = server.target.call(publications.submit_candidate, candidate)
+            result = server.target.call(publications.submit_candidate, candidate, rules)
             if not result.missing:
                 step.text = f"Submitted {candidate.version} for channel {candidate.channel}"
                 step.text += printable(f"; it replaces {result.replaced}") * bool(result.replaced)

@@ -17,7 +17,7 @@ import logging
 import os
 import shutil
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
 
@@ -25,6 +25,7 @@ import pydantic
 
 from proa.server import metadata
 from proa.server.metadata import Current
+from proa.server.model import Rules
 from proa.server.uploads import WRITE_EXIT
 from proa.wire.candidate import DOCUMENTS, Candidate, CandidateFile
 from proa.wire.errors import UserError
@@ -37,12 +38,13 @@ _log = logging.getLogger("proa.server")
 
 @dataclass(frozen=True)
 class Entry:
-    """A candidate, with the name of the token that has submitted it."""
+    """A candidate, with the name of the token that has submitted it, and its rollout's rules."""
 
     candidate: Candidate
     since: datetime
     submitted_by: str
     rejected: bool = False
+    rules: Rules = field(default_factory=Rules)
 
     @property
     def manifest(self) -> str:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, replace
 from sqlalchemy import Connection
 
 from proa.server import metadata, uploads, waiting
-from proa.server.fleet import waves
+from proa.server.fleet import rollouts, waves
 from proa.server.fleet.context import (
     STATE_EXIT,
     UNKNOWN_EXIT,
@@ -18,7 +18,7 @@ from proa.server.fleet.context import (
     Fleet,
     Publisher,
 )
-from proa.server.model import State
+from proa.server.model import Rules, State
 from proa.server.store import channels
 from proa.server.store.database import Unavailable
 from proa.server.waiting import Entry
@@ -53,7 +53,7 @@ class Submission:
     """A waiting release. `documents` has the text of its manifests and changelogs by sha256.
 
     Its channel has the version `current`, and may have a stopped or paused rollout of `halted`.
-    It is `shipped` if the channel has this release, or has had a rollout of it.
+    It is `shipped` if the channel has this release, or a rollout of it.
     """
 
     waiting: Waiting
@@ -62,6 +62,7 @@ class Submission:
     current: str
     halted: str
     shipped: bool
+    rules: Rules
 
 
 def destination(fleet: Fleet) -> Destination:
@@ -95,17 +96,23 @@ def list_waiting(fleet: Fleet) -> list[Waiting]:
     return waiting.listed(fleet.repository)
 
 
-def submit_candidate(fleet: Fleet, candidate: Candidate) -> Submitted:
+def submit_candidate(
+    fleet: Fleet,
+    candidate: Candidate,
+    rules: Rules = Rules(),  # noqa: B008 - it is frozen
+) -> Submitted:
     """Let an unsigned release wait for `proa sign`, or list the files that it still needs.
 
-    It replaces the release that waits for the same channel.
+    It replaces the release that waits for the same channel. `rules` are proposed for its rollout.
     """
+    rollouts.check_rules(rules)
     try:
         candidates.check(candidate)
     except ValueError as error:
         raise _invalid(error) from None
     with waiting.locked(fleet.repository):
-        new, system = Entry(candidate, fleet.now, fleet.actor), metadata.read(fleet.repository)
+        new = Entry(candidate, fleet.now, fleet.actor, rules=rules)
+        system = metadata.read(fleet.repository)
         if problem := waiting.conflict(system, new):
             hint = "Build the release with a new version."
             raise UserError(f"{candidate.version} {problem}", hint=hint, code=TAKEN_EXIT)
@@ -123,7 +130,7 @@ def _keep(fleet: Fleet, new: Entry, entries: Sequence[Entry]) -> Submitted:
         return Submitted("incomplete", missing)
     _check_manifests(fleet, candidate)
     waiting.keep_files(fleet.repository, candidate)
-    if any(entry.candidate == candidate for entry in replaced):
+    if any((entry.candidate, entry.rules) == (candidate, new.rules) for entry in replaced):
         return Submitted("waiting")
     waiting.save(fleet.repository, [*others, new])
     before = ", ".join(entry.candidate.version for entry in replaced)
@@ -199,6 +206,7 @@ def read_waiting(fleet: Fleet, version: str) -> Submission:
         (channel and channel.version) or "",
         rollout.version if rollout and is_halted else "",
         shipped,
+        entry.rules,
     )
 
 

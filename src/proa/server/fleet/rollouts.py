@@ -51,7 +51,7 @@ def start_rollout(
     While another rollout advances on the channel, this one waits for its end, unless `now` is set.
     With `force`, a channel that the release was not built for is accepted.
     """
-    _check_rules(rules)
+    check_rules(rules)
     release = published(fleet, version, "start the rollout", "" if force else channel)
     with fleet.store.write() as db:
         _check_channel(db, channel or "''")
@@ -160,7 +160,8 @@ def _check_channel(db: Connection, channel: str) -> None:
         raise UserError(message, hint=hint, code=UNKNOWN_EXIT)
 
 
-def _check_rules(rules: Rules) -> None:
+def check_rules(rules: Rules) -> None:
+    """Raise :class:`UserError` if a rule is out of range."""
     times = (rules.healthy_seconds, rules.silent_seconds, rules.patience_seconds)
     lists = (rules.sizes, rules.approvals, rules.canaries)
     checks = (
