@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import itertools
+import json
 import os
 import re
 import shutil
@@ -30,6 +31,7 @@ from proa.wire import omaha
 from proa.wire.omaha import Event
 from support import browser, fleet
 from support.hosts import Host
+from support.vulnerabilities import entry, fill, kernel, package
 
 pytestmark = pytest.mark.skipif(not shutil.which("chromium"), reason="needs Chromium")
 
@@ -50,11 +52,25 @@ _IN_TURN = itertools.cycle(LOOKS.items())
 def publish(host: Host) -> None:
     host.ok("keys init")
     for number, version in enumerate(("1.0.0", "1.1.0", "1.2.0")):
-        packages = {"libssl3t64": f"3.5.{number}-1", "openssl": f"3.5.{number}-1", "curl": "8.14.1"}
-        release = host.release(
-            version, packages=packages | ({} if number == 2 else {"nano": "8.4-1"})
-        )
+        packages = [package(name, f"3.5.{number}-1", "openssl") for name in ("libssl3", "openssl")]
+        packages += [package("curl", "8.14.1"), package("runc", "1.1", using={"golang-1.24": "1"})]
+        packages += [*kernel(f"6.12.{number}"), *([] if number == 2 else [package("nano", "8.4")])]
+        logs = {"openssl": {"3.5.2-1": ("GHSA-5qpq-xqfv-j9pg",)}} if number == 2 else None
+        release = fill(host.release(version), packages, logs)
         host.ok(f"publish {release} --no-payloads{' --allow-back' if number else ''}")
+
+
+def write_tracker(path: Path) -> Path:
+    overread = entry("3.5.2-1", "high", "Out-of-bounds read in the key share of TLS 1.3.")
+    known = {
+        "openssl": {"CVE-2026-35190": overread, "CVE-2026-84785": entry("3.5.3-1~deb13u1")},
+        "curl": {"CVE-2026-1001": entry("", "low", HTML, nodsa="Minor", nodsa_reason="postponed")},
+        "golang-1.24": {"CVE-2026-2001": entry("2", "medium"), "CVE-2026-2002": entry()},
+        "linux": {f"CVE-2026-{n}": entry(f"6.12.{n % 4}-1") for n in range(140_000, 143_000)},
+        "runc": {"TEMP-0000000-ABCDEF": entry(urgency="unimportant")},
+    }
+    path.write_text(json.dumps(known))
+    return path
 
 
 @pytest.fixture(scope="module")
@@ -62,6 +78,7 @@ def world(tmp_path_factory):
     host = Host(tmp_path_factory.mktemp("dashboard"))
     publish(host)
     serve = ["serve", "--listen", "127.0.0.1:0", "--check-interval", "4s"]
+    serve += ["--tracker", str(write_tracker(host.home / "tracker.json"))]
     with contextlib.ExitStack() as stack:
         server = subprocess.Popen(
             [sys.executable, "-m", "proa.cli", *serve],
@@ -228,6 +245,21 @@ def test_the_release_is_taken_back_by_keyboard(world):
 @pytest.mark.parametrize("name", ["machines", "releases", "clusters", "activity"])
 def test_the_other_pages_are_accessible(world, name):
     look(world, name, f"/{name}")
+
+
+def test_a_vulnerability_leads_to_its_machines_and_to_the_release_that_fixes_it(world):
+    page = world.page
+    page.goto("/releases")
+    expect(page.get_by_role("row", name="CVE-2026-35190")).to_contain_text("changelog only")
+    page.get_by_role("navigation").get_by_role("link", name="Vulnerabilities").click()
+    expect(page.get_by_role("row", name="openssl")).to_contain_text(f"{SIZE} machines")
+    look(world, "vulnerabilities", page.url)
+    page.get_by_role("link", name="openssl").click()
+    expect(page.get_by_role("row", name="CVE-2026-35190")).to_contain_text("in release 1.2.0")
+    look(world, "vulnerabilities-package", page.url)
+    page.get_by_role("searchbox").fill("cve-2026-1001")
+    page.keyboard.press("Enter")
+    expect(page.get_by_role("row", name="postponed by Debian")).to_contain_text(HTML)
 
 
 def test_html_from_machines_stays_text(world):

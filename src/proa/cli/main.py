@@ -45,6 +45,7 @@ COMMANDS = {
     "sign": "review a release from the build machine, sign it, and start its rollout",
     "repo": "list, sign and withdraw published releases",
     "changes": "compare two releases: packages, security fixes, size, reboot",
+    "audit": "show the open vulnerabilities of the fleet, and their fixes",
     "serve": "run the update server",
     "login": "let the commands on this computer use an update server",
     "logout": "use the database on this computer again",

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from datetime import datetime
 from pathlib import Path
 
-from proa.cli import login_options, options, progress, target
+from proa.cli import login_options, options, progress, target, tracker
 from proa.factory.signing import repository
 from proa.factory.signing.accept import Publisher
 from proa.factory.signing.keys import KeysError
@@ -32,10 +32,14 @@ Stop it with Ctrl-C or SIGTERM; open requests are completed first.
 The dashboard is at URL/. Until it has an administrator, each start prints a link to create one.
 `proa user` adds more people.
 
+With --tracker, the server reads Debian's security tracker every hour, for `proa audit` and
+`proa changes`.
+
 examples:
   proa serve
   proa serve --listen 0.0.0.0:8080 --public-url https://updates.example.org
   proa serve --repo /srv/proa --db /var/lib/proa/server.db --online-keys /etc/proa/online
+  proa serve --tracker debian
   proa serve --db postgresql://proa@db.example.org/proa
   proa serve --public-url https://updates.example.org --oidc-issuer https://login.example.org \\
     --oidc-client-id proa --oidc-secret-file /etc/proa/oidc-secret --oidc-role sre=operate
@@ -89,6 +93,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="lengthen that interval to stay below this load (default: %(default)s)",
     )
+    tracker.add_option(parser)
     login_options.add(parser)
 
 
@@ -126,6 +131,7 @@ def run(args: argparse.Namespace) -> int:
         dashboard_url=args.dashboard_url,
         oidc=login_options.oidc(args),
         welcome=_welcome,
+        tracker=tracker.loader(args),
     )
     server.serve(settings, lambda url: print(f"listening on {url}", flush=True))
     return 0

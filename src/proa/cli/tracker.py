@@ -24,24 +24,24 @@ def add_option(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def source(args: argparse.Namespace) -> str:
-    """Return the configured tracker, or ""."""
-    return os.environ.get("PROA_TRACKER", "") if args.tracker is None else str(args.tracker)
+def loader(args: argparse.Namespace) -> Loader | None:
+    """Return the loader of the configured tracker, if there is one."""
+    source = os.environ.get("PROA_TRACKER", "") if args.tracker is None else args.tracker
+    return Loader(source, paths.cache_dir()) if source else None
 
 
 def load(args: argparse.Namespace) -> Feed:
-    """Return the tracker's data. If it cannot be read, that is the cached copy, or an error."""
-    if not source(args):
+    """Return the tracker's data. If its URL fails, that is the cached copy, or else an error."""
+    if (chosen := loader(args)) is None:
         return Feed()
-    loader = Loader(source(args), paths.cache_dir())
     try:
         with _announced("Reading the security tracker"):
-            return Feed(loader.load())
+            return Feed(chosen.load())
     except UserError as error:
         # A file that is gone or damaged is a mistake, and not an outage.
-        if loader.last is None or not tracker.is_url(loader.source):
+        if chosen.last is None or not tracker.is_url(chosen.source):
             raise
-        return Feed(loader.last, error.message)
+        return Feed(chosen.last, error.message)
 
 
 def reject_for_server(args: argparse.Namespace) -> None:

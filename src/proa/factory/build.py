@@ -15,12 +15,13 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory import atomic, cache, digest, locks, privileges, recipe, system
-from proa.factory.debian import archive, dpkg, lock, sdk, tree
+from proa.factory.debian import archive, changelogs, dpkg, lock, sdk, store, tree
 from proa.factory.debian.lock import Lock
 from proa.factory.debian.locking import Locker
 from proa.factory.image import extensions, images, initrd, inventory, kernel, rootfs
 from proa.factory.progress import Report, with_time_left
 from proa.factory.signing import secureboot
+from proa.wire import changelogs as changelogs_file
 from proa.wire import manifest
 from proa.wire.errors import UserError
 from proa.wire.version import Version
@@ -39,6 +40,7 @@ def stages(caches: Path) -> dict[str, float]:
         "compressing /usr": 4 if any(caches.glob("compression/*/sizes")) else 20,
         "making the initrd": 1,
         "making the disk image": 1,
+        "reading the changelogs": 0 if any(caches.glob("changelogs/*")) else 4,
         "writing the manifest": 4,
     }
 
@@ -86,7 +88,8 @@ def build(options: BuildOptions, report: Report) -> Path:
     everything = packages = tree.ensure(locked.packages, locked.added, tools, caches, kept, report)
     if options.extensions:
         everything = tree.ensure(*_with_extensions(locked), tools, caches, kept, report)
-    out = build_from(packages, locked, tools, options, report, everything)
+    debs = [store.path(kept, package) for package in (*locked.packages, *locked.extensions)]
+    out = build_from(packages, locked, tools, options, report, everything, debs)
     locker.keep(locked, out / lock.FILE, options.recipe, *filter(None, [options.lock]))
     return out
 
@@ -122,11 +125,13 @@ def build_from(
     options: BuildOptions,
     report: Report,
     everything: Path | None = None,
+    debs: Sequence[Path] = (),
 ) -> Path:
     """Build a release from a tar of installed packages, and return its directory.
 
     ``packages`` is the result of :func:`proa.factory.debian.tree.ensure`, and ``locked`` the lock
-    with these packages. ``everything`` also has those of the extensions.
+    with these packages. ``everything`` also has those of the extensions. ``debs`` are their
+    files, for the changelogs.
     """
     _check(options)
     plan = recipe.load(options.recipe)
@@ -180,11 +185,15 @@ def build_from(
         images.make_disk(work, out, tools, usr, command_line, own / "boot", epoch, secure_boot)
         images.write_boot(out / "disk.raw", out / manifest.BOOT, tools)
 
+        report("reading the changelogs")
+        named = changelogs.read(debs, options.cache)
+
         report("writing the manifest")
         serial = images.stable_uuid(f"sbom {usr.root_hash}")
         sbom = inventory.sbom(installed, plan.name, options.version, epoch, serial)
         inventory.write(out, root, owners, sbom)
         (out / lock.FILE).write_bytes(lock.dump(locked))
+        (out / manifest.CHANGELOGS).write_bytes(changelogs_file.dump(named))
         files = {
             path.name: manifest.File(path.stat().st_size, digest.of_file(path))
             for path in sorted(out.iterdir())

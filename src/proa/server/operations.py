@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from proa.server.cluster import admin as clusters
 from proa.server.cluster import state
 from proa.server.fleet import (
+    audit,
     autopilot,
     channels,
     inventory,
@@ -57,6 +58,7 @@ ROUTES: dict[Callable[..., Any], Route] = {
     rollouts.take_back: Route("POST", "/rollouts/{channel}/back", _OPERATE),
     releases.list_releases: Route("GET", "/releases", _VIEW),
     releases.compare_releases: Route("GET", "/releases/changes", _VIEW),
+    audit.audit_fleet: Route("GET", "/vulnerabilities", _VIEW),
     publications.destination: Route("GET", "/publications/destination", Scope.PUBLISH),
     publications.submit_draft: Route("POST", "/publications", Scope.PUBLISH),
     autopilot.list_autopilots: Route("GET", "/autopilots", _VIEW),

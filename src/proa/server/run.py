@@ -26,6 +26,8 @@ from proa.server.fleet.users import LoginLink
 from proa.server.oidc.config import Config
 from proa.server.store import settings as stored
 from proa.server.store.database import Location, Store
+from proa.server.vulnerabilities import refresh as refreshing
+from proa.server.vulnerabilities.tracker import Loader
 from proa.server.web import app
 from proa.server.web.connection import Connection, State
 from proa.server.web.site import Site
@@ -56,6 +58,7 @@ class Settings:
     welcome: Callable[[LoginLink], None] | None = None
     """Gets the link that creates the first administrator, if there is none."""
     webhook: str = field(default="", repr=False)
+    tracker: Loader | None = None
     clock: Callable[[], datetime] = lambda: datetime.now(UTC)
 
 
@@ -119,7 +122,15 @@ def create(
             if link and settings.welcome:
                 settings.welcome(link)
 
-        yield _Server(config, _tasks(site, settings), announce), listener
+        with _following(site, settings.tracker):
+            yield _Server(config, _tasks(site, settings), announce), listener
+
+
+def _following(site: Site, tracker: Loader | None) -> contextlib.AbstractContextManager[None]:
+    """Keep the site's security tracker current."""
+    if tracker is None:
+        return contextlib.nullcontext()
+    return refreshing.running(tracker, lambda feed: setattr(site, "feed", feed))
 
 
 def _prepare_logins(site: Site, settings: Settings, listener: socket.socket) -> None:

@@ -131,7 +131,9 @@ def _member(deb: Path, name: bytes) -> bytes:
             while header := file.read(60):
                 size = abs(int(header[48:58]))
                 if header.startswith(name):
-                    return file.read(size)
+                    if len(data := file.read(size)) < size:
+                        raise ValueError("it is incomplete")
+                    return data
                 file.seek(size + size % 2, os.SEEK_CUR)
     raise ValueError("it is not a Debian package")
 

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
+from proa.server.fleet import words
 from proa.server.model import stamp
 from proa.server.vulnerabilities import findings
 from proa.server.vulnerabilities.entries import Entry, Urgency
@@ -136,8 +137,8 @@ def _sorted(fixes: Iterable[Fix]) -> tuple[Fix, ...]:
 def _note(
     fixes: Iterable[Fix],
     has_tracker: bool,
-    unread: Collection[str],
-    changed: Collection[str],
+    unread: Sequence[str],
+    changed: Sequence[str],
     is_partial: bool,
 ) -> str:
     parts = []
@@ -146,15 +147,10 @@ def _note(
     if not has_tracker:
         parts.append("without a security tracker, this depends on changelogs, which are incomplete")
         if unread:
-            parts.append(f"there is no changelog for {_some(unread)}")
+            parts.append(f"there is no changelog for {words.some(unread)}")
     elif number := len({fix.id for fix in fixes if fix.evidence == CHANGELOG}):
         parts.append(f"only changelogs name {number:,} of these fixes, not the security tracker")
     if is_partial:
         parts.append("one of the releases does not list the libraries compiled into its programs")
     sentence = "; ".join(parts)
     return sentence and f"{sentence[0].upper()}{sentence[1:]}."
-
-
-def _some(names: Collection[str]) -> str:
-    more = f" and {len(names) - 3} more" if len(names) > 3 else ""
-    return ", ".join(sorted(names)[:3]) + more

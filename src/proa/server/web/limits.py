@@ -33,6 +33,7 @@ _LIMITS: dict[str, dict[str, Schema]] = {
     "SetLimit": {"limit": {"minimum": 0}},
     "list_machines": {"limit": _between(1, MAX_PAGE)},
     "list_activity": {"limit": _between(1, MAX_PAGE)},
+    "audit_fleet": {"limit": {"minimum": 0}},
     "version_history": {"hours": _between(1, 30 * 24)},
     **{f"{verb}Machines": _MACHINES for verb in ("Pin", "Unpin", "Remove", "Approve", "Revoke")},
     "LabelMachine": {

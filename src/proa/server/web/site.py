@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING
 from proa.server.catalogue import Catalogue, Reader
 from proa.server.fleet.context import Fleet, Publisher
 from proa.server.store.database import Store
+from proa.server.vulnerabilities.tracker import Feed
 from proa.wire.errors import UserError
 
 if TYPE_CHECKING:
@@ -36,11 +37,13 @@ class Site:
     publisher: Publisher | None = None
     provider: Provider | None = None
     """Where people can log in with OpenID Connect."""
+    feed: Feed = field(default_factory=Feed)
+    """The security tracker. A thread replaces it."""
     _logged: dict[str, datetime] = field(default_factory=dict)
 
     def fleet(self, actor: str) -> Fleet:
         """Return the context for an operation."""
-        return Fleet(self.store, self.reader, actor, self.clock(), self.publisher)
+        return Fleet(self.store, self.reader, actor, self.clock(), self.publisher, self.feed)
 
     def catalogue(self) -> Catalogue:
         """Return the published releases, or none if the repository cannot be read."""

@@ -10,6 +10,7 @@ from starlette.datastructures import QueryParams
 
 from proa.server.cluster import state
 from proa.server.fleet import (
+    audit,
     autopilot,
     channels,
     inventory,
@@ -22,6 +23,7 @@ from proa.server.fleet import (
 from proa.server.fleet.context import STATE_EXIT, UNKNOWN_EXIT, USAGE_EXIT, Fleet
 from proa.server.fleet.overview import Overview
 from proa.server.model import Stage, State, Status, Trust
+from proa.server.vulnerabilities import fixes
 from proa.wire.errors import UserError
 
 Context = dict[str, Any]
@@ -29,6 +31,7 @@ Page = Callable[[Fleet, QueryParams], Context]
 
 _PAGE_SIZE = 50
 _MAX_SERIES = 6
+_MAX_VULNERABILITIES = 100
 _PERIODS = {1: "1 hour", 24: "24 hours", 168: "7 days", 720: "30 days"}
 _SELECTIONS: dict[str, tuple[str, dict[str, Any]]] = {
     "": ("All machines", {}),
@@ -140,6 +143,7 @@ def _releases(fleet: Fleet, query: QueryParams) -> Context:
     commonest = next((one for one in running.versions if one in known), None)
     old = query.get("from") or commonest or next(iter(usable[1:]), None)
     new = query.get("version") or next(iter(usable), None)
+    changes = releases.compare_releases(fleet, old, new) if old and new and old != new else None
     return {
         "listing": listing,
         "running": running.versions,
@@ -148,10 +152,19 @@ def _releases(fleet: Fleet, query: QueryParams) -> Context:
         "commonest": commonest,
         "old": old,
         "new": new,
-        "changes": releases.compare_releases(fleet, old, new)
-        if old and new and old != new
-        else None,
+        "changes": changes,
+        "fixed": fixes.grouped(changes.fixes.found if changes else ()),
+        "undone": fixes.grouped(changes.fixes.undone if changes else ()),
     }
+
+
+def _vulnerabilities(fleet: Fleet, query: QueryParams) -> Context:
+    name, release = query.get("name", "").strip(), query.get("release", "")
+    unimportant = query.get("show") == "all"
+    found = audit.audit_fleet(
+        fleet, name, release, unimportant, _MAX_VULNERABILITIES if name else 0
+    )
+    return {"audit": found, "name": name, "release": release, "unimportant": unimportant}
 
 
 def _clusters(fleet: Fleet, query: QueryParams) -> Context:
@@ -179,6 +192,7 @@ PAGES: dict[str, Page] = {
     "machines": _machines,
     "machine": _machine,
     "releases": _releases,
+    "vulnerabilities": _vulnerabilities,
     "clusters": _clusters,
     "activity": _activity,
 }

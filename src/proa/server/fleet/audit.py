@@ -1,0 +1,107 @@
+"""The operation that shows the open vulnerabilities. It reads the counts of cells, not machines."""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import re
+import threading
+from collections import Counter
+from collections.abc import Collection, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from proa.server import contents, metadata
+from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet
+from proa.server.metadata import Current
+from proa.server.store import machines
+from proa.server.vulnerabilities import audit, exposure
+from proa.server.vulnerabilities.audit import Audit, Selection
+from proa.server.vulnerabilities.exposure import Exposure
+from proa.server.vulnerabilities.tracker import Tracker
+from proa.wire import changelogs
+from proa.wire.errors import UserError
+from proa.wire.version import parse
+
+_ID = re.compile(r"(CVE|TEMP|GHSA)(-[0-9a-z-]{4,40})", re.IGNORECASE | re.ASCII)
+# Requests that arrive together wait for one result.
+_ASSESSING = threading.Lock()
+
+
+def audit_fleet(
+    fleet: Fleet,
+    name: str = "",
+    release: str = "",
+    unimportant: bool = False,
+    limit: int | None = None,
+) -> Audit:
+    """Show which vulnerabilities are open on how many machines, and whether a fix exists.
+
+    `name` selects a vulnerability or a package, and `release` one version, even if no machine runs
+    it. `unimportant` adds the vulnerabilities that Debian rates so. `limit` is the number of
+    vulnerabilities to list for each source package.
+    """
+    if limit is not None and limit < 0:
+        raise UserError("the limit is negative", code=USAGE_EXIT)
+    parts, counts = metadata.parts(fleet.repository), Counter[str]()
+    with fleet.store.read() as db:
+        for cell, number in machines.cells(db).items():
+            counts[cell.version] += number
+    if release:
+        contents.published(parts, release)
+        counts = Counter({release: counts[release]})
+    with _ASSESSING:
+        found = _assess(_choose(parts, counts), fleet.feed.tracker)
+    select = Selection(*_parse_name(name, found), release, unimportant, limit)
+    return audit.summarize(found, counts, fleet.feed, fleet.now, select)
+
+
+@dataclass(frozen=True)
+class _Releases:
+    """The versions to read. The paths of their ``manifests`` contain hashes, and identify them."""
+
+    audited: frozenset[str]
+    published: frozenset[str]
+    manifests: frozenset[Path]
+    parts: Mapping[str, Current] = field(compare=False)
+
+
+def _choose(parts: Mapping[str, Current], running: Collection[str]) -> _Releases:
+    """Return the running versions that the repository knows, and those that could replace them."""
+    published = contents.versions(parts)
+    known = {*published, *(parts[""].withdrawn if "" in parts else ())}
+    audited = frozenset(known.intersection(running))
+    oldest = min(map(parse, audited), default=None)
+    newer = frozenset(one for one in published if oldest and oldest < parse(one))
+    files = (
+        contents.manifest_file(part, one) for part in parts.values() for one in audited | newer
+    )
+    return _Releases(audited, newer, frozenset(f for f in files if f and f.exists()), parts)
+
+
+@functools.lru_cache(maxsize=2)
+def _assess(releases: _Releases, tracker: Tracker | None) -> Exposure:
+    inventories, logs = {}, changelogs.Changelogs()
+    for version in sorted(releases.audited | releases.published, key=parse):
+        # The audit reports the machines of a release whose manifest is lost.
+        with contextlib.suppress(UserError):
+            release = contents.published(releases.parts, version)
+            inventories[version] = exposure.inventory(release)
+            logs = changelogs.merge([logs, release.changelogs()])
+    audited = [one for version, one in inventories.items() if version in releases.audited]
+    published = [one for version, one in inventories.items() if version in releases.published]
+    return exposure.assess(audited, published, tracker, logs)
+
+
+def _parse_name(name: str, found: Exposure) -> tuple[str, str]:
+    """Return the ID or the source package that a name selects. The other is ""."""
+    if match := _ID.fullmatch(name):
+        kind = match[1].upper()
+        return kind + (match[2].lower() if kind == "GHSA" else match[2].upper()), ""
+    if not name:
+        return "", ""
+    for release in reversed(found.releases):
+        if name in release.sources:
+            return "", release.sources[name]
+    hint = "Use the name of a package, such as openssl, or an ID, such as CVE-2026-12345."
+    raise UserError(f"no audited release has the package {name!r}", hint=hint, code=UNKNOWN_EXIT)

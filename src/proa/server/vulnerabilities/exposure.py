@@ -1,0 +1,156 @@
+"""Find the open vulnerabilities of some releases, and the newer releases that fix them.
+
+The result does not depend on the number of machines, so it can be cached.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from proa.server.contents import Contents
+from proa.server.vulnerabilities import findings
+from proa.server.vulnerabilities.entries import Entry
+from proa.server.vulnerabilities.findings import CHANGELOG, TRACKER, UNTRACKED, Code
+from proa.server.vulnerabilities.tracker import Tracker
+from proa.wire import debian
+from proa.wire.changelogs import Changelogs
+from proa.wire.version import Version
+
+_Lookup = Callable[[str, str], Mapping[str, Entry]]
+
+
+class Place(NamedTuple):
+    """A source package, installed or compiled into programs, in the system or in an extension."""
+
+    source: str
+    compiled_in: bool
+    extension: str
+
+
+@dataclass(frozen=True)
+class Inventory:
+    """The code in a release. ``sources`` has the tracked source of each name of a package."""
+
+    version: Version
+    code: Mapping[Place, Sequence[Code]]
+    sources: Mapping[str, str]
+    extensions: frozenset[str]
+    lists_libraries: bool
+
+
+class Finding(NamedTuple):
+    """A vulnerability that is open in ``versions``. ``release`` is the first to fix it, or ""."""
+
+    id: str
+    place: Place
+    entry: Entry
+    versions: tuple[str, ...]
+    programs: tuple[str, ...]
+    release: str
+    evidence: str
+
+
+@dataclass(frozen=True)
+class Exposure:
+    """The findings of the audited releases.
+
+    ``assumed_fixed`` are open in the tracker, but the changelog of a newer upload names them.
+    """
+
+    releases: tuple[Inventory, ...]
+    findings: tuple[Finding, ...]
+    assumed_fixed: frozenset[str]
+
+
+def inventory(release: Contents) -> Inventory:
+    """Return the code in a release and its extensions."""
+    code: dict[Place, list[Code]] = {}
+    for extension, part in {"": release.system, **release.extensions}.items():
+        for one in findings.code_of(part.packages):
+            code.setdefault(Place(one.origin, one.origin != one.owner, extension), []).append(one)
+    sources = {place.source: place.source for place in code}
+    for package in release.packages:
+        for name in (package.name, package.source):
+            sources.setdefault(name, debian.tracked(package)[0])
+    has_libraries = findings.lists_libraries(release.packages)
+    extensions = frozenset(release.extensions)
+    return Inventory(release.system.version, code, sources, extensions, has_libraries)
+
+
+def assess(
+    audited: Sequence[Inventory],
+    published: Sequence[Inventory],
+    tracker: Tracker | None,
+    changelogs: Changelogs,
+) -> Exposure:
+    """Return what is open in the ``audited`` releases. Both lists start with the oldest."""
+    lookup = functools.cache(lambda name, at: findings.open_in(name, at, tracker, changelogs))
+    places = sorted({place for release in audited for place in release.code})
+    found = tuple(one for place in places for one in _at(place, audited, published, lookup))
+    used = {code[:2] for release in audited for own in release.code.values() for code in own}
+    assumed = frozenset(
+        name
+        for source, version in used
+        for name, entry in (tracker.record(source).entries.items() if tracker else ())
+        if not entry.fixed and name not in lookup(source, version)
+    )
+    return Exposure(tuple(audited), found, assumed)
+
+
+def _at(
+    place: Place, audited: Sequence[Inventory], published: Sequence[Inventory], lookup: _Lookup
+) -> Iterator[Finding]:
+    entries: dict[str, Entry] = {}
+    affected: dict[str, dict[int, None]] = {}
+    programs: dict[str, set[str]] = {}
+    for index, release in enumerate(audited):
+        for code in release.code.get(place, ()):
+            for name, entry in lookup(code.origin, code.version).items():
+                entries[name] = entry
+                affected.setdefault(name, {})[index] = None
+                if place.compiled_in:
+                    programs.setdefault(name, set()).add(code.owner)
+    candidates = [one for one in published if entries and _can_replace(one, place)]
+    remaining = {one.version: _remaining(one, place, lookup) for one in candidates}
+
+    @functools.cache  # thousands of findings in the kernel share a few sets of versions
+    def describe(indices: tuple[int, ...]) -> tuple[tuple[str, ...], list[Inventory]]:
+        newer = [one for one in candidates if audited[indices[-1]].version < one.version]
+        return tuple(str(audited[index].version) for index in indices), newer
+
+    for name, entry in entries.items():
+        versions, newer = describe(tuple(affected[name]))
+        fixing = next(
+            (one for one in newer if all(name not in own for own in remaining[one.version])), None
+        )
+        by_changelog = entry is UNTRACKED or (fixing and place in fixing.code and not entry.fixed)
+        yield Finding(
+            name,
+            place,
+            entry,
+            versions,
+            tuple(sorted(programs.get(name, ()))),
+            str(fixing.version) if fixing else "",
+            CHANGELOG if by_changelog else TRACKER,
+        )
+
+
+def _can_replace(release: Inventory, place: Place) -> bool:
+    """Return False if the absence of a source package from a release proves nothing."""
+    has_extension = not place.extension or place.extension in release.extensions
+    return has_extension and (release.lists_libraries or not place.compiled_in)
+
+
+def _remaining(release: Inventory, place: Place, lookup: _Lookup) -> list[Mapping[str, Entry]]:
+    """Return what is open in the code that takes a place in another release."""
+    similar = [
+        other
+        for other in release.code
+        if other.compiled_in == place.compiled_in and other.extension in ("", place.extension)
+    ]
+    # A source package can get a new name, as golang-1.24 does with each version of Go.
+    same = [other for other in similar if other.source == place.source] or similar
+    return [lookup(code.origin, code.version) for other in same for code in release.code[other]]
