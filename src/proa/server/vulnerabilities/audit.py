@@ -319,7 +319,7 @@ def _remarks(
     exposure: Exposure, shown: Sequence[Finding], feed: Feed, select: Selection
 ) -> Iterator[str]:
     if feed.tracker and (ids := {one.id for one in shown if one.evidence == CHANGELOG}):
-        yield f"Only changelogs name {len(ids):,} of the fixes, not the security tracker."
+        yield f"Changelogs are the only evidence for {len(ids):,} of these fixes."
     if assumed := sorted(one for one in exposure.assumed_fixed if select.id in ("", one)):
         yield f"Open in the tracker, but fixed according to changelogs: {words.some(assumed)}."
     if any(one.place.extension for one in shown) and not select.release:

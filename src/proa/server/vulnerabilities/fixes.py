@@ -149,7 +149,7 @@ def _note(
         if unread:
             parts.append(f"there is no changelog for {words.some(unread)}")
     elif number := len({fix.id for fix in fixes if fix.evidence == CHANGELOG}):
-        parts.append(f"only changelogs name {number:,} of these fixes, not the security tracker")
+        parts.append(f"changelogs are the only evidence for {number:,} of these fixes")
     if is_partial:
         parts.append("one of the releases does not list the libraries compiled into its programs")
     sentence = "; ".join(parts)

@@ -75,7 +75,7 @@ def test_changelogs_add_what_the_tracker_lacks_but_do_not_overrule_it():
     logs = {"xz": {"2": (A, B, C, GHSA)}}
     found = between([package("xz", "1")], [package("xz", "2")], known, logs)
     assert named(found.found) == [(A, "xz", "changelog"), (GHSA, "xz", "changelog")]
-    assert found.note == "Only changelogs name 2 of these fixes, not the security tracker."
+    assert found.note == "Changelogs are the only evidence for 2 of these fixes."
 
 
 def test_a_backport_has_the_fixes_of_all_entries_since_the_upload_that_the_old_one_was_based_on():
