@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 from proa.cli import options, target, tracker
 from proa.server.fleet import audit, words
-from proa.server.vulnerabilities.audit import Audit, AuditedSource
+from proa.server.vulnerabilities.audit import Audit, AuditedSource, AuditedVersion
 from proa.wire.text import printable
 
 EPILOG = """\
@@ -79,10 +79,7 @@ def _sections(found: Audit, args: argparse.Namespace, *, on_server: bool) -> Ite
     yield options.facts([("Tracker:", age), *(("Note:", note) for note in found.notes)])
     if not found.sources and not found.unimportant:
         return
-    rows = [
-        (printable(one.version), f"{one.machines:,}", f"{one.open:,}", f"{one.released:,}")
-        for one in found.versions
-    ]
+    rows = map(_version, found.versions)
     yield options.table(("VERSION", "MACHINES", "OPEN", "FIXED IN A RELEASE"), rows)
     sources = found.sources if args.all else found.sources[:_SOURCES]
     yield from (_source(one, has_descriptions=bool(args.name or args.all)) for one in sources)
@@ -93,6 +90,11 @@ def _sections(found: Audit, args: argparse.Namespace, *, on_server: bool) -> Ite
         left_out = f"Not shown: {', '.join(hidden)}. " if hidden else ""
         details = "" if args.name else " `proa audit PACKAGE` has the details of one package."
         yield options.wrapped(f"{left_out}--all lists everything.{details}")
+
+
+def _version(one: AuditedVersion) -> tuple[str, ...]:
+    least = "" if one.complete else "at least "
+    return printable(one.version), f"{one.machines:,}", f"{least}{one.open:,}", f"{one.released:,}"
 
 
 def _source(source: AuditedSource, *, has_descriptions: bool) -> str:

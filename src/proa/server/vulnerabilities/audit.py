@@ -90,12 +90,16 @@ class AuditedSource:
 
 @dataclass(frozen=True)
 class AuditedVersion:
-    """A release with `open` vulnerabilities, of which a published release fixes `released`."""
+    """A release with `open` vulnerabilities, of which a published release fixes `released`.
+
+    If `complete` is false, there is no tracker, or the release does not list its libraries.
+    """
 
     version: str
     machines: int
     open: int
     released: int
+    complete: bool
 
 
 @dataclass(frozen=True)
@@ -160,7 +164,7 @@ def summarize(
         remedies.total(),
         {remedy: remedies[remedy] for remedy in Remedy},
         unimportant,
-        tuple(_by_version(exposure, shown, machines)),
+        tuple(_by_version(exposure, shown, machines, bool(feed.tracker))),
         tuple(_by_source(shown, count, select.limit)),
     )
 
@@ -184,12 +188,13 @@ def _versions(found: Iterable[Finding]) -> frozenset[str]:
 
 
 def _by_version(
-    exposure: Exposure, found: Sequence[Finding], machines: Mapping[str, int]
+    exposure: Exposure, found: Sequence[Finding], machines: Mapping[str, int], has_tracker: bool
 ) -> Iterator[AuditedVersion]:
-    for version in (str(release.version) for release in reversed(exposure.releases)):
+    for release in reversed(exposure.releases):
+        version, is_complete = str(release.version), has_tracker and release.lists_libraries
         own = [one for one in found if version in one.versions]
         total, released = len({one.id for one in own}), len({one.id for one in own if one.release})
-        yield AuditedVersion(version, machines.get(version, 0), total, released)
+        yield AuditedVersion(version, machines.get(version, 0), total, released, is_complete)
 
 
 def _by_source(found: Iterable[Finding], count: _Count, limit: int | None) -> list[AuditedSource]:

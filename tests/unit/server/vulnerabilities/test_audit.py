@@ -76,6 +76,7 @@ def test_each_vulnerability_has_its_machines_and_its_fix(host):
     }
     names = ["openssl", "golang-1.24 in runc", "linux", "lxc (extension lxc)"]
     assert [one["name"] for one in audit["sources"]] == names
+    assert [one["complete"] for one in audit["versions"]] == [True, True, False]
     assert (audit["open"], audit["affected"], audit["machines"]) == (69, 7, 8)
 
 
