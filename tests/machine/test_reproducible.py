@@ -12,9 +12,10 @@ import pytest
 from cyclonedx.schema import SchemaVersion
 
 from proa import paths
-from proa.factory import build, cache, locks, recipe
-from proa.factory.debian import dpkg, tree
+from proa.factory import build, cache, digest, locks, recipe
+from proa.factory.debian import dpkg, lock, tree
 from proa.factory.debian.locking import Locker
+from proa.lab.services.mirror import Mirror
 from proa.wire import manifest
 from proa.wire.version import parse
 
@@ -80,6 +81,40 @@ def test_a_build_from_the_cache_is_identical_to_one_from_nothing(work: Path) -> 
     assert different == []
     assert first == second
     assert {"strace", "python3-six"} <= {package.name for package in first.packages}
+
+
+@pytest.mark.slow
+def test_a_release_is_rebuilt_from_its_lock_without_a_mirror_and_a_cache(work, monkeypatch):
+    (work / "root.json").write_text("{}")
+    (work / "recipe.toml").write_text('[os]\nextends = "proa"\n[packages]\ninclude = ["strace"]\n')
+    options = build.BuildOptions(
+        *(parse("7.0.0"), work / "root.json", work / "first", paths.cache_dir()),
+        recipe=work / "recipe.toml",
+        compression="lz4",
+        extensions=("qemu-guest-agent",),
+        store=work / "store",
+    )
+    with Mirror(work / "mirror", paths.cache_dir()) as mirror:
+        for name, value in mirror.environment().items():
+            monkeypatch.setenv(name, value)
+        version = mirror.upload("strace")
+        first = build.build(dataclasses.replace(options, refresh=True), print)
+        mirror.upload("strace")
+    # Nothing listens at this address any more.
+    monkeypatch.setenv("PROA_MIRROR", os.environ["PROA_SECURITY_MIRROR"])
+    again = dataclasses.replace(
+        options, out=work / "second", cache=work / "empty", lock=first / lock.FILE
+    )
+    assert hashes(build.build(again, print)) == hashes(first)
+    locked = {(one.name, one.version) for one in lock.read(first / lock.FILE).packages}
+    installed = manifest.load((first / manifest.MANIFEST).read_bytes()).packages
+    assert locked == {(one.name, one.version) for one in installed}
+    assert ("strace", version) in locked
+
+
+def hashes(release: Path) -> dict[Path, str]:
+    files = (file for file in release.rglob("*") if file.is_file())
+    return {file.relative_to(release): digest.of_file(file) for file in files}
 
 
 def test_the_sbom_of_a_release_is_valid(release):

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
-from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 from proa import paths
@@ -12,7 +11,7 @@ from proa.cli import options, progress
 from proa.cli.build import chosen_extensions
 from proa.factory import atomic, locks, recipe
 from proa.factory.debian import lock, resolve, snapshot, store
-from proa.factory.debian.lock import Lock, Locked
+from proa.factory.debian.lock import Lock
 from proa.factory.debian.locking import Locker, Result
 from proa.wire.debian import order
 from proa.wire.errors import UserError
@@ -130,7 +129,6 @@ def run(args: argparse.Namespace) -> int:
             result = locker.make_newest(request) if args.refresh else locker.make(request)
         except snapshot.MirrorError as error:
             raise UserError(error.message, hint=error.hint, code=MIRROR_EXIT) from None
-        _check_sources(request.only or (), [*request.before, *result.lock.everything])
         args.out.absolute().parent.mkdir(parents=True, exist_ok=True)
         atomic.write(args.out.resolve(), lock.dump(result.lock))
         locker.keep(result.lock, args.out, args.recipe or recipe.DEFAULT)
@@ -145,12 +143,6 @@ def run(args: argparse.Namespace) -> int:
     else:
         _show(args, request.old, result.lock)
     return 0
-
-
-def _check_sources(names: Iterable[str], packages: Sequence[Locked]) -> None:
-    for name in sorted({*names} - {package.source for package in packages}):
-        hint = resolve.source_hint([package for package in packages if package.name == name])
-        raise UserError(f"--only: the lock has no source package {name!r}", hint=hint, code=2)
 
 
 def _summary(

@@ -93,7 +93,10 @@ def choose_mirrors(sources: Iterable[tuple[str, str]]) -> Mirrors:
 
 
 def _configured_sources() -> list[tuple[str, str]]:
-    lines = _lines("apt-get", "indextargets", "--format", "$(REPO_URI) $(RELEASE)")
+    # apt would take a second to read all its package lists.
+    unread = ["--no-release-info", "-oDir::State::lists=/nonexistent"]
+    unread += ["-oDir::State::status=/dev/null", "-oDir::Cache=/nonexistent"]
+    lines = _lines("apt-get", "indextargets", *unread, "--format", "$(REPO_URI) $(RELEASE)")
     return [(fields[0], fields[1]) for line in lines if len(fields := line.split()) == 2]
 
 

@@ -70,7 +70,9 @@ def dropped(request: Request, index: Index) -> tuple[list[Locked], list[Locked]]
 class Resolver:
     """Chooses among the packages of ``index`` and ``kept``, which ``solver`` must both know."""
 
-    def __init__(self, request: Request, index: Index, kept: Sequence[Locked], solver: Solver):
+    def __init__(
+        self, request: Request, index: Index, kept: Sequence[Locked], solver: Solver
+    ) -> None:
         self._request, self._index, self._kept, self._solver = request, index, kept, solver
         self._attempt = functools.cache(self._try)
 
@@ -79,6 +81,10 @@ class Resolver:
         request = self._request
         for source, version in request.holds.items():
             self._check_hold(source, version)
+        for source in request.only or ():
+            if not self._built_from(source) and all(one.source != source for one in request.before):
+                message = f"cannot update {source!r}: there is no such source package"
+                raise UserError(message, hint=_source_hint(self._named(source)), code=2)
         released = {old.source for old in request.before if not request.allows(old)}
         sources = {old.source for old in request.before} - released
         outdated = frozenset(source for source in sources if self._freeze(source))
@@ -182,7 +188,7 @@ class Resolver:
         problem = "neither the Debian mirror nor the kept packages have this version"
         hint = f"hold one of these source versions, or remove the hold: {', '.join(known)}"
         if not known:
-            problem, hint = "there is no such source package", source_hint(self._named(source))
+            problem, hint = "there is no such source package", _source_hint(self._named(source))
         raise UserError(f"cannot hold {source} at {version}: {problem}", hint=hint, code=HOLD_EXIT)
 
     def _explain(self, conflict: Conflict) -> UserError:
@@ -220,7 +226,7 @@ def approach(start: Frozen, goal: Frozen, works: Callable[[Frozen], bool]) -> Fr
     return start
 
 
-def source_hint(binaries: Sequence[Locked]) -> str:
+def _source_hint(binaries: Sequence[Locked]) -> str:
     """Return the hint for an unknown source package. ``binaries`` are those with its name."""
     if not binaries:
         return "check the name; `source` in packages.lock is the source package of each package"

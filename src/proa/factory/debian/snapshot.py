@@ -37,6 +37,13 @@ _UNREACHABLE = re.compile(
     r"|Some index files failed"
 )
 
+# For callers that retry later, when the mirror accepts connections but does not answer.
+_IMPATIENT = {
+    "Acquire::Retries": "1",
+    "Acquire::http::Timeout": "10",
+    "Acquire::https::Timeout": "10",
+}
+
 FETCH_HINT = "check the network, and that `apt-get update` works on this machine"
 
 
@@ -94,7 +101,7 @@ def current(
         if known and not refresh and -60 < age < FRESH_FOR:
             return known
         try:
-            fetched = _fetch(mirrors, caches, keyring)
+            fetched = _fetch(mirrors, caches, keyring, {})
         except Unreachable:
             if not known or refresh:
                 raise
@@ -117,7 +124,7 @@ def cached(mirrors: archive.Mirrors, caches: Path) -> Snapshot | None:
 def fetch(mirrors: archive.Mirrors, caches: Path) -> Snapshot:
     """Return the state of the mirrors now. Other builds do not use it before :func:`adopt`."""
     with cache.locked(caches / "snapshots.lock"):
-        return _fetch(mirrors, caches, archive.KEYRING)
+        return _fetch(mirrors, caches, archive.KEYRING, _IMPATIENT)
 
 
 def adopt(state: Snapshot, mirrors: archive.Mirrors, caches: Path) -> None:
@@ -217,14 +224,16 @@ def parse_release(text: str, index: str) -> tuple[str, int]:
     return digest.group(1), int(parsedate_to_datetime(date.group(1)).astimezone(UTC).timestamp())
 
 
-def _fetch(mirrors: archive.Mirrors, caches: Path, keyring: str) -> Snapshot:
+def _fetch(
+    mirrors: archive.Mirrors, caches: Path, keyring: str, settings: Mapping[str, str]
+) -> Snapshot:
     """Download and verify the indices with apt, and put the snapshot into the cache."""
     with cache.scratch(caches) as work:
         directory = work / "snapshot"
         (directory / "lists").mkdir(parents=True)
         (directory / "sources.list").write_text(mirrors.sources_list())
         shutil.copyfile(directory / "sources.list", work / "sources.list")
-        _update(work, keyring)
+        _update(work, keyring, settings)
         for file in (work / "lists").iterdir():
             if file.is_file() and file.name != "lock":
                 # For a mirror on this host, apt only makes links.
@@ -244,7 +253,7 @@ def _fetch(mirrors: archive.Mirrors, caches: Path, keyring: str) -> Snapshot:
     return replace(fetched, directory=cache.used(target))
 
 
-def _update(work: Path, keyring: str) -> None:
+def _update(work: Path, keyring: str, settings: Mapping[str, str]) -> None:
     """Run ``apt-get update`` with its state in ``work``."""
     trusted = work / "trusted"
     (work / "lists/partial").mkdir(parents=True)
@@ -254,7 +263,7 @@ def _update(work: Path, keyring: str) -> None:
         # apt recognizes the format of a keyring by its name.
         (trusted / ("own.asc" if own.lstrip().startswith(b"-----") else "own.gpg")).write_bytes(own)
     command = ["apt-get", "update", "--error-on=any", "-qq"]
-    result = apt.run(command, work, {"Dir::Etc::trustedparts": trusted})
+    result = apt.run(command, work, {**settings, "Dir::Etc::trustedparts": trusted})
     if result.returncode != 0:
         tail = apt.tail(result.stderr)
         problems = re.findall(r"^[EW]: .*", result.stderr, re.MULTILINE)

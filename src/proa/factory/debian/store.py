@@ -74,6 +74,7 @@ def kept(directory: Path, sources: Collection[str]) -> list[Locked]:
 def prune(directory: Path, now: float | None = None) -> None:
     """Remove the locks and packages that are not :func:`needed`."""
     now = time.time() if now is None else now
+    atomic.sweep(directory)
     files = list(directory.glob("locks/*.lock"))
     # Reading all locks takes too long for each build, and nothing can be removed before this.
     if len(files) <= KEEP_LOCKS or all(_is_recent(file.stat().st_mtime, now) for file in files):
