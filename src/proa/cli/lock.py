@@ -173,7 +173,8 @@ def _show(args: argparse.Namespace, old: Lock | None, new: Lock) -> None:
     counts = f"{len(new.packages)} packages{more} and {len(new.tools)} for the build tools"
     print(f"{args.out}: {counts}, as of {snapshot.day(new.date)}")
     for source, before, after in _changes(old, new) if old else ():
-        print(f"  {source}: {before or '(added)'} → {after or '(removed)'}")
+        change = f"{before or '(added)'} → {after or '(removed)'}"
+        print(f"  {source}: {change if before != after else f'other packages from {after}'}")
     if old and {*old.everything} == {*new.everything}:
         print("  no package has changed")
 

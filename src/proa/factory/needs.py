@@ -17,6 +17,10 @@ class Need:
     beside: str = ""
 
     def is_removed_by(self, pattern: str) -> bool:
+        # Each recipe makes thousands of these calls, and most patterns end with another name.
+        name = pattern.rstrip("/.").rpartition("/")[2]
+        if name not in self.path and not {*name} & {*"*?["}:
+            return False
         path = PurePosixPath("/", self.path)
         return any(part.match(f"/{pattern}") for part in (path, *path.parents))
 

@@ -125,6 +125,7 @@ def system(web: str, ssl: str, kernel: str) -> dict[str, str]:
     return {"web": web, "libssl": ssl, **images}
 
 
+@pytest.mark.slow
 def test_a_lock_separates_its_parts_and_changes_only_with_its_packages(owner: Owner) -> None:
     old = lock.read(Path("old.lock"))
     assert [one.name for one in old.extensions] == ["ssl-cli"]
@@ -146,12 +147,14 @@ def test_only_updates_the_named_sources_and_what_they_force(owner: Owner) -> Non
     assert "its source package is ssl" in owner.err
 
 
+@pytest.mark.slow
 def test_only_without_names_follows_the_recipe(owner: Owner) -> None:
     owner.offer(web("2"), *ssl("2"), *kernel("2"), Package("new", "1", "Depends: libssl (>= 2)"))
     owner.write_recipe('include = ["web", "new"]')
     assert owner.lock("--from old.lock --only") == {**system("1", "2", "1"), "new": "1"}
 
 
+@pytest.mark.slow
 def test_an_update_never_goes_to_a_lower_version(owner: Owner) -> None:
     owner.offer(web("1"), *ssl("1"), *ssl("2", SECURITY), *kernel("2"))
     owner.lock("--from old.lock", "old.lock")
@@ -176,6 +179,7 @@ def test_a_hold_covers_all_packages_of_a_source_after_debian_has_dropped_them(ow
     assert owner.lock("--from old.lock")["libssl"] == "1+b1"
 
 
+@pytest.mark.slow
 def test_a_hold_that_cannot_be_satisfied_is_an_error(owner: Owner) -> None:
     owner.offer(web("2", needs="2"), *ssl("2"), *kernel("2"))
     for holds, message in (
@@ -193,6 +197,7 @@ def test_a_hold_that_cannot_be_satisfied_is_an_error(owner: Owner) -> None:
 
 
 @pytest.mark.parametrize("fault", ["down", "index", "files", "content", "key", "expired", "back"])
+@pytest.mark.slow
 def test_a_faulty_mirror_has_its_own_exit_status_and_changes_no_cache(owner, monkeypatch, fault):
     before = snapshot.cached(owner.debian.mirrors, Path("cache").absolute())
     until = f"\nValid-Until: {formatdate(START + 9 * DAY, usegmt=True)}" * (fault == "expired")
@@ -218,6 +223,7 @@ def test_a_faulty_mirror_has_its_own_exit_status_and_changes_no_cache(owner, mon
     assert owner.lock() == system("2", "1", "1")
 
 
+@pytest.mark.slow
 def test_a_lock_needs_the_mirror_only_for_packages_that_the_store_lacks(owner, monkeypatch):
     old = lock.read(Path("old.lock"))
     locker = Locker(Path("cache").absolute(), owner.store, print)
@@ -237,6 +243,7 @@ def test_a_lock_needs_the_mirror_only_for_packages_that_the_store_lacks(owner, m
         locker.provide(old)
 
 
+@pytest.mark.slow
 def test_packages_stay_while_their_lock_file_exists(owner: Owner, monkeypatch) -> None:
     monkeypatch.setattr(store, "KEEP_LOCKS", 1)
     old = lock.read(Path("old.lock")).everything
@@ -264,6 +271,7 @@ def test_a_build_rejects_a_lock_that_does_not_fit_the_recipe(owner: Owner) -> No
         assert message in owner.err
 
 
+@pytest.mark.slow
 def test_a_lock_replaces_no_other_file(owner: Owner) -> None:
     assert owner.try_lock(out="recipe.toml") == 1
     assert "is not a lock file" in owner.err
