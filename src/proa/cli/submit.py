@@ -88,6 +88,7 @@ def choose_channel(server: remote.Server, given: str | None, release: Published)
     """Return ``--channel`` or its default. Report a wrong one before payloads are made."""
     built_for = release.channels
     channel = given or ("stable" if "stable" in built_for or not built_for else built_for[0])
+    server.target.call(publications.list_waiting)  # an old server lacks this API
     known = [one.name for one in server.target.call(channels.list_channels)]
     publications.check_channel(channel, known, release.version, built_for)
     return channel
