@@ -126,7 +126,8 @@ def main(arguments: Sequence[str]) -> int:
 
 def _connect(base: Path, sdk: Path, forwards: Sequence[str]) -> None:
     """Connect the machine with the host: like QEMU's user network, with the host at 10.0.2.2."""
-    control = base / "slirp.sock"
+    # The path of a socket has at most 107 bytes, so it is relative to the working directory, base.
+    control = Path("slirp.sock")
     control.unlink(missing_ok=True)
     command = network.slirp(Emulator(sdk), base / "net", control, "eth0")
     with (base / "slirp.log").open("wb") as log:
