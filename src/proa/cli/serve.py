@@ -102,6 +102,7 @@ def run(args: argparse.Namespace) -> int:
     logging.getLogger("uvicorn").setLevel(logging.WARNING)
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs the URL of the webhook
     logging.getLogger("alembic").setLevel(logging.WARNING)
+    logging.getLogger("tuf").setLevel(logging.WARNING)  # it logs each key that has not signed
     host, port = server.parse_listen(args.listen)
     load = Load(int(args.check_interval.total_seconds()), args.checks_per_second)
     if not (load.interval > 0 and load.checks_per_second >= 1):
