@@ -190,6 +190,9 @@ def test_a_hold_that_cannot_be_satisfied_is_an_error(owner: Owner) -> None:
     ):
         assert owner.try_lock(holds) == 4
         assert message in owner.err
+    owner.offer(web("2", needs="2"), *ssl("2"), *kernel("2"), kernel("1.5")[1])
+    assert owner.try_lock("--hold linux-signed=1.5") == 4
+    assert "have linux-image-cloud-amd64 in this version" in owner.err
     assert not Path("new.lock").exists()
     # With an old lock, everything else is updated.
     assert owner.lock("--from old.lock --hold ssl=1 --json") == system("1", "1", "2")

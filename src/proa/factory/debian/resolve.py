@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import functools
+import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
@@ -186,7 +187,7 @@ class Resolver:
         if version in known:
             return
         problem = "neither the Debian mirror nor the kept packages have this version"
-        hint = f"hold one of these source versions, or remove the hold: {', '.join(known)}"
+        hint = _version_hint(known)
         if not known:
             problem, hint = "there is no such source package", _source_hint(self._named(source))
         raise UserError(f"cannot hold {source} at {version}: {problem}", hint=hint, code=HOLD_EXIT)
@@ -204,6 +205,13 @@ class Resolver:
             return conflict
         blamed = sorted({*holds} - approach(frozenset(), frozenset(holds), works)) or sorted(holds)
         names = " and ".join(f"{source} at {holds[source]}" for source in blamed)
+        # Debian keeps old kernels for a while, but not the package that recipes name.
+        if missing := re.search(r"Package '(\S+)' has no installation candidate", conflict.reason):
+            found = sorted({one.source_version for one in self._named(missing[1])}, key=order)
+            problem = f"neither the mirror nor the kept packages have {missing[1]} in this version"
+            return UserError(
+                f"cannot hold {names}: {problem}", hint=_version_hint(found), code=HOLD_EXIT
+            )
         return UserError(
             f"cannot hold {names}: the other packages do not fit this version:\n{conflict.reason}",
             hint="also hold the packages that need another version, or remove the hold",
@@ -224,6 +232,10 @@ def approach(start: Frozen, goal: Frozen, works: Callable[[Frozen], bool]) -> Fr
     while (closer := change(start, sorted(start ^ goal))) != start:
         start = closer
     return start
+
+
+def _version_hint(known: Sequence[str]) -> str:
+    return f"hold one of these source versions, or remove the hold: {', '.join(known[-8:])}"
 
 
 def _source_hint(binaries: Sequence[Locked]) -> str:

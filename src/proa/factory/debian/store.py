@@ -56,7 +56,11 @@ def keep(directory: Path, content: Lock, users: Sequence[Path] = ()) -> None:
     """Record that a lock was used now. Its packages stay at least while one of ``users`` exists."""
     data = lock.dump(content)
     sha256 = hashlib.sha256(data).hexdigest()
-    atomic.write(directory / f"locks/{sha256}.lock", data)
+    file = directory / f"locks/{sha256}.lock"
+    if file.exists() and file.read_bytes() == data:
+        cache.used(file)
+    else:
+        atomic.write(file, data)
     if users:
         known = _users(directory) | {os.path.realpath(user): sha256 for user in users}
         present = {name: known[name] for name in sorted(known) if _may_exist(name)}
