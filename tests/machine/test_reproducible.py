@@ -76,7 +76,6 @@ def test_a_build_from_the_cache_is_identical_to_one_from_nothing(work: Path) -> 
         "files.json",
         "packages.lock",
         manifest.CHANGELOGS,
-        manifest.CHANGELOGS,
     }
     different = [name for name in first.files if first.files[name] != second.files[name]]
     assert different == []
