@@ -1,6 +1,8 @@
 """How long it takes to bring one more package to a test machine, from the edit to "committed".
 
     sudo env PYTHONPATH=src python -m benchmarks.release > benchmarks/results/release.txt
+    sudo env PYTHONPATH=src python -m benchmarks.release --only autopilot \
+        > benchmarks/results/autopilot.txt
 
 Compares this checkout with commit d5325f6, each with the commands of its README, and the build with
 mkosi. All start with the build tools installed, and with Proa's own packages downloaded.
@@ -21,7 +23,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks import mkosi
+from benchmarks import autopilot, mkosi
 
 from proa import paths
 from proa.factory import build, cache, progress, recipe
@@ -150,11 +152,21 @@ def show(results: dict[str, Figures]) -> None:
                 print(f"{row.partition(',')[0]:28}{results[ours][row] / results[peer][row]:10.3f}")
 
 
+def show_autopilot(results: dict[str, Figures]) -> None:
+    print(f"{os.cpu_count()} processors, pace {progress.pace():.2f}; a new OpenSSL; seconds")
+    print(f"{'test machine':28}" + "".join(f"{name:>10}" for name in results))
+    for row in (*autopilot.STEPS, autopilot.TOTAL):
+        print(f"{row:28}" + "".join(f"{one[row]:10.1f}" for one in results.values()))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=("qemu", "nspawn", "mkosi", RELEASED))
+    parser.add_argument("--only", choices=("qemu", "nspawn", "mkosi", RELEASED, "autopilot"))
     only, packages = parser.parse_args().only, recipe.load(recipe.DEFAULT).packages
     progress.pace()
+    if only == "autopilot":
+        show_autopilot(autopilot.measure(say))
+        return
     build.prepare(packages, paths.cache_dir(), say)
     with cache.scratch(paths.cache_dir()) as work:
         caches = work / "cache"

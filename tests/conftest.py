@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 SEED = os.environ.get("PROA_SEED") or "0"
 
 # The tests must not reach a server or a database of the person who runs them.
-for _name in ("PROA_SERVER", "PROA_TOKEN", "PROA_DB", "PROA_WEBHOOK"):
+for _name in ("PROA_SERVER", "PROA_TOKEN", "PROA_DB", "PROA_WEBHOOK", "PROA_AUTOPILOT_WEBHOOK"):
     os.environ.pop(_name, None)
 
 # Neither a busy host nor an earlier run may change the result.

@@ -29,6 +29,7 @@ _SSH = {"openssh-client": "ssh"}
 _TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk"}
 _TEST |= {"postgresql": "/usr/lib/postgresql", "chromium": "chromium", "npm": "npm"}
 NEEDS = {
+    "autopilot": _BUILD | _SSH,
     "build": _BUILD,
     "image": _BUILD,
     "install": _SSH,

@@ -11,7 +11,7 @@ from proa.cli import options, progress
 from proa.cli.build import chosen_extensions
 from proa.factory import atomic, locks, recipe
 from proa.factory.debian import lock, resolve, snapshot, store
-from proa.factory.debian.lock import Lock
+from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.locking import Locker, Result
 from proa.wire.debian import order
 from proa.wire.errors import UserError
@@ -146,7 +146,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _summary(
-    file: Path, old: Lock | None, result: Result, newer: dict[str, str]
+    file: Path, old: Lock | None, result: Result, newer: dict[str, Locked]
 ) -> dict[str, object]:
     new = result.lock
     return {
@@ -161,11 +161,16 @@ def _summary(
             for source, before, after in (_changes(old, new) if old else ())
         ],
         "holds": [
-            {"source": source, "version": version, "newer": newer.get(source)}
+            {"source": source, "version": version, **_newer(newer.get(source))}
             for source, version in new.holds.items()
         ],
         "kept_back": result.kept_back,
     }
+
+
+def _newer(package: Locked | None) -> dict[str, object]:
+    is_security = package is not None and package.suite.endswith("-security")
+    return {"newer": package and package.source_version, "security": is_security}
 
 
 def _show(args: argparse.Namespace, old: Lock | None, new: Lock) -> None:

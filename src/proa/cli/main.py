@@ -46,6 +46,7 @@ COMMANDS = {
     "repo": "list, sign and withdraw published releases",
     "changes": "compare two releases: packages, security fixes, size, reboot",
     "audit": "show the open vulnerabilities of the fleet, and their fixes",
+    "autopilot": "turn Debian's updates into tested releases and rollouts",
     "serve": "run the update server",
     "login": "let the commands on this computer use an update server",
     "logout": "use the database on this computer again",

@@ -11,6 +11,7 @@ from collections.abc import Mapping, Sequence
 from proa import paths
 from proa.cli import progress
 from proa.lab.tours import (
+    autopilot,
     cluster,
     containers,
     health,
@@ -35,6 +36,7 @@ examples:
   proa tour reboots           five machines update one after another while their service goes on
   proa tour health            updates stop when they break something, and only then
   proa tour rollout           a release reaches 1,003 machines in waves; a bad one is taken back
+  proa tour autopilot         a security fix appears in Debian, and reaches three machines
   proa tour containers        run an application in four ways, then update the system
   proa tour install           an empty machine boots from the network; Proa is installed
   proa tour takeover          a server with Debian becomes a machine with Proa, over SSH
@@ -54,6 +56,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "reboots": reboots.STEPS,
     "health": health.STEPS,
     "rollout": rollout.STEPS,
+    "autopilot": autopilot.STEPS,
     "containers": containers.STEPS,
     "install": install.STEPS,
     "takeover": takeover.STEPS,

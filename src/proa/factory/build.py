@@ -211,8 +211,7 @@ def build_from(
                 **{f"tool {name}": value for name, value in tools.versions().items()},
                 "compression": compression,
                 "update server": _without_secrets(plan.server),
-                "recipe": hashlib.sha256(repr(plan).encode()).hexdigest(),
-                "system files": digest.of_tree(own),
+                **own_inputs(plan),
                 "trusted root": digest.of_file(options.root_json),
                 **({"Secure Boot": digest.of_file(secure_boot.certificate)} if secure_boot else {}),
             },
@@ -239,6 +238,14 @@ def build_from(
                 )
         atomic.move_directory(out, options.out)
     return options.out
+
+
+def own_inputs(plan: recipe.Recipe) -> dict[str, str]:
+    """Return the inputs of a manifest that identify the recipe and Proa's own files."""
+    return {
+        "recipe": hashlib.sha256(repr(plan).encode()).hexdigest(),
+        "system files": digest.of_tree(system.directory()),
+    }
 
 
 def _check(options: BuildOptions) -> None:

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from proa import paths
 from proa.factory import recipe
 from proa.factory.debian import sdk
-from proa.factory.debian.lock import Lock
+from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.resolve import HOLD_EXIT, Request
 from proa.factory.progress import WARNING
 from proa.factory.recipe import Recipe
@@ -64,7 +64,7 @@ def _names(names: Collection[str]) -> str:
     return f"{listed} and {len(names) - 5} more" if len(names) > 5 else listed
 
 
-def describe_holds(lock: Lock, holds: Mapping[str, str], newer: Mapping[str, str]) -> list[str]:
+def describe_holds(lock: Lock, holds: Mapping[str, str], newer: Mapping[str, Locked]) -> list[str]:
     """Return a warning for each hold. ``newer`` has the versions that the holds keep out."""
     shipped = {package.source for package in (*lock.packages, *lock.extensions)}
     lines = []
@@ -72,5 +72,7 @@ def describe_holds(lock: Lock, holds: Mapping[str, str], newer: Mapping[str, str
         line = f"{WARNING}{source} is held at {version}"
         if source not in shipped:
             line += ", but the release has no package from this source"
-        lines.append(line + (f"; Debian has {newer[source]}" if source in newer else ""))
+        lines.append(
+            line + (f"; Debian has {newer[source].source_version}" if source in newer else "")
+        )
     return lines

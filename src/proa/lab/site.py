@@ -10,12 +10,13 @@ import os
 import subprocess
 import sys
 import tempfile
+import textwrap
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -32,12 +33,27 @@ if TYPE_CHECKING:
 Report = Callable[[str], None]
 
 
+class CommandFailed(UserError):
+    """A ``proa`` command has ended with ``status``. ``reason`` is its error on one line."""
+
+    def __init__(self, command: str, status: int, errors: Sequence[str]) -> None:
+        last = "\n".join("  " + line for line in errors[-20:])
+        super().__init__(f"`proa {command}` failed with exit status {status}:\n{last}")
+        starts = [number for number, line in enumerate(errors) if line.startswith("proa: ")]
+        own = " ".join(errors[starts[-1] :] if starts else errors[-1:]).removeprefix("proa: ")
+        self.status, self.reason = status, textwrap.shorten(own, 600) or f"exit status {status}"
+
+
 @dataclass(frozen=True)
 class Site:
-    """The directories of a site: ``home`` is its PROA_HOME, ``cache`` its PROA_CACHE."""
+    """The directories of a site: ``home`` is its PROA_HOME, ``cache`` its PROA_CACHE.
+
+    Its commands get these ``variables`` in their environment.
+    """
 
     home: Path
     cache: Path
+    variables: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
 
     @property
     def keys(self) -> Path:
@@ -75,18 +91,21 @@ class Site:
 
     # --- commands ---
 
-    def proa(self, *arguments: str | Path, report: Report | None = None) -> str:
+    def proa(
+        self, *arguments: str | Path, report: Report | None = None, as_owner: bool = False
+    ) -> str:
         """Run ``proa ARGUMENTS`` on this site and return its stdout.
 
-        Its progress messages are passed to ``report``. Raises :class:`UserError` with its output if
-        it fails. If this process is interrupted, the command may clean up first.
+        Its progress messages are passed to ``report``. Raises :class:`CommandFailed` if it fails.
+        If this process is interrupted or killed, the command may clean up first. Only ``as_owner``
+        does it use the user's server.
         """
         messages: list[str] = []
         # With a pipe for stdout too, the command could block while we read stderr.
         with tempfile.TemporaryFile("w+", encoding="utf-8") as output:
             child = subprocess.Popen(
-                self._command(*arguments),
-                env=self._environment(),
+                ["setpriv", "--pdeathsig", "TERM", "--", *self._command(*arguments)],
+                env=self._environment(as_owner=as_owner),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=subprocess.PIPE,
@@ -103,8 +122,7 @@ class Site:
         if status:
             shown = " ".join(str(argument) for argument in arguments)
             errors = [line for line in messages if not line.startswith(("▸", "✓", "✗"))]
-            last = "\n".join("  " + line for line in errors[-20:])
-            raise UserError(f"`proa {shown}` failed with exit status {status}:\n{last}")
+            raise CommandFailed(shown, status, errors)
         return result
 
     def start(self, *arguments: str | Path, log: Path, die_with_parent: bool = True) -> Process:
@@ -145,15 +163,15 @@ class Site:
         # -P: files in the current directory must not replace modules.
         return [sys.executable, "-P", "-m", "proa.cli", *(str(argument) for argument in arguments)]
 
-    def _environment(self) -> dict[str, str]:
+    def _environment(self, *, as_owner: bool = False) -> dict[str, str]:
+        # Test releases must never reach the server that the user is logged in to.
+        own = {} if as_owner else {"PROA_SERVER": "local", "PROA_DB": "", "PROA_WEBHOOK": ""}
         return {
             **os.environ,
             "PROA_HOME": str(self.home),
             "PROA_CACHE": str(self.cache),
-            # Test releases must never reach the server that the user is logged in to.
-            "PROA_SERVER": "local",
-            "PROA_DB": "",
-            "PROA_WEBHOOK": "",
+            **own,
+            **self.variables,
             "PYTHONIOENCODING": "utf-8",
             # A relative PYTHONPATH would not work in the server's directory.
             "PYTHONPATH": str(paths.PACKAGE.parent),

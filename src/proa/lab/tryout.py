@@ -83,7 +83,7 @@ def run(
         with home.fleet(repository) as fleet:
             channels.set_channel(fleet, channel, version, create=True, force=True)
         with step(f"Updating machine {name!r}") as progress:
-            _update(guest, remote, channel, version, progress.report)
+            update(guest, remote, channel, version, progress.report)
         with step("Waiting for the verdict") as progress:
             verdict, reason, running = _wait(home, guest, remote, channel, version, progress.report)
     return Result(version, verdict, reason, running, str(release), engine)
@@ -133,12 +133,12 @@ def _link(source: str, target: str) -> None:
         shutil.copy2(source, target)
 
 
-def _update(guest: Machine, remote: Shell, group: str, version: str, report: Report) -> None:
+def update(guest: Machine, remote: Shell, group: str, version: str, report: Report) -> None:
     """Stage a version and start it, even if somebody is logged in or reboots are off."""
     settings = f"-e '1i GROUP={group}' -e '1i REBOOT_DELAY=0' -e '/^GROUP=/d;/^REBOOT_DELAY=/d'"
     command = f"sudo sed -i {settings} /etc/proa/update.conf && sudo proactl update --json"
 
-    def update(shell: Shell) -> Mapping[str, Any] | None:
+    def stage(shell: Shell) -> Mapping[str, Any] | None:
         output = shell.run(command, timeout=_TIMEOUT, check=False)
         start = re.search(r"^\{", output, re.MULTILINE)
         if start is None:
@@ -150,7 +150,7 @@ def _update(guest: Machine, remote: Shell, group: str, version: str, report: Rep
         time.sleep(5)
         return None
 
-    answer = guest.wait_until(remote, update, what="update", timeout=_TIMEOUT)
+    answer = guest.wait_until(remote, stage, what="update", timeout=_TIMEOUT)
     if answer["code"] == Code.FAILED_BEFORE:  # the machine's own timer was faster
         return
     if answer["code"]:
@@ -191,12 +191,12 @@ def _wait(
         if time.monotonic() < asked + _ASK_SECONDS:
             return None
         asked = time.monotonic()
-        return _ask(shell, version)
+        return ask(shell, version)
 
     return guest.wait_until(remote, look, what=f"verdict on {version}", timeout=_TIMEOUT)
 
 
-def _ask(remote: Shell, version: str) -> tuple[str, str, str] | None:
+def ask(remote: Shell, version: str) -> tuple[str, str, str] | None:
     """Ask the machine itself, in case it cannot report."""
     running, _, text = remote.run(_STATE, check=False).partition("\n")
     try:

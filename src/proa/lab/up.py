@@ -341,6 +341,11 @@ def existing(home: Site, name: str, *, running: bool) -> Machine:
 def _may_use_nspawn(options: MachineOptions) -> bool:
     if options.nspawn is not None:
         return options.nspawn
+    return can_use_nspawn()
+
+
+def can_use_nspawn() -> bool:
+    """Return whether this user can run machines in systemd-nspawn on this host."""
     can_mount = os.geteuid() == 0 and Path("/dev/loop-control").exists()
     modules = Path("/lib/modules", os.uname().release, "kernel/fs")
     return can_mount and any(Path(top, "erofs").exists() for top in ("/sys/fs", modules))

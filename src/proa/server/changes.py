@@ -157,10 +157,15 @@ def start(old: Manifest, new: Manifest, before: pe.Kernel | None, after: pe.Kern
         return Start("reboot", "the kernel command line changes")
     reason = "the kernel, the initrd and the kernel command line are the same"
     for one in compare_packages(old.packages, new.packages).changed:
-        if one.name in _ENGINES and _series(one.old) != _series(one.new):
+        if restarts_containers(one.name, one.old, one.new):
             change = f"{one.name} changes from {_series(one.old)} to {_series(one.new)}"
             return Start("quiet", f"{reason}, but machines that run containers reboot: {change}")
     return Start("quiet", reason)
+
+
+def restarts_containers(package: str, old: str, new: str) -> bool:
+    """Return whether machines with containers must reboot for an update of this package."""
+    return package in _ENGINES and _series(old) != _series(new)
 
 
 def _series(version: str) -> str:

@@ -93,16 +93,17 @@ class Locker:
             store.keep(self._store, content, users)
             store.prune(self._store)
 
-    def newer(self, holds: Mapping[str, str]) -> dict[str, str]:
-        """Return the highest version of each held source package that the last lists exceed."""
+    def newer(self, holds: Mapping[str, str]) -> dict[str, Locked]:
+        """Return a package of the newest version of each held source that the last lists exceed."""
         state = None
         with contextlib.suppress(UserError):  # a build from a lock needs no mirror
             state = snapshot.cached(archive.find_mirrors(), self._caches) if holds else None
         found = {}
         for source, held in holds.items():
             offered = self._index(state.directory).built_from(source) if state else []
-            found[source] = max([held, *(one.source_version for one in offered)], key=order)
-        return {source: version for source, version in found.items() if version != holds[source]}
+            if higher := [one for one in offered if order(one.source_version) > order(held)]:
+                found[source] = max(higher, key=lambda one: (order(one.source_version), one.suite))
+        return found
 
     def _make(self, request: Request, state: Snapshot) -> Result:
         if state.warning:

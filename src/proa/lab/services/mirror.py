@@ -86,6 +86,8 @@ class Mirror:
             "PROA_MIRROR": self._upstream.mirrors.archive,
             "PROA_SECURITY_MIRROR": f"http://127.0.0.1:{self._server.server_port}",
             "PROA_MIRROR_KEYRING": str(self._directory / "keyring.gpg"),
+            # The real mirror may be a frozen copy.
+            "PROA_ACCEPT_EXPIRED": "1",
         }
         if "http_proxy" in os.environ or any("Proxy" in line for line in archive.apt_options()):
             variables["no_proxy"] = f"127.0.0.1,{os.environ.get('no_proxy', '')}".rstrip(",")

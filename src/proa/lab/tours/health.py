@@ -13,7 +13,7 @@ from proa.lab.tours.cluster import NAMES, wait_for
 from proa.lab.tours.tour import Step, StepFailed, Tour
 
 TIME_ZONES = "usr/share/zoneinfo/Europe"
-_SHOP = """\
+SHOP = """\
 #cloud-config
 proa:
   containers:
@@ -54,7 +54,7 @@ def start_shop(tour: Tour, names: Sequence[str]) -> None:
         remote = machines.shells[name]
         remote.run("sudo docker import - shop", stdin=image, timeout=300)
         apply = "cat >shop.yaml && sudo proactl config apply shop.yaml"
-        remote.run(apply, stdin=_SHOP.encode(), timeout=300)
+        remote.run(apply, stdin=SHOP.encode(), timeout=300)
         wait_for_shop(tour, name)
 
 

@@ -65,25 +65,25 @@ def simulate(tour: Tour) -> list[str]:
     server = f"http://127.0.0.1:{tour.server_port}"
     tour.helper = tour.site.start(*command, "--server", server, log=tour.site.home / "fleet.log")
     _wait_for_versions(tour, {"1.0.0": _ALL})
-    return [f"$ proa {' '.join(command)} &", *_run(tour, "machines", "--limit", "5")]
+    return [f"$ proa {' '.join(command)} &", *shown(tour, "machines", "--limit", "5")]
 
 
 def ship(tour: Tour) -> list[str]:
     build(tour, GOOD)
     up.publish(tour.site, GOOD, channel=None)
-    evidence = _run(tour, "rollout", "start", "alpha", GOOD, *_HEALTHY_FOR)
+    evidence = shown(tour, "rollout", "start", "alpha", GOOD, *_HEALTHY_FOR)
     _wait_for_rollout(tour, "reach wave 3", lambda rollout: rollout["wave"] >= 3)
-    evidence += ["later:", *_run(tour, "rollout")]
+    evidence += ["later:", *shown(tour, "rollout")]
     _wait_for_rollout(tour, "end", lambda rollout: rollout["state"] == "done")
     _wait_for_versions(tour, {GOOD: _ALL})
-    return [*evidence, "later:", *_run(tour, "rollout"), _check_real_machines(tour)]
+    return [*evidence, "later:", *shown(tour, "rollout"), _check_real_machines(tour)]
 
 
 def stop(tour: Tour) -> list[str]:
     releases.provide(tour.site, BAD, tour.report, health.recipe_without(health.TIME_ZONES))
     up.publish(tour.site, BAD, channel=None, options=["--allow-back"])
     canaries = ("--canary", SHOPS[0], "--canary", DATABASE)
-    started = _run(tour, "rollout", "start", "alpha", BAD, *_HEALTHY_FOR, *canaries)
+    started = shown(tour, "rollout", "start", "alpha", BAD, *_HEALTHY_FOR, *canaries)
     stopped = _wait_for_rollout(tour, "stop", lambda rollout: rollout["state"] == "stopped")
     expect(stopped["wave"] == 1, f"the rollout has reached wave {stopped['wave']}")
     _wait_for_versions(tour, {GOOD: _ALL - 1, BAD: 1})
@@ -91,23 +91,23 @@ def stop(tour: Tour) -> list[str]:
         f"{BAD} lacks a time zone that the shop needs; it is published with --allow-back",
         started[0],
         f"the shop fails on {SHOPS[0]}, which rolls back; {DATABASE} has no shop and commits {BAD}",
-        *_run(tour, "rollout"),
+        *shown(tour, "rollout"),
     ]
 
 
 def explain(tour: Tour) -> list[str]:
-    evidence = _run(tour, "why", SHOPS[0])
+    evidence = shown(tour, "why", SHOPS[0])
     expect("container shop" in "".join(evidence), "\n".join(["the shop is not named:", *evidence]))
-    return [*evidence, *_run(tour, "why", DATABASE), *_run(tour, "why", "sim-1")]
+    return [*evidence, *shown(tour, "why", DATABASE), *shown(tour, "why", "sim-1")]
 
 
 def take_back(tour: Tour) -> list[str]:
-    evidence = _run(tour, "rollout", "back", "alpha")
+    evidence = shown(tour, "rollout", "back", "alpha")
     _wait_for_versions(tour, {GOOD: _ALL})
-    return [*evidence, "later:", *_run(tour, "why", DATABASE), _check_real_machines(tour)]
+    return [*evidence, "later:", *shown(tour, "why", DATABASE), _check_real_machines(tour)]
 
 
-def _run(tour: Tour, *arguments: str) -> list[str]:
+def shown(tour: Tour, *arguments: str) -> list[str]:
     """Run a ``proa`` command, and return it with its output."""
     lines = tour.site.proa(*arguments).splitlines()
     return [f"$ proa {' '.join(arguments)}", *(f"  {line}".rstrip() for line in lines)]

@@ -15,7 +15,7 @@ import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from proa.lab import process
 from proa.lab.machines.cluster import Cluster
@@ -24,6 +24,9 @@ from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.process import Process
 from proa.lab.site import Site
 from proa.wire.errors import UserError
+
+if TYPE_CHECKING:
+    from proa.lab.tours.autopilot import Builder
 
 Report = Callable[[str], None]
 
@@ -37,7 +40,8 @@ class Tour:
     """The state that the steps share.
 
     ``stranger`` has keys that the machine does not trust. ``emulated`` machines run in QEMU,
-    others in systemd-nspawn. ``failed`` is the name of the step that failed.
+    others in systemd-nspawn. ``failed`` is the name of the step that failed. ``services`` are
+    closed at the end.
     """
 
     site: Site
@@ -50,6 +54,8 @@ class Tour:
     machine: Machine | None = None
     shell: Shell | None = None
     cluster: Cluster | None = None
+    builder: Builder | None = None
+    services: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     failed: str = ""
 
     def current(self) -> tuple[Machine, Shell]:
@@ -136,6 +142,7 @@ def stage(cache: Path, *, keep: bool, emulated: bool = False) -> Iterator[Tour]:
         for helper in (tour.server, tour.helper):
             if helper is not None:
                 process.stop(helper, grace=30)
+        tour.services.close()
         if not keep:
             shutil.rmtree(home, ignore_errors=True)
 

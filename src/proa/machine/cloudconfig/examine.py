@@ -11,6 +11,7 @@ from typing import Any
 from proa.machine.cloudconfig.document import MAX_BYTES, Problem
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.plan import Given, plan_for
+from proa.machine.cloudconfig.understand import understand
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.record import asdict, dataclass, replace
 
@@ -94,6 +95,12 @@ def examine(name: str, data: bytes, network: tuple[str, bytes] | None = None) ->
         message = "it includes documents from URLs, which were not downloaded and not checked"
         problems = (*problems, Problem("warning", message))
     return Verdict(name, problems, plan.refused)
+
+
+def joins_cluster(data: bytes) -> bool:
+    """Return whether a document names a cluster, or has options for etcd."""
+    config, _ = understand(Given(data, metadata=_CLOUD, environment=_STAND_INS))
+    return bool(config.proa.cluster or config.etcd.variables)
 
 
 def show(*verdicts: Verdict, as_json: bool) -> None:

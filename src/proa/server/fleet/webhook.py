@@ -69,7 +69,11 @@ def _next(db: Connection) -> Entry | None:
 def _send(url: str, alert: Entry) -> None:
     # Slack, Mattermost and Rocket.Chat show the field "text".
     text = f"Proa, channel {alert.subject}: {alert.text}"
-    document = {"id": alert.id, "at": alert.at, "channel": alert.subject, "text": text}
+    post(url, {"id": alert.id, "at": alert.at, "channel": alert.subject, "text": text})
+
+
+def post(url: str, document: object) -> None:
+    """Send a JSON document to a webhook, or raise :class:`UserError` without the URL."""
     # Trust this host's authorities, which may include that of a company.
     trusted = ssl.create_default_context()
     try:

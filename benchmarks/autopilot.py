@@ -1,0 +1,39 @@
+"""How long each step of the autopilot takes, from a new package to the first wave of a rollout."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Callable
+
+from proa import paths
+from proa.lab.tours import autopilot, tour
+
+STEPS = ("notice", "build", "try", "publish")
+TOTAL = "to the first wave"
+# Each has a new OpenSSL, which is also in the build tools, so nothing is cached.
+MACHINES = {"nspawn": "auto", "qemu": "qemu"}
+
+
+def measure(say: Callable[[str], None]) -> dict[str, dict[str, float]]:
+    """Return the seconds of each step, for each kind of test machine."""
+    with tour.stage(paths.cache_dir(), keep=False) as stage:
+        stage.report = say
+        autopilot.create(stage)
+        autopilot.set_up(stage)
+        return {name: _release(stage, machine, say) for name, machine in MACHINES.items()}
+
+
+def _release(stage: tour.Tour, machine: str, say: Callable[[str], None]) -> dict[str, float]:
+    builder, figures = autopilot.builder_of(stage), {}
+    settings = builder.site.home / f"{machine}.toml"
+    text = builder.settings.read_text()
+    settings.write_text(text.replace("[test]", f'[test]\nmachine = "{machine}"'))
+    builder.mirror.upload("openssl", fixes=[autopilot.FIX])
+    for step in STEPS:
+        started = time.monotonic()
+        output = builder.site.proa("autopilot", step, "--config", settings, "--json", report=say)
+        figures[step] = time.monotonic() - started
+    tour.expect(json.loads(output)["releases"][0]["state"] == "shipping", output)
+    builder.site.proa("autopilot", "run", "--wait", "--config", settings, report=say)
+    return figures | {TOTAL: sum(figures.values())}

@@ -1,0 +1,142 @@
+"""Ask the update server what a channel has, and what has become of a release."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+
+from proa.autopilot.pilot import Server
+from proa.autopilot.state import Release
+from proa.server.fleet import channels, inventory, publications, releases, rollouts, status
+from proa.server.fleet.context import UNKNOWN_EXIT
+from proa.server.fleet.overview import Overview
+from proa.server.listing import PublishedRelease
+from proa.server.model import State
+from proa.server.waiting import Waiting
+from proa.wire.errors import UserError
+from proa.wire.version import parse
+
+
+class Fate(StrEnum):
+    """How far a release is."""
+
+    UNSIGNED = "unsigned"
+    PUBLISHED = "published"  # it has no rollout yet
+    SHIPPING = "shipping"
+    HALTED = "halted"  # its rollout needs a person
+    DONE = "done"
+    TURNED_DOWN = "turned-down"
+    REPLACED = "replaced"
+
+
+_ADVANCING = (State.QUEUED, State.RUNNING)
+
+
+@dataclass(frozen=True)
+class Channel:
+    """A channel with its ``rollouts``, the newest first. All its machines get ``version``.
+
+    ``machines`` counts those that follow it by their versions.
+    """
+
+    name: str
+    version: str | None
+    rollouts: Sequence[Overview]
+    published: Mapping[str, PublishedRelease]
+    waiting: Mapping[str, Waiting]
+    machines: Counter[str]
+
+    @property
+    def base(self) -> str:
+        """The newest version that the channel has, or is getting."""
+        names = [self.version, *(one.version for one in self.rollouts if _is_open(one))]
+        usable = [name for name in names if name and self.is_usable(name)]
+        if not usable:
+            raise UserError(
+                f"channel {self.name} has no release to start from",
+                hint=f"Publish one, and run `proa channel set {self.name} VERSION`.",
+                code=UNKNOWN_EXIT,
+            )
+        return max(usable, key=parse)
+
+    @property
+    def stop(self) -> Overview | None:
+        """The rollout that has stopped or paused. A new one would end that."""
+        current = next((one for one in self.rollouts if one.current), None)
+        is_halted = current and current.state in (State.STOPPED, State.PAUSED)
+        return current if current and is_halted and self.is_usable(current.version) else None
+
+    def is_usable(self, version: str) -> bool:
+        return version in self.published and not self.published[version].withdrawn
+
+    def rollout(self, version: str) -> Overview | None:
+        return next((one for one in self.rollouts if one.version == version), None)
+
+    def fate(self, release: Release) -> Fate:
+        """Return how far a release of the autopilot is."""
+        version = release.version
+        if version not in self.published:
+            if version in self.waiting:
+                return Fate.TURNED_DOWN if self.waiting[version].rejected else Fate.UNSIGNED
+            return Fate.REPLACED
+        if not self.is_usable(version):
+            return Fate.TURNED_DOWN
+        rollout = self.rollout(version)
+        if rollout and _is_open(rollout):
+            return Fate.SHIPPING if rollout.state in _ADVANCING else Fate.HALTED
+        if self.version == version:
+            return Fate.DONE
+        if rollout is None:
+            return Fate.PUBLISHED if release.base == self.base else Fate.REPLACED
+        # `proa channel set` can take a release back, too.
+        if rollout.state is State.TAKEN_BACK or (
+            rollout.wave and parse(self.base) < parse(version)
+        ):
+            return Fate.TURNED_DOWN
+        return Fate.DONE if rollout.state is State.DONE else Fate.REPLACED
+
+    def why_turned_down(self, version: str) -> str:
+        if version not in self.published:
+            return "was rejected with `proa sign`"
+        return "was taken back" if self.is_usable(version) else "was withdrawn"
+
+    def origins(self, before: str) -> list[str]:
+        """Return the base, then the versions that machines run, the commonest first."""
+        known = [name for name, _ in self.machines.most_common() if name in self.published]
+        older = [name for name in (self.base, *known) if parse(name) < parse(before)]
+        return list(dict.fromkeys(older))
+
+
+def _is_open(rollout: Overview) -> bool:
+    is_over = rollout.state in (State.DONE, State.TAKEN_BACK, State.REPLACED)
+    return rollout.state is State.QUEUED or (rollout.current and not is_over)
+
+
+def read(server: Server, name: str) -> Channel:
+    """Return the state of a channel."""
+    history = server.call(rollouts.list_rollouts, name, history=True)
+    ongoing = server.call(rollouts.list_rollouts, name)
+    found = {one.id: one for one in (*history, *ongoing)}
+    (version,) = (one.version for one in server.call(channels.list_channels) if one.name == name)
+    published = {one.version: one for one in server.call(releases.list_releases).versions}
+    machines = Counter[str]()
+    # Anybody can invent machines with any version, so ask only about published ones.
+    for running in server.call(status.fleet_status).versions.keys() & published.keys():
+        machines[running] = server.call(
+            inventory.list_machines,
+            channel=name,
+            version=running,
+            missing=False,
+            pinned=False,
+            limit=1,
+        ).total
+    return Channel(
+        name,
+        version,
+        [found[key] for key in sorted(found, reverse=True)],
+        published,
+        {one.version: one for one in server.call(publications.list_waiting)},
+        +machines,
+    )

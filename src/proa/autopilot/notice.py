@@ -1,0 +1,116 @@
+"""Step 1: find Debian's updates, and decide which of them start a release now."""
+
+from __future__ import annotations
+
+import shutil
+from collections.abc import Sequence
+from dataclasses import replace
+from datetime import UTC, datetime
+from pathlib import Path
+
+from proa.autopilot import channel as channels
+from proa.autopilot import packages, updates
+from proa.autopilot.channel import Channel, Fate
+from proa.autopilot.pilot import Pilot, manifest_of
+from proa.autopilot.state import Block, Hold, Job, Kind, State
+from proa.factory import build, recipe
+from proa.factory.debian import lock
+from proa.lab import up
+from proa.lab.site import CommandFailed, Report
+from proa.wire.version import parse
+
+
+def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
+    """Return the state with a new job, if there is one. ``everything`` is a weekly release."""
+    channel, inputs = (
+        channels.read(pilot.server, pilot.settings.channel),
+        pilot.settings.fingerprint(),
+    )
+    state = hold_turned_down(state, channel, inputs)
+    pending = (Fate.UNSIGNED, Fate.PUBLISHED)
+    ahead = [r for r in state.releases if channel.fate(r) in pending and r.base == channel.base]
+    name = max((release.version for release in ahead), key=parse, default=channel.base)
+    start = pilot.release(name)
+    extensions = _extensions(pilot, start)
+    with pilot.step("Looking for updates") as progress:
+        newest = pilot.directory / "newest.lock"
+        own_holds = packages.resolve(pilot, newest, extensions, start, progress.report)
+        available, _ = packages.compare(pilot, start, lock.read(newest), progress.report)
+        state = replace(
+            state, recipe_holds=tuple(packages.recipe_holds(pilot, own_holds, progress.report))
+        )
+        last = state.weekly or datetime.fromtimestamp(manifest_of(start).source_date_epoch, UTC)
+        is_weekly = everything or pilot.settings.weekly.after(last) <= pilot.now()
+        holds = updates.still_held(state.holds, available)
+        kinds = set(Kind) if is_weekly else pilot.settings.at_once
+        chosen, waiting = updates.choose(available, holds, kinds)
+        new_recipe = _has_new_recipe(pilot, start, extensions)
+        can_hold = _keeps_packages(pilot, start, extensions, progress.report)
+    state = replace(state, holds=holds, waiting=waiting, weekly=last, checked=pilot.now())
+    if state.block and not _still_blocks(state.block, inputs, pilot.now()):
+        state = replace(state, block=None)
+    if channel.stop or state.block:
+        return replace(state, waiting=(*chosen, *waiting))
+    if not chosen and not new_recipe:
+        return replace(state, weekly=pilot.now() if is_weekly else last)
+    if not can_hold:
+        chosen, state = updates.choose(available, holds, set(Kind))[0], replace(state, waiting=())
+    shutil.rmtree(pilot.work, ignore_errors=True)
+    version = _next_version(pilot, channel, state)
+    job = Job(version, channel.base, name, inputs, chosen, extensions, is_weekly, new_recipe)
+    return replace(state, job=replace(job, can_hold=can_hold))
+
+
+def hold_turned_down(state: State, channel: Channel, inputs: str) -> State:
+    """Hold the updates of releases that the owner has taken back, withdrawn or rejected."""
+    holds, releases, block = list(state.holds), [], state.block
+    for release in state.releases:
+        is_new = not release.is_held and channel.fate(release) is Fate.TURNED_DOWN
+        releases.append(replace(release, is_held=True) if is_new else release)
+        if is_new:
+            reason = f"it is in {release.version}, which {channel.why_turned_down(release.version)}"
+            holds += [Hold(update, reason) for update in release.updates if not update.is_tool]
+        if is_new and release.new_recipe:
+            why = channel.why_turned_down(release.version)
+            block = Block(f"{release.version} had a new recipe, and {why}", inputs)
+    unique = {hold.update.source: hold for hold in holds}
+    return replace(state, holds=tuple(unique.values()), releases=tuple(releases), block=block)
+
+
+def _still_blocks(block: Block, inputs: str, now: datetime) -> bool:
+    return block.inputs == inputs and (block.until is None or now < block.until)
+
+
+def _extensions(pilot: Pilot, start: Path) -> tuple[str, ...]:
+    """Return the extensions to build. Machines cannot update without those that they use."""
+    known = recipe.load(pilot.settings.recipe).extensions
+    kept = (name for name in _extensions_of(start) if name in known)
+    return tuple(sorted({*kept, *pilot.settings.extensions}))
+
+
+def _extensions_of(release: Path) -> set[str]:
+    return {path.parent.name for path in release.glob("extensions/*/manifest.json")}
+
+
+def _has_new_recipe(pilot: Pilot, start: Path, extensions: Sequence[str]) -> bool:
+    built, now = manifest_of(start).inputs, build.own_inputs(recipe.load(pilot.settings.recipe))
+    return not now.items() <= built.items() or _extensions_of(start) != set(extensions)
+
+
+def _keeps_packages(pilot: Pilot, start: Path, extensions: Sequence[str], report: Report) -> bool:
+    """Download the packages of a release before Debian drops them. Return whether all are kept."""
+    if not (start / lock.FILE).exists():
+        return False
+    try:
+        packages.resolve(pilot, pilot.directory / "kept.lock", extensions, start, report, only=())
+    except CommandFailed as error:
+        if error.status != packages.UNSATISFIABLE_EXIT:
+            raise
+        return False
+    return True
+
+
+def _next_version(pilot: Pilot, channel: Channel, state: State) -> str:
+    own = (release.version for release in state.releases)
+    following = up.next_version([*channel.published, *channel.waiting, *own])
+    return max(following, recipe.load(pilot.settings.recipe).version or following, key=parse)

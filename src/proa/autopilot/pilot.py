@@ -1,0 +1,102 @@
+"""What all steps of the autopilot need: settings, files, the server and the ``proa`` command.
+
+The directory of a channel's autopilot has::
+
+    state.json          see :mod:`proa.autopilot.state`
+    releases/VERSION    the releases that machines run, and the newest
+    job/                the release that is being made, and its test machine
+    failure.log         the console of the last test machine that has failed
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Concatenate, ParamSpec, Protocol, TypeVar
+
+from proa.autopilot import state
+from proa.autopilot.settings import Settings
+from proa.autopilot.state import State
+from proa.factory import atomic
+from proa.lab import up
+from proa.lab.site import Report, Site
+from proa.server.fleet.context import Fleet
+from proa.wire import manifest
+from proa.wire.errors import UserError
+
+BUSY_EXIT = 6
+UNREACHABLE_EXIT = 16
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+class Server(Protocol):
+    """Runs the operations of the owner's update server."""
+
+    def call(
+        self, operation: Callable[Concatenate[Fleet, P], R], *args: P.args, **kwargs: P.kwargs
+    ) -> R: ...
+
+
+@dataclass(frozen=True)
+class Pilot:
+    """``destination`` has the options that lead ``proa publish`` to the ``server``'s repository."""
+
+    settings: Settings
+    site: Site
+    server: Server
+    destination: Sequence[str]
+    keys: Path
+    step: up.Step
+    passphrase: Sequence[str] = ()
+    webhook: str = ""
+    now: Callable[[], datetime] = lambda: datetime.now(UTC)
+
+    @property
+    def directory(self) -> Path:
+        return self.site.home / "autopilot" / self.settings.channel
+
+    @property
+    def work(self) -> Path:
+        return self.directory / "job"
+
+    def load(self) -> State:
+        return state.load(self.directory / "state.json")
+
+    def save(self, new: State) -> State:
+        state.save(self.directory / "state.json", new)
+        return new
+
+    @contextlib.contextmanager
+    def locked(self) -> Iterator[None]:
+        """Keep other commands from changing this channel's autopilot."""
+        message = f"another `proa autopilot` is working on channel {self.settings.channel}"
+        busy = UserError(message, hint="`proa autopilot` shows its step.", code=BUSY_EXIT)
+        self.directory.mkdir(parents=True, exist_ok=True)
+        with atomic.lock(self.directory / "lock", seconds=1, busy=lambda: busy):
+            yield
+
+    def proa(self, *arguments: str | Path, report: Report) -> str:
+        """Run a ``proa`` command with the owner's login, and return its output."""
+        return self.site.proa(*arguments, report=up.without_title(report), as_owner=True)
+
+    def release(self, version: str) -> Path:
+        """Return the directory of a release. Download it from the server if necessary."""
+        directory = self.directory / "releases" / version
+        if not (directory / manifest.MANIFEST).exists():
+            with self.step(f"Downloading {version}") as progress:
+                self.proa(
+                    *("repo", "fetch", version, "--out", directory, "--keys", self.keys),
+                    *self.destination,
+                    report=progress.report,
+                )
+        return directory
+
+
+def manifest_of(release: Path) -> manifest.Manifest:
+    """Return the manifest in a release directory."""
+    return manifest.load((release / manifest.MANIFEST).read_bytes())

@@ -1,0 +1,183 @@
+"""Read ``autopilot.toml``."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import tomllib
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import pydantic
+from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, ValidationInfo
+
+from proa.autopilot.state import Kind
+from proa.factory import digest, recipe
+from proa.server.model import Rules
+from proa.wire.errors import UserError
+from proa.wire.manifest import CHANNEL_NAME
+from proa.wire.text import printable
+
+FILE = "autopilot.toml"
+EXAMPLE = """\
+# How `proa autopilot` turns Debian's updates into releases. Paths are relative to this file.
+
+recipe = "recipe.toml"
+channel = "stable"
+
+# Updates that start a release at once: "security" (fixes that need no reboot), "reboot" (fixes that
+# need one, such as kernels) and "other". The rest waits for the weekly release. Times are in UTC.
+at_once = ["security"]
+weekly = "Tue 06:00"
+
+# Which vulnerabilities an update fixes: "debian" for Debian's security tracker, a URL or a file.
+tracker = "debian"
+
+[test]
+# The test machine's containers and health checks. What does not run there is not tested.
+# config = "test.yaml"
+
+[rollout]
+# canaries = ["web-1"]
+# healthy_for = "15m"
+"""
+
+_DAYS = ("monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday")
+_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86400}
+_MAX_BYTES = 1 << 20
+
+
+@dataclass(frozen=True)
+class Weekly:
+    """A time in every week: a ``day`` from 0 for Monday, and the ``minute`` of that day."""
+
+    day: int
+    minute: int
+
+    def after(self, moment: datetime) -> datetime:
+        """Return the first such time after ``moment``."""
+        monday = moment.replace(hour=0, minute=0, second=0, microsecond=0)
+        monday -= timedelta(days=moment.weekday())
+        found = monday + timedelta(days=self.day, minutes=self.minute)
+        return found if found > moment else found + timedelta(weeks=1)
+
+
+def _weekly(text: object) -> Weekly:
+    match = re.fullmatch(r"([a-z]{3,}) +([01]?[0-9]|2[0-3]):([0-5][0-9])", str(text).lower())
+    days = [number for number, day in enumerate(_DAYS) if match and day.startswith(match[1])]
+    if not match or not days:
+        raise ValueError('write a day and a time in UTC, like "Tue 06:00"')
+    return Weekly(days[0], 60 * int(match[2]) + int(match[3]))
+
+
+def _seconds(text: object) -> int:
+    if not (match := re.fullmatch(r"([0-9]{1,4})([smhd])", str(text))):
+        raise ValueError('write a duration like "90s", "15m" or "2h"')
+    return int(match[1]) * _SECONDS[match[2]]
+
+
+def _channel(name: str) -> str:
+    if not CHANNEL_NAME.fullmatch(name):
+        raise ValueError(f"{name!r} cannot name a channel")
+    return name
+
+
+def _existing(path: Path, info: ValidationInfo) -> Path:
+    found: Path = (info.context or Path()) / path
+    is_directory = info.field_name == "files"
+    if not (found.is_dir() if is_directory else found.is_file()):
+        raise ValueError(f"{found} is not a {'directory' if is_directory else 'file'}")
+    return found
+
+
+def _tracker(source: str, info: ValidationInfo) -> str:
+    is_file = source not in ("", "debian") and "://" not in source
+    return str((info.context or Path()) / source) if is_file else source
+
+
+_Existing = Annotated[Path, AfterValidator(_existing)]
+
+
+class _Table(pydantic.BaseModel, frozen=True, extra="forbid"):
+    pass
+
+
+class Test(_Table, frozen=True):
+    """The test machine. It gets the ``files`` of a directory, then the document ``config``."""
+
+    config: _Existing | None = None
+    files: _Existing | None = None
+    machine: Literal["auto", "qemu"] = "auto"
+    memory: int = Field(default=1024, ge=512, le=1 << 20)
+    versions: int = Field(default=4, ge=1, le=100)
+
+
+class Rollout(_Table, frozen=True):
+    """The options of ``proa rollout start``."""
+
+    canaries: tuple[str, ...] = ()
+    waves: tuple[Annotated[int, Field(ge=1)], ...] = ()
+    approve_waves: tuple[Annotated[int, Field(ge=2)], ...] = ()
+    healthy_for: Annotated[int, BeforeValidator(_seconds)] = Rules().healthy_seconds
+
+    def rules(self) -> Rules:
+        return Rules(
+            healthy_seconds=self.healthy_for,
+            sizes=self.waves,
+            approvals=self.approve_waves,
+            canaries=self.canaries,
+        )
+
+
+class Settings(_Table, frozen=True):
+    """The content of ``autopilot.toml``, with absolute paths."""
+
+    recipe: _Existing = Field(Path("recipe.toml"), validate_default=True)
+    channel: Annotated[str, AfterValidator(_channel)] = "stable"
+    extensions: tuple[str, ...] = ()
+    at_once: tuple[Kind, ...] = (Kind.SECURITY,)
+    weekly: Annotated[Weekly, PlainValidator(_weekly)] = Weekly(1, 6 * 60)
+    tracker: Annotated[str, AfterValidator(_tracker)] = ""
+    test: Test = Test()
+    rollout: Rollout = Rollout()
+
+    def fingerprint(self) -> str:
+        """Return a hash of what builds and tests depend on, besides the packages."""
+        parts = [repr(recipe.load(self.recipe)), *self.extensions, self.test.machine]
+        parts += [digest.of_file(self.test.config)] if self.test.config else []
+        parts += [digest.of_tree(self.test.files)] if self.test.files else []
+        return hashlib.sha256(repr(parts).encode()).hexdigest()
+
+
+def load(file: Path) -> Settings:
+    """Return the settings in a file, or raise :class:`UserError`."""
+    try:
+        with file.open("rb") as stream:
+            data = stream.read(_MAX_BYTES + 1)
+        if len(data) > _MAX_BYTES:
+            raise UserError(f"{file} is larger than 1 MiB", code=2)
+        document = tomllib.loads(data.decode("utf-16" if data[:2] == b"\xff\xfe" else "utf-8-sig"))
+        return Settings.model_validate(document, context=file.absolute().parent)
+    except FileNotFoundError:
+        hint = "Create it with `proa init`, or name another file with --config."
+        raise UserError(f"{file} does not exist", hint=hint, code=2) from None
+    except pydantic.ValidationError as error:
+        problems = "\n  ".join(map(_problem, error.errors()))
+        raise UserError(f"{file} is invalid:\n  {problems}", code=2) from None
+    except (ValueError, RecursionError) as error:
+        raise UserError(f"{file} is not valid TOML in UTF-8: {error}", code=2) from None
+
+
+def _problem(error: Any) -> str:
+    names = [part for part in error["loc"] if isinstance(part, str)]
+    text = error["msg"].removeprefix("Value error, ").replace("Input should be", "must be")
+    if error["type"] == "extra_forbidden":
+        tables: dict[str, type[_Table]] = {"test": Test, "rollout": Rollout}
+        table = tables.get(names[0], Settings)
+        text = f"unknown key; known are {', '.join(table.model_fields)}"
+    text = {"tuple_type": "must be a list", "model_type": "must be a table"}.get(
+        error["type"], text
+    )
+    return printable(f"{'.'.join(names)}: {text}")

@@ -1,0 +1,92 @@
+"""Run the steps in order. The state is saved after each, so a run continues where one has ended."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+from proa.autopilot import blame, build, machine, notice, publish, tell, trial
+from proa.autopilot import channel as channels
+from proa.autopilot.message import Message
+from proa.autopilot.pilot import Pilot
+from proa.autopilot.state import Job, State
+from proa.wire.errors import UserError
+
+OUT_OF_ORDER_EXIT = 14
+
+
+def next_step(job: Job | None) -> str:
+    """Return the name of the step that follows."""
+    if job is None:
+        return "notice"
+    if job.built is not None:
+        return "try"
+    return "publish" if blame.of(job).is_over else "build"
+
+
+def perform(pilot: Pilot, name: str, *, everything: bool = False) -> State:
+    """Run one step, and return the new state. ``notice`` abandons an unfinished release."""
+    machine.check(pilot.settings.test)
+    state = resume(pilot)
+    if name == "notice":
+        state = pilot.save(notice.run(pilot, replace(state, job=None), everything=everything))
+    elif state.job and name == next_step(state.job):
+        state = pilot.save(_advance(pilot, state, state.job))
+    elif state.job or name != "publish":
+        hint = f"Run `proa autopilot {next_step(state.job)}`, or all steps: `proa autopilot run`."
+        raise UserError(f"there is nothing to {name} now", hint=hint, code=OUT_OF_ORDER_EXIT)
+    if state.job is None:
+        publish.clean_up(pilot, state, channels.read(pilot.server, pilot.settings.channel))
+    if name == "publish":
+        publish.start_rollout(pilot, state)
+    return state
+
+
+def _advance(pilot: Pilot, state: State, job: Job) -> State:
+    if job.built is not None:
+        return replace(state, job=trial.run(pilot, job, job.built))
+    if blame.of(job).is_over:
+        return publish.run(pilot, state, job)
+    return replace(state, job=build.run(pilot, state, job))
+
+
+def resume(pilot: Pilot) -> State:
+    """Return the saved state, without its job if what that depends on has changed."""
+    state = pilot.load()
+    if (job := state.job) is None:
+        return state
+    channel = channels.read(pilot.server, pilot.settings.channel)
+    is_sent = job.version in channel.published or job.version in channel.waiting
+    is_current = (job.base, job.inputs) == (channel.base, pilot.settings.fingerprint())
+    # Publishing again does no harm, and shows whose release the server has.
+    goes_on = next_step(job) == "publish" if is_sent else is_current
+    return state if goes_on and build.has_files(pilot, job) else replace(state, job=None)
+
+
+def run(pilot: Pilot, *, everything: bool = False) -> UserError | None:
+    """Finish the release in progress, then make one with today's updates. Return what failed."""
+    try:
+        _finish(pilot, resume(pilot))
+        _finish(pilot, perform(pilot, "notice", everything=everything))
+        publish.start_rollout(pilot, pilot.load())
+    except (UserError, OSError) as problem:
+        error = problem if isinstance(problem, UserError) else UserError(str(problem))
+        state = pilot.load()
+        text = "\n  ".join(filter(None, (error.message, error.hint)))
+        pilot.save(replace(state, error=text, failing_since=state.failing_since or pilot.now()))
+        return error
+    pilot.save(replace(pilot.load(), error="", failing_since=None))
+    return None
+
+
+def _finish(pilot: Pilot, state: State) -> None:
+    while state.job:
+        perform(pilot, next_step(state.job))
+        state = resume(pilot)
+
+
+def announce(pilot: Pilot, message: Message) -> None:
+    """Give a message to the webhook and to the server."""
+    try:
+        pilot.save(tell.send(pilot, pilot.load(), message))
+    finally:
+        tell.report(pilot, message)

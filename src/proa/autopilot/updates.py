@@ -1,0 +1,81 @@
+"""Find the updates between two lists of packages, and decide how urgent they are."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Sequence
+
+from proa.autopilot.state import Hold, Kind, Update
+from proa.factory.debian.lock import Lock, Locked
+from proa.server import changes
+from proa.server.vulnerabilities.fixes import Fix
+from proa.wire.manifest import Package
+
+# Source packages that are in the boot image.
+_BOOTED = ("linux", "linux-signed-amd64", "intel-microcode", "amd64-microcode")
+
+
+def between(old: Iterable[Package | Locked], new: Lock, fixes: Iterable[Fix] = ()) -> list[Update]:
+    """Return the source packages that both lists have in different versions or builds."""
+    before, after = _by_source(old), _by_source((*new.tools, *new.extensions, *new.packages))
+    shipped = {one.source for one in (*new.packages, *new.extensions)}
+    fixed = defaultdict[str, list[str]](list)
+    for fix in fixes:
+        fixed[fix.source].append(fix.id)
+    found = []
+    for source in sorted(before.keys() & after.keys()):
+        was, now = before[source], after[source]
+        pairs = [(was[name], one) for name, one in now.items() if name in was]
+        if changed := [(a, b) for a, b in pairs if a.version != b.version]:
+            first, second = changed[0]
+            is_tool = source not in shipped
+            kind = Kind.OTHER if is_tool else _kind(changed, bool(fixed[source]))
+            ids = tuple(dict.fromkeys(fixed[source]))
+            found.append(
+                Update(source, first.source_version, second.source_version, kind, ids, is_tool)
+            )
+    return found
+
+
+def _by_source(packages: Iterable[Package | Locked]) -> dict[str, dict[str, Package | Locked]]:
+    found = defaultdict[str, dict[str, Package | Locked]](dict)
+    for package in packages:
+        found[package.source][package.name] = package
+    return found
+
+
+def _kind(changed: Sequence[tuple[Package | Locked, Package | Locked]], has_fixes: bool) -> Kind:
+    # Debian also ships fixes in its main suite, and not every security upload names one.
+    suites = (new.suite for _, new in changed if isinstance(new, Locked))
+    if not has_fixes and not any(suite.endswith("-security") for suite in suites):
+        return Kind.OTHER
+    reboots = (
+        new.source in _BOOTED or changes.restarts_containers(new.name, old.version, new.version)
+        for old, new in changed
+    )
+    return Kind.REBOOT if any(reboots) else Kind.SECURITY
+
+
+def still_held(holds: Iterable[Hold], available: Iterable[Update]) -> tuple[Hold, ...]:
+    """Return the holds whose version is still the newest, with what is known about it today."""
+    newest = {update.source: update for update in available}
+    return tuple(
+        Hold(update, hold.reason)
+        for hold in holds
+        if (update := newest.get(hold.update.source)) and update.new == hold.update.new
+    )
+
+
+def choose(
+    available: Iterable[Update], held: Iterable[Hold], kinds: Collection[Kind]
+) -> tuple[tuple[Update, ...], tuple[Update, ...]]:
+    """Return the updates of these ``kinds`` that are not held, and those that have to wait.
+
+    The build tools alone are no reason for a release.
+    """
+    excluded = {hold.update.source for hold in held}
+    free = [update for update in available if update.source not in excluded]
+    chosen = [update for update in free if update.kind in kinds]
+    if all(update.is_tool for update in chosen):
+        chosen = []
+    return tuple(chosen), tuple(one for one in free if one not in chosen and not one.is_tool)

@@ -1,0 +1,203 @@
+"""Turn Debian's updates into tested releases and rollouts. Without an action, show the state."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import dataclasses
+import json
+import os
+import sys
+import time
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from proa import paths
+from proa.cli import options, progress
+from proa.wire.errors import UserError
+
+if TYPE_CHECKING:
+    from proa.autopilot.message import Message
+    from proa.autopilot.pilot import Pilot
+
+EPILOG = """\
+A run has five steps: notice, build, try, publish and tell. You can also run each by hand. After a
+crash, the next run continues with the step that was interrupted.
+
+If --keys has no key that signs releases, a release waits for `proa sign` on your computer. To get
+the message in a chat, set PROA_AUTOPILOT_WEBHOOK to its URL.
+
+examples:
+  proa autopilot run                  one run, with autopilot.toml in this directory
+  proa autopilot run --every 15m      run as a service
+  proa autopilot run --all --wait     ship all updates now, and wait until the rollout ends
+  proa autopilot                      show the releases, and what is held or waiting
+  proa autopilot retry openssl        test a held package again
+
+exit status:
+   0  there was nothing to do, or a release is shipped or waits for your signature
+   1  a step has failed; the next run repeats it
+   2  invalid arguments or settings
+   3  the keys or a system package are missing
+   4  an update is held, or releases have stopped
+   6  another autopilot is working on this channel
+   7  the channel does not exist, or has no release
+  14  this step is not the next one, or the rollout cannot start
+  15  the token is not accepted
+  16  the mirror or the server cannot be used now
+"""
+
+HELD_EXIT = 4
+_STEPS = {
+    "notice": "look for updates, and decide whether they start a release",
+    "build": "build the release",
+    "try": "update a test machine to it, and roll back",
+    "publish": "publish it, and start its rollout",
+    "tell": "print the message, and send it to the webhook and the server",
+}
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    actions = parser.add_subparsers(metavar="ACTION", dest="action")
+    run = actions.add_parser("run", help="run all steps")
+    times = run.add_mutually_exclusive_group()
+    times.add_argument("--every", type=options.duration, metavar="TIME", help="run again and again")
+    times.add_argument("--wait", action="store_true", help="wait until the rollout ends or stops")
+    steps = {name: actions.add_parser(name, help=text) for name, text in _STEPS.items()}
+    for action in (run, steps["notice"]):
+        action.add_argument("--all", action="store_true", help="make the weekly release now")
+    retry = actions.add_parser("retry", help="forget failures, so that the next run tests again")
+    retry.add_argument("sources", nargs="*", metavar="SOURCE", help="only these held packages")
+    for action in (parser, *actions.choices.values()):
+        action.add_argument(
+            "--config",
+            type=Path,
+            default=Path("autopilot.toml") if action is parser else argparse.SUPPRESS,
+            metavar="FILE",
+            help="the settings (default: autopilot.toml)",
+        )
+        names = ("--server", "--keys", "--passphrase-file", "--json")
+        options.add(action, *names, inherited=action is not parser)
+    parser.set_defaults(db=None, all=False, every=None, wait=False)
+
+
+def check(args: argparse.Namespace) -> None:
+    if args.every is not None and args.every < timedelta(seconds=5):
+        raise UserError("--every must be at least 5s", code=2)
+    if args.every and args.all:
+        raise UserError("--all and --every exclude each other", code=2)
+
+
+def run(args: argparse.Namespace) -> int:
+    from proa.autopilot import tell
+
+    if args.every:
+        return _serve(args)
+    with _pilot(args) as pilot:
+        if not args.action:
+            return _show(args, tell.read(pilot, pilot.load()))
+        with pilot.locked():
+            if args.action == "retry":
+                return _retry(pilot, args)
+            return _run(pilot, args) if args.action in ("run", "tell") else _step(pilot, args)
+
+
+@contextlib.contextmanager
+def _pilot(args: argparse.Namespace) -> Iterator[Pilot]:
+    from proa.autopilot import machine, settings
+    from proa.autopilot.pilot import Pilot
+    from proa.cli import target
+    from proa.cli.build import chosen_extensions
+    from proa.factory import recipe
+    from proa.factory.signing import keys
+    from proa.lab.site import Site
+    from proa.server.fleet import webhook
+
+    loaded = settings.load(args.config)
+    chosen = chosen_extensions(list(loaded.extensions), recipe.load(loaded.recipe))
+    machine.check(loaded.test)
+    keys.roots(args.keys)
+    options.passphrase(args.passphrase_file)
+    if url := os.environ.get("PROA_AUTOPILOT_WEBHOOK", "").strip():
+        webhook.check_url(url)
+    with target.connect(args, create=False, reading=not args.action) as server:
+        yield Pilot(
+            loaded.model_copy(update={"extensions": chosen}),
+            Site(paths.data_dir(), paths.cache_dir()),
+            server,
+            ["--server", target.server_url(args) or target.LOCAL],
+            args.keys.absolute(),
+            progress.step,
+            [f"--passphrase-file={args.passphrase_file}"] if args.passphrase_file else [],
+            url,
+        )
+
+
+def _run(pilot: Pilot, args: argparse.Namespace, shown: list[str] | None = None) -> int:
+    """Run all steps, or only the last. A message that is in ``shown`` is not printed again."""
+    from proa.autopilot import message as messages
+    from proa.autopilot import steps, tell
+
+    error = steps.run(pilot, everything=args.all) if args.action == "run" else None
+    if args.wait and not error:
+        tell.wait_for_rollout(pilot)
+    message = tell.read(pilot, pilot.load())
+    if shown != [messages.text(message)]:
+        _show(args, message)
+    if shown is not None:
+        shown[:] = [messages.text(message)]
+    steps.announce(pilot, message)
+    return error.code if error else HELD_EXIT if message.needs_owner else 0
+
+
+def _serve(args: argparse.Namespace) -> int:
+    shown: list[str] = []
+    while True:
+        try:
+            # The settings and the login are read again for each run.
+            with _pilot(args) as pilot, pilot.locked():
+                _run(pilot, args, shown)
+        except UserError as error:
+            if not shown:
+                raise
+            progress.warn(f"proa: {error.message}")
+        time.sleep(args.every.total_seconds())
+
+
+def _step(pilot: Pilot, args: argparse.Namespace) -> int:
+    from proa.autopilot import steps, tell
+
+    state = steps.perform(pilot, args.action, everything=args.all)
+    _show(args, tell.read(pilot, state))
+    following = steps.next_step(state.job) if state.job else "tell"
+    progress.warn(f"\nnext: {paths.command()} autopilot {following}")
+    has_failed = state.job and state.job.built is None and args.action != "notice"
+    return HELD_EXIT if has_failed and state.job and state.job.attempts[-1].failure else 0
+
+
+def _retry(pilot: Pilot, args: argparse.Namespace) -> int:
+    state = pilot.load()
+    held = [hold.update.source for hold in state.holds]
+    if unknown := [source for source in args.sources if source not in held]:
+        hint = (
+            f"It holds {', '.join(held) or 'nothing'}. Holds in the recipe stay until you edit it."
+        )
+        raise UserError(f"the autopilot does not hold {unknown[0]!r}", hint=hint, code=2)
+    freed = args.sources or held
+    holds = tuple(hold for hold in state.holds if hold.update.source not in freed)
+    pilot.save(dataclasses.replace(state, holds=holds, block=None, job=None))
+    sentence = f"No longer held: {', '.join(freed)}." if freed else "No package was held."
+    print(json.dumps({"released": freed}) if args.json else f"{sentence} The next run tests again.")
+    return 0
+
+
+def _show(args: argparse.Namespace, message: Message) -> int:
+    from proa.autopilot import message as messages
+    from proa.autopilot import tell
+
+    indent = None if args.every else 1
+    print(json.dumps(tell.as_json(message), indent=indent) if args.json else messages.text(message))
+    sys.stdout.flush()
+    return 0

@@ -1,0 +1,156 @@
+"""What the autopilot makes of the owner's decisions, and when it sends a message."""
+
+from dataclasses import replace
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+
+from proa.autopilot import channel, message, notice, publish, steps, tell
+from proa.autopilot.channel import Fate
+from proa.autopilot.pilot import Pilot
+from proa.autopilot.settings import Settings
+from proa.autopilot.state import Hold, Kind, Release, State, Update
+from proa.cli import progress
+from proa.lab.services.inbox import Inbox
+from proa.lab.site import Site
+from proa.server.fleet import autopilot, machines, rollouts
+from proa.wire.errors import UserError
+from support import fleet
+
+FIX = Update("openssl", "3.5.1-1", "3.5.1-2", Kind.SECURITY, ("CVE-2099-0001",))
+RELEASE = Release("1.1.0", "1.0.0", (FIX,), ("updated from 1.0.0",), "", is_signed=True)
+STATE = State(releases=(RELEASE,))
+
+
+@pytest.fixture
+def server(in_memory, small_repository):
+    with fleet.opened(in_memory / "server.db", small_repository) as server:
+        server.point("alpha", "1.0.0")
+        for name in ("m1", "m2"):
+            server.ask(fleet.app(name))
+        machines.approve_all(server.fleet)
+        yield server
+
+
+@pytest.fixture
+def inbox():
+    with Inbox() as inbox:
+        yield inbox
+
+
+@pytest.fixture
+def pilot(server, inbox, tmp_path, monkeypatch):
+    monkeypatch.setattr(publish, "_prune_repository", lambda _: None)  # other tests share it
+    pilot = Pilot(
+        Settings.model_construct(channel="alpha"),
+        Site(tmp_path, tmp_path),
+        SimpleNamespace(call=lambda operation, *a, **k: operation(server.fleet, *a, **k)),
+        (),
+        tmp_path,
+        progress.step,
+        webhook=inbox.url,
+        now=lambda: server.fleet.now,
+    )
+    with pilot.locked():
+        yield pilot
+
+
+def alpha(pilot):
+    return channel.read(pilot.server, "alpha")
+
+
+def announce(pilot, state=None):
+    state = pilot.save(state or pilot.load())
+    steps.announce(pilot, tell.read(pilot, state))
+
+
+def test_a_published_release_gets_one_rollout_and_becomes_the_base(pilot, server):
+    assert (alpha(pilot).base, alpha(pilot).fate(RELEASE)) == ("1.0.0", Fate.PUBLISHED)
+    for _ in range(2):
+        publish.start_rollout(pilot, STATE)
+    assert len(rollouts.list_rollouts(server.fleet, history=True)) == 1
+    assert (alpha(pilot).base, alpha(pilot).fate(RELEASE)) == ("1.1.0", Fate.SHIPPING)
+    assert alpha(pilot).origins("1.1.1") == ["1.1.0", "1.0.0"]
+
+
+def test_a_release_that_the_owner_has_signed_is_left_to_the_owner(pilot, server):
+    publish.start_rollout(pilot, State(releases=(replace(RELEASE, is_signed=False),)))
+    assert rollouts.list_rollouts(server.fleet) == []
+
+
+def test_a_stopped_rollout_is_never_replaced(pilot, server):
+    publish.start_rollout(pilot, STATE)
+    rollouts.stop_rollout(server.fleet, "alpha")
+    state = State(releases=(RELEASE, replace(RELEASE, version="1.2.0", base="1.1.0")))
+    publish.start_rollout(pilot, state)
+    assert (server.rollout.version, server.rollout.state) == ("1.1.0", "stopped")
+    assert tell.read(pilot, state).stopped == "the rollout of 1.1.0 is stopped"
+
+
+@pytest.mark.parametrize("command", ["rollout back", "channel set"])
+def test_the_updates_of_a_release_that_is_taken_back_are_held_once(pilot, server, command):
+    publish.start_rollout(pilot, STATE)
+    if command == "rollout back":
+        rollouts.take_back(server.fleet, "alpha")
+    else:
+        server.point("alpha", "1.0.0")
+    state = notice.hold_turned_down(STATE, alpha(pilot), "inputs")
+    assert state.holds == (Hold(FIX, "it is in 1.1.0, which was taken back"),)
+    assert (alpha(pilot).base, state.block) == ("1.0.0", None)
+    assert notice.hold_turned_down(replace(state, holds=()), alpha(pilot), "inputs").holds == ()
+
+
+def test_a_recipe_that_was_taken_back_is_not_shipped_again(pilot, server):
+    state = State(releases=(replace(RELEASE, new_recipe=True),))
+    publish.start_rollout(pilot, state)
+    rollouts.take_back(server.fleet, "alpha")
+    block = notice.hold_turned_down(state, alpha(pilot), "inputs").block
+    assert (block.inputs, block.until) == ("inputs", None)
+
+
+def test_a_release_gets_one_message_when_the_fleet_has_it(pilot, server, inbox):
+    publish.start_rollout(pilot, STATE)
+    announce(pilot, STATE)
+    assert inbox.messages == []
+    server.point("alpha", "1.1.0")
+    for name in ("m1", "m2"):
+        server.ask(fleet.app(name, "1.1.0"))
+    announce(pilot)
+    announce(pilot)
+    (sent,) = inbox.messages
+    assert sent["text"].startswith("Channel alpha: 1.1.0 fixes CVE-2099-0001 on 2 machines.")
+    assert (sent["needs_owner"], sent["releases"][0]["running"]) == (False, 2)
+    # The next release does not repeat it.
+    state = pilot.load()
+    state = replace(state, releases=(RELEASE, replace(RELEASE, version="1.2.0", base="1.1.0")))
+    publish.start_rollout(pilot, state)
+    announce(pilot, state)
+    assert len(inbox.messages) == 1
+
+
+def test_a_message_is_repeated_until_the_webhook_accepts_it(pilot, server, inbox):
+    inbox.is_down = True
+    with pytest.raises(UserError, match="status 502"):
+        announce(pilot, State(holds=(Hold(FIX, "container shop does not run"),)))
+    (known,) = autopilot.list_autopilots(server.fleet)
+    assert [(one.source, one.security) for one in known.held] == [("openssl", True)]
+    inbox.is_down = False
+    announce(pilot)
+    (sent,) = inbox.messages
+    assert sent["needs_owner"]
+    assert "fixes CVE-2099-0001\n    container shop does not run" in sent["text"]
+
+
+def test_a_failure_is_sent_only_if_it_lasts(pilot, server, inbox):
+    announce(pilot, State(error="the mirror is inconsistent", failing_since=server.fleet.now))
+    assert not autopilot.list_autopilots(server.fleet)[0].succeeded
+    for hours, expected in ((1, 0), (4, 1), (8, 1)):
+        server.skew = timedelta(hours=hours)
+        announce(pilot)
+        assert len(inbox.messages) == expected
+
+
+def test_text_from_a_test_machine_cannot_control_the_terminal(pilot):
+    state = State(holds=(Hold(FIX, "\x1b[2Jworse"),), error="\x1b]0;title\x07")
+    assert "\x1b" not in message.text(tell.read(pilot, state))

@@ -1,0 +1,77 @@
+"""autopilot.toml, and the test configuration that it names."""
+
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from proa.autopilot import machine, settings
+from proa.autopilot.settings import Weekly
+from proa.autopilot.state import Kind
+from proa.wire.errors import UserError
+
+
+@pytest.fixture
+def load(tmp_path):
+    (tmp_path / "recipe.toml").write_text('[os]\nextends = "proa"\n')
+
+    def load(text, encoding="utf-8"):
+        (tmp_path / settings.FILE).write_bytes(text.encode(encoding))
+        return settings.load(tmp_path / settings.FILE)
+
+    return load
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+def test_the_example_has_the_defaults(load, tmp_path, encoding):
+    example = load(settings.EXAMPLE.replace("\n", "\r\n"), encoding)
+    assert example == load('tracker = "debian"')
+    assert (example.recipe, example.at_once) == (tmp_path / "recipe.toml", (Kind.SECURITY,))
+
+
+@pytest.mark.parametrize(
+    ("text", "problem"),
+    [
+        ("chanel = 'x'", "chanel: unknown key; known are recipe, channel"),
+        ("[test]\nconfg = 'x'", "test.confg: unknown key; known are config"),
+        ("[test]\nconfig = 'missing.yaml'", "missing.yaml is not a file"),
+        ("at_once = ['kernel']", "at_once: must be 'security', 'reboot' or 'other'"),
+        ("at_once = 'security'", "at_once: must be a list"),
+        ("weekly = 'Tue 25:00'", "weekly: write a day and a time"),
+        ("channel = '../x'", "cannot name a channel"),
+        ("[rollout]\nhealthy_for = 15", "rollout.healthy_for: write a duration"),
+        ("test = 3", "test: must be a table"),
+        ("channel = ", "is not valid TOML"),
+        ("#" * (2 << 20), "larger than 1 MiB"),
+    ],
+    ids=lambda text: text[:24],
+)
+def test_invalid_settings_name_the_key(load, text, problem):
+    with pytest.raises(UserError) as error:
+        load(text)
+    assert problem in error.value.message
+    assert error.value.code == 2
+
+
+@given(st.integers(0, 6), st.integers(0, 1439), st.integers(0, 10**8))
+def test_the_weekly_release_is_due_once_in_every_week(day, minute, seconds):
+    moment = datetime(2026, 1, 1, tzinfo=UTC) + timedelta(seconds=seconds)
+    due = Weekly(day, minute).after(moment)
+    assert moment < due <= moment + timedelta(weeks=1)
+    assert (due.weekday(), 60 * due.hour + due.minute) == (day, minute)
+    assert Weekly(day, minute).after(due) == due + timedelta(weeks=1)
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        "proa: {cluster: {join: 'http://updates.example.org/join/4f2c81d0#Yx1-_9'}}",
+        "coreos: {etcd2: {discovery: 'https://discovery.example.org/abc'}}",
+        "coreos: {etcd2: {initial-cluster: 'a=http://10.0.0.1:2380'}}",
+    ],
+)
+def test_a_test_configuration_with_a_cluster_is_rejected(load, tmp_path, document):
+    (tmp_path / "test.yaml").write_text(f"#cloud-config\n{document}\n")
+    with pytest.raises(UserError, match="configures a cluster"):
+        machine.check(load("[test]\nconfig = 'test.yaml'").test)
