@@ -49,7 +49,7 @@ def test_the_wheel_requires_every_library_that_the_code_imports(installed):
 
 
 def test_a_new_recipe_extends_the_installed_one(installed):
-    assert "\n  proa try " in installed.run("proa", "init", "mine")
+    assert "\n  proa try " in installed.run("proa", "init", "mine", "--github")
     code = "from proa.factory.recipe import *; print(load(Path('mine/recipe.toml')).name)"
     assert installed.run("python", "-c", code) == "Proa\n"
 

@@ -10,93 +10,32 @@ import shlex
 from collections.abc import Sequence
 from pathlib import Path
 
-from proa import paths
+from proa import __version__, paths
 from proa.cli import options, progress
 from proa.wire.errors import UserError
 
 EPILOG = """\
-This writes recipe.toml, cloud-config.yaml, README.md and .gitignore. It never changes a file that
-exists.
+This writes recipe.toml, cloud-config.yaml, autopilot.toml, README.md and .gitignore. It never
+changes a file that exists, so you can run it again to add --github.
+
+--github adds two workflows for GitHub Actions: one shows what a pull request does to packages and
+size, and one runs the autopilot. Proa is not on PyPI, so they install it from --source.
 
 examples:
   proa init my-os
   proa init my-os --server https://updates.example.org
   proa init --ssh-key ~/.ssh/work.pub
+  proa init --github --source git+https://git.example.org/proa.git@COMMIT
 
 exit status: 0 all files exist now; 1 failed (the message says why); 2 wrong usage
 """
 
-_RECIPE = """\
-# What your releases contain. To test a change, run `proa try`.
-
-[os]
-# Start with Proa's own recipe. Lists in this file are added to its lists.
-extends = "proa"
-# Where machines reach your `proa serve`. Without it, only the test machine gets updates.
-{server}
-# The channel or group that machines follow.
-group = "stable"
-
-[packages]
-# Debian packages to add, such as ["strace", "htop"].
-include = []
-
-[kernel]
-# "cloud" is for virtual machines. Physical machines need "generic".
-flavour = "cloud"
-
-# Files to add, below /usr or /etc:
-# [[files]]
-# path = "/etc/sysctl.d/80-mine.conf"
-# content = "vm.swappiness = 10\\n"
-"""
-
-_CONFIG = """\
-#cloud-config
-# The settings of a machine. To check them, run `proa config validate cloud-config.yaml`.
-
-# hostname: web-1
-
-# The public keys that can log in as the user core.
-ssh_authorized_keys:{keys}
-"""
-
-_README = """\
-# Our Proa
-
-`recipe.toml` describes what releases contain. `cloud-config.yaml` configures a machine.
-
-## Test a change
-
-```sh
-proa try      # build the recipe, update the test machine and print the verdict
-proa ssh      # open a shell on the test machine
-proa down     # remove it
-proa config validate cloud-config.yaml
-```
-
-The first `proa try` creates the keys that sign your releases. `proa keys list` shows where they
-are. Back them up, and keep them out of git.
-
-## Ship a release
-
-Check `server` in `recipe.toml` first. Each release needs a higher version than the last one.
-
-```sh
-proa build --recipe recipe.toml --version 1.1.0 --out release-1.1.0
-proa publish release-1.1.0
-proa image qemu --release release-1.1.0 --config cloud-config.yaml --out images
-```
-
-Start new machines from the image. To update existing ones, run this on the update server, which
-needs the repository that `proa publish` wrote:
-
-```sh
-proa channel set stable 1.1.0
-proa serve --listen 0.0.0.0:8080 --online-keys ~/.local/share/proa/keys/online
-```
-"""
-
+_TEMPLATES = Path(__file__).parent / "templates"
+_REQUIREMENTS = ".github/proa/requirements.txt"
+# A bare name would make pip install whatever has that name on PyPI.
+_SOURCE = re.compile(
+    r"git\+https://[^\s@/]+/\S+|(?:https://[^\s@/]+/|(?!\.\./)(?=[\w.]))[\w./%+-]+\.whl"
+)
 _PUBLIC_KEY = re.compile(r"(?:ssh|ecdsa|sk)-\S+ AAAA[A-Za-z0-9+/]+=*(?: .*)?")
 _URL = re.compile(r"https?://[\w\[][\w.:@%~\[\]-]*(?:/[\w./%~+-]*)?", re.ASCII)
 
@@ -116,24 +55,27 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--ssh-key", type=Path, metavar="FILE", help="a public key (default: ~/.ssh/id_*.pub)"
     )
+    parser.add_argument("--github", action="store_true", help="add workflows for GitHub Actions")
+    parser.add_argument(
+        "--source",
+        type=_source,
+        metavar="SOURCE",
+        help="where they install Proa from: git+https://URL@COMMIT, or a wheel in DIR or at a URL",
+    )
+
+
+def check(args: argparse.Namespace) -> None:
+    if args.source and not args.github:
+        raise UserError("--source is only for --github", code=2)
 
 
 def run(args: argparse.Namespace) -> int:
     keys = _public_keys([args.ssh_key]) if args.ssh_key else _own_keys()
     if args.ssh_key and not keys:
         raise UserError(f"{args.ssh_key} has no public SSH key", hint="use the file ending in .pub")
-    example = '# server = "https://updates.example.org/v1/update/"'
-    listed = "".join(f"\n  - {json.dumps(key, ensure_ascii=False)}" for key in keys)
-    files = {
-        "recipe.toml": _RECIPE.format(
-            server=f'server = "{args.server}"' if args.server else example
-        ),
-        "cloud-config.yaml": _CONFIG.format(keys=listed or " []"),
-        "README.md": _README,
-        ".gitignore": "# Releases and images\n/release-*/\n/*images/\n*.iso\n",
-    }
-    options.writable_directory(args.directory)
-    args.directory.mkdir(parents=True, exist_ok=True)
+    files = _files(args.server, keys) | (_workflows(args.source) if args.github else {})
+    for name in files:
+        options.writable_directory((args.directory / name).parent)
     for name, text in files.items():
         _create(args.directory / name, text)
     if not keys:
@@ -142,7 +84,48 @@ def run(args: argparse.Namespace) -> int:
             "  Add your public key to cloud-config.yaml. `ssh-keygen` creates one."
         )
     _show_next(args.directory)
+    if args.github:
+        _show_github(args.directory, args.source)
     return 0
+
+
+def _files(server: str | None, keys: Sequence[str]) -> dict[str, str]:
+    from proa.autopilot import settings  # the launcher imports this module without libraries
+
+    example = '# server = "https://updates.example.org/v1/update/"'
+    setting = f'server = "{server}"' if server else example
+    listed = "".join(f"\n  - {json.dumps(key, ensure_ascii=False)}" for key in keys)
+    return {
+        "recipe.toml": _template("recipe.toml.in").format(server=setting),
+        "cloud-config.yaml": _template("cloud-config.yaml.in").format(keys=listed or " []"),
+        settings.FILE: settings.EXAMPLE,
+        "README.md": _template("README.md"),
+        ".gitignore": _template("gitignore"),
+    }
+
+
+def _workflows(source: str | None) -> dict[str, str]:
+    requirements = _template("github/requirements.txt.in")
+    return {
+        ".github/workflows/proa-changes.yml": _template("github/proa-changes.yml"),
+        ".github/workflows/proa-autopilot.yml": _template("github/proa-autopilot.yml"),
+        ".github/proa/install.sh": _template("github/install.sh"),
+        ".github/proa/.gitignore": _template("github/gitignore"),
+        _REQUIREMENTS: requirements.format(version=__version__, source=source or ""),
+    }
+
+
+def _template(name: str) -> str:
+    return (_TEMPLATES / name).read_text("utf-8")
+
+
+def _source(text: str) -> str:
+    if not (text.isprintable() and _SOURCE.fullmatch(text)):
+        raise argparse.ArgumentTypeError(
+            "write git+https://URL@COMMIT without a password, the https URL of a wheel, "
+            "or the relative path of a wheel in your repository"
+        )
+    return text
 
 
 def _update_url(text: str) -> str:
@@ -163,6 +146,7 @@ def _public_keys(files: Sequence[Path]) -> list[str]:
 
 
 def _create(path: Path, text: str) -> None:
+    path.parent.mkdir(parents=True, exist_ok=True)
     try:
         with path.open("x", encoding="utf-8") as file:
             file.write(text)
@@ -182,3 +166,21 @@ def _show_next(directory: Path) -> None:
     print(f"  {proa} try    # build recipe.toml, update the test machine and print the verdict")
     print(f"  {proa} ssh    # open a shell on the test machine")
     print("\nREADME.md has the commands that ship a release.")
+
+
+def _show_github(directory: Path, source: str | None) -> None:
+    proa, file = paths.command(), directory / _REQUIREMENTS
+    named = re.findall(r"(?m)^ *([^#\s].*)", file.read_text("utf-8", errors="replace"))
+    print("\nFor the autopilot on GitHub:")
+    print(f"  {proa} keys builder --out .github/proa/keys    # commit this directory")
+    print(f"  {proa} token create github --scope ship")
+    print(
+        "Save the token as the secret PROA_TOKEN, and the server's URL as PROA_SERVER.", flush=True
+    )
+    if not named or (source and source not in named):
+        wanted = source or "where to install Proa from"
+        progress.warn(f"warning: write {wanted} into {file}\n  Proa is not on PyPI.")
+    path = directory.resolve()
+    top = next((one for one in (path, *path.parents) if (one / ".git").exists()), path)
+    if top != path:
+        progress.warn(f"warning: GitHub runs only the workflows in {top}/.github")

@@ -1,10 +1,16 @@
 """``proa init`` writes files that the other commands accept."""
 
+import os
 import re
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
+import yaml
 
+from proa import paths
+from proa.autopilot import settings
 from proa.cli import main
 from proa.factory import recipe
 from proa.machine.cloudconfig import seed
@@ -24,6 +30,7 @@ def test_the_files_are_valid_without_a_key_and_a_server(proa):
     assert "found no SSH key" in proa("init").err
     assert proa("config validate --strict cloud-config.yaml").status == 0
     assert recipe.load(Path("recipe.toml")) == recipe.load(recipe.DEFAULT)
+    assert settings.load(Path("autopilot.toml")).channel == "stable"
 
 
 def test_the_examples_in_comments_work(proa):
@@ -35,7 +42,7 @@ def test_the_examples_in_comments_work(proa):
 
 def test_the_commands_in_the_readme_exist(proa):
     proa("init")
-    for line in re.findall(r"(?m)^proa (.*--[^#\n]*)", Path("README.md").read_text()):
+    for line in re.findall(r"(?m)^proa ([^#\n]*)", Path("README.md").read_text()):
         assert main._parser(line.split()).parse_args(line.split())
 
 
@@ -46,7 +53,17 @@ def test_the_recipe_has_the_servers_url(proa, end):
 
 
 @pytest.mark.parametrize(
-    "option", ["--server example.org", '--server http://a"b', "--ssh-key no", "--ssh-key private"]
+    "option",
+    [
+        "--server example.org",
+        '--server http://a"b',
+        "--ssh-key no",
+        "--ssh-key private",
+        "--source p.whl",
+        "--github --source proa",
+        "--github --source /tmp/p.whl",
+        "--github --source git+https://me:secret@a.example/p",
+    ],
 )
 def test_a_wrong_option_writes_nothing(proa, option):
     Path("private").write_text("-----BEGIN OPENSSH PRIVATE KEY-----\n")
@@ -61,3 +78,65 @@ def test_existing_files_are_kept(proa):
     assert Path("recipe.toml").read_text() == "mine"
     assert not Path("elsewhere").exists()
     assert Path(".gitignore").exists()
+
+
+WORKFLOWS = Path(".github/workflows")
+REQUIREMENTS = Path(".github/proa/requirements.txt")
+
+
+@pytest.mark.parametrize(
+    "source", ["git+https://a.example/proa.git@1a2b", "./vendor/p-1.whl", "https://a.example/p.whl"]
+)
+def test_workflows_can_be_added_later(proa, source):
+    proa("init")
+    Path("recipe.toml").write_text("mine")
+    assert "PyPI" not in proa(f"init --github --source {source}").err
+    assert (Path("recipe.toml").read_text(), len(list(WORKFLOWS.iterdir()))) == ("mine", 2)
+    assert REQUIREMENTS.read_text().endswith(f"\n{source}\n")
+    assert "write other.whl into" in proa("init --github --source other.whl").err
+
+
+def test_without_a_source_the_workflows_install_nothing(proa):
+    assert f"where to install Proa from into {REQUIREMENTS}" in proa("init --github").err
+    Path("bin").mkdir()
+    Path("bin/grep").symlink_to(shutil.which("grep"))
+    done = subprocess.run(
+        [shutil.which("bash"), ".github/proa/install.sh"], env={"PATH": "bin"}, capture_output=True
+    )
+    assert (done.returncode, done.stdout[:7]) == (1, b"::error")
+
+
+def test_a_directory_inside_a_repository_gets_a_warning(proa):
+    Path(".git").mkdir()
+    assert "GitHub runs only" in proa("init os --github").err
+    assert "GitHub runs only" not in proa("init --github").err
+
+
+def test_pull_requests_get_no_secrets_and_no_workflow_can_write(proa):
+    proa("init --github")
+    assert "secrets." not in (WORKFLOWS / "proa-changes.yml").read_text()
+    for file in WORKFLOWS.iterdir():
+        assert yaml.safe_load(file.read_text())["permissions"] == {"contents": "read"}
+
+
+@pytest.fixture(scope="module")
+def linters():
+    """Return a PATH with actionlint and shellcheck: those of this host, or conda-forge's."""
+    prefix, names = paths.cache_dir() / "actionlint", ("actionlint", "shellcheck")
+    path = f"{os.environ['PATH']}:{prefix}/bin"
+    if not all(shutil.which(name, path=path) for name in names):
+        if not shutil.which("micromamba"):
+            pytest.skip("needs actionlint and shellcheck, or micromamba")
+        create = ["micromamba", "create", "--yes", "--quiet", "-c", "conda-forge", "-p", prefix]
+        subprocess.run([*create, *names], check=True)
+    return path
+
+
+@pytest.mark.slow
+def test_actionlint_and_shellcheck_accept_the_workflows(linters, proa):
+    proa("init --github")
+    for command in (
+        ["actionlint", *WORKFLOWS.iterdir()],
+        ["shellcheck", ".github/proa/install.sh"],
+    ):
+        subprocess.run(command, env={"PATH": linters}, check=True)
