@@ -208,6 +208,8 @@ def _user_data(record: Record, key: str, root: str, extensions: Sequence[str]) -
     # A machine prefers a stored root to that of its image if it has a higher version.
     stores = ("tuf", *(f"tuf-{name}" for name in extensions))
     files = {f"/var/lib/proa/update/{name}/root.json": root for name in stores}
+    # Without this file, the machine takes the stored root for damaged.
+    files |= {f"/var/lib/proa/update/{name}/anchor.sha256": "none\n" for name in stores}
     files["/etc/proa/update.conf"] = _update_conf(record)
     document = {
         "ssh_authorized_keys": [key],
