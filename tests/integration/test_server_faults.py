@@ -309,6 +309,7 @@ def test_a_held_fix_reaches_the_webhook_and_proa_status(
         monkeypatch.setenv("PROA_SERVER", node.url)
         monkeypatch.setenv("PROA_TOKEN", token)
         assert main(["status", "--fleet"]) == 4
+        assert [main(["autopilot", "forget", "beta"]) for _ in range(2)] == [0, 7]
     fix = "holds back the security fix runc 2 (CVE-2027-1)"
     assert f"The autopilot of beta {fix}." in capsys.readouterr().out
     assert [message["text"] for message in webhook.messages] == [

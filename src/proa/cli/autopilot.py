@@ -35,6 +35,7 @@ examples:
   proa autopilot run --all --wait     ship all updates now, and wait until the rollout ends
   proa autopilot                      show the releases, and what is held or waiting
   proa autopilot retry openssl        test a held package again
+  proa autopilot forget stable        end the server's alerts about an autopilot that is turned off
 
 exit status:
    0  there was nothing to do, or a release is shipped or waits for your signature
@@ -80,6 +81,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         )
         names = ("--server", "--keys", "--passphrase-file", "--json")
         options.add(action, *names, inherited=action is not parser)
+    forget = actions.add_parser("forget", help="make the server forget a channel's autopilot")
+    forget.add_argument("channel", help="the channel whose autopilot you have turned off")
+    options.add(forget, "--server", "--db", "--json", inherited=True)
     parser.set_defaults(db=None, all=False, every=None, wait=False)
 
 
@@ -93,6 +97,8 @@ def check(args: argparse.Namespace) -> None:
 def run(args: argparse.Namespace) -> int:
     from proa.autopilot import tell
 
+    if args.action == "forget":
+        return _forget(args)
     if args.every:
         return _serve(args)
     with _pilot(args) as pilot:
@@ -190,6 +196,16 @@ def _retry(pilot: Pilot, args: argparse.Namespace) -> int:
     pilot.save(dataclasses.replace(state, holds=holds, block=None, job=None))
     sentence = f"No longer held: {', '.join(freed)}." if freed else "No package was held."
     print(json.dumps({"released": freed}) if args.json else f"{sentence} The next run tests again.")
+    return 0
+
+
+def _forget(args: argparse.Namespace) -> int:
+    from proa.cli import target
+    from proa.server.fleet.autopilot import forget_autopilot
+
+    with target.connect(args, create=False) as server:
+        gone = server.call(forget_autopilot, args.channel)
+        server.changed(gone, f"The autopilot of {gone.channel} is forgotten until it runs again.")
     return 0
 
 
