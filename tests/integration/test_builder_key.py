@@ -131,6 +131,7 @@ def test_a_revoked_key_is_rejected_even_with_valid_online_signatures(office):
     builder.publish("1.1.0", "lxc")
     stolen = shutil.copytree(builder.home / "keys", builder.home / "stolen")
     assert alice.json("keys revoke-builder --keep")["undone"] == []
+    assert "revoked the build machine's key" in server.ok("activity").out
     failed = builder.run(f"publish {builder.release('1.2.0')} --no-payloads")
     assert failed.status == 3 and "was revoked" in failed.err
     assert not keys.can_sign(builder.home / "keys")

@@ -132,7 +132,7 @@ def _create_builder(args: argparse.Namespace, now: datetime, secret: bytes | Non
     if has_secure_boot:
         print("It also has your private key for Secure Boot, because builds need it.")
     print("  next: move it to the build machine, as $PROA_HOME/keys")
-    print("        create a token for the build machine: proa token create builder --scope ship")
+    print("        create its token: proa token create builder --scope ship")
     if unattended:
         print("  if the key is lost or stolen: proa keys revoke-builder")
     return 0

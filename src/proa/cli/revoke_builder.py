@@ -28,7 +28,7 @@ back. Releases that it has withdrawn or removed do not return; publish them agai
 examples:
   proa keys revoke-builder                              list the changes, and ask
   proa keys revoke-builder --keep                       the key is lost, or no longer needed
-  proa keys revoke-builder --undo --since 2027-01-05    the key was stolen on that day
+  proa keys revoke-builder --undo --since 2026-12-05    the key was stolen on that day
 
 The exit status is that of `proa repo --help`. It is 2 if you have not chosen what to do.
 """
@@ -44,7 +44,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--since",
         type=_moment,
         metavar="TIME",
-        help="approve all changes before this time: 2027-01-05, 2027-01-05T14:30 (UTC), or 3d ago",
+        help="approve the changes before TIME: 2026-12-05, 2026-12-05T14:30 (UTC), or an age: 3d",
     )
     remote.add_options(parser)
     repo.add_lifetimes(parser)
@@ -56,8 +56,8 @@ def _moment(text: str) -> datetime:
         moment = datetime.fromisoformat(text)
     except ValueError:
         with contextlib.suppress(argparse.ArgumentTypeError, OverflowError):
-            return now - options.duration(text.removesuffix(" ago"))
-        message = f"{text!r} is not a time; write it like 2027-01-05, 2027-01-05T14:30 or 3d"
+            return now - options.duration(text)
+        message = f"{text!r} is not a time; write it like 2026-12-05, 2026-12-05T14:30 or 3d"
         raise argparse.ArgumentTypeError(message) from None
     moment = moment if moment.tzinfo else moment.replace(tzinfo=UTC)
     if moment > now:
@@ -74,7 +74,12 @@ def run(args: argparse.Namespace) -> int:
         revisions = functools.partial(server.call, upkeep.list_revisions) if server else on_disk
         revocation = Revocation(editor, revisions, args.since)
         with progress.announced("Reading what the key has signed"):
-            found = revocation.review()
+            found, start = revocation.review(), revocation.history_start()
+        if start and not (args.since and args.since > start):
+            progress.warn(
+                f"warning: the repository's history starts at {start:%Y-%m-%d %H:%M} UTC\n"
+                "  Earlier changes may not be listed. Check `proa repo list` and `proa activity`."
+            )
         if not args.json:
             _print_findings(found, args.since)
         undone: list[Finding] = []

@@ -58,6 +58,12 @@ class Revocation:
         """Return whether :meth:`review` has found anything published."""
         return bool(self._reviewed)
 
+    def history_start(self) -> datetime | None:
+        """Return when the oldest revision was written, or None if it is the first one."""
+        own = (one for one in self.revisions() if not one.extension)
+        oldest = min(own, key=lambda one: one.version, default=None)
+        return oldest.written if oldest and oldest.version > 1 else None
+
     def publish(self, *, undo: bool) -> list[Finding]:
         """Sign each part of the repository with the newest root. Return what this has undone.
 

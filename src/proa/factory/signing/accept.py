@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from pathlib import Path
 
@@ -58,7 +58,8 @@ class Publisher:
             if keys.builder_id(roots[-1].signed) in signers:
                 drafts.check_builder(old, targets, current)
             metadata = self._sign(draft.targets.encode(), targets.version, state, roots, now)
-            return self._complete(part, old, targets, metadata)
+            receipt = self._complete(part, old, targets, metadata)
+            return _with_revocation(receipt, state, roots[-1].signed)
 
     def sweep(self, in_use: Collection[str], now: datetime) -> int:
         """Delete the files that the repository no longer needs, and return their size."""
@@ -131,6 +132,14 @@ class Publisher:
         if path.exists() and path.stat().st_size >= target.length:
             path.unlink()
         return False
+
+
+def _with_revocation(receipt: Receipt, state: State | None, root: Root) -> Receipt:
+    """Tell the audit log if the new root lacks the key of the build machine."""
+    before = keys.builder_id(state.root) if state else None
+    if receipt.outcome != "published" or before in (None, keys.builder_id(root)):
+        return receipt
+    return replace(receipt, changes=(*receipt.changes, "revoked the build machine's key"))
 
 
 def _has_size(path: Path, target: TargetFile) -> bool:
