@@ -227,6 +227,6 @@ def test_the_passphrase_protects_the_owners_keys_but_not_the_builders(tmp_path):
     assert alice.run(f"keys builder --unattended --out {tmp_path}/out").status == 3
     assert sorted(path.name for path in tmp_path.iterdir()) == ["alice", "secret"]
     assert keys.can_sign(new_builder(alice, "builder", f"--unattended {secret}").home / "keys")
-    assert not keys.can_sign(alice.home / "keys")
+    assert keys.can_sign(alice.home / "keys", b"sesame") and not keys.can_sign(alice.home / "keys")
     assert alice.run("keys revoke-builder").status == 3
     assert "nothing is published" in alice.ok(f"keys revoke-builder {secret}").err

@@ -111,6 +111,24 @@ def test_a_build_machine_prunes_a_server(tmp_path):
         assert len(files(server.repository, "1.0.0")) == 4
 
 
+@pytest.mark.slow
+def test_the_owner_prunes_while_signing_and_the_builders_cache_stays_small(tmp_path):
+    alice, server = hosts.with_keys(tmp_path)
+    with server.serving() as url:
+        alice.log_in(server, url, "publish")
+        builder = Host(tmp_path / "builder", dict(alice.variables))
+        alice.ok(f"keys builder --out {builder.home}/keys")
+        for number in range(7):
+            builder.ok(f"publish {builder.release(f'1.{number}.0')} --to-sign --no-payloads")
+            shown = alice.ok(f"sign --yes --no-rollout {'--no-prune' * (number < 6)}")
+            cached = next(builder.home.glob("cache/servers/*.lock")).with_suffix("")
+            assert not (cached / "targets/0.9.0").exists()
+            (cached / "targets/0.9.0").mkdir(parents=True)
+            (cached / "targets/0.9.0/download").touch()
+        assert "Removed 2 old releases: 1.0.0, 1.1.0. Freed" in shown.err
+        assert files(server.repository, "1.0.0") == ["manifest.json"]
+
+
 def test_files_outlast_their_metadata_while_machines_may_need_them(alice):
     publish(alice, "1.0.0", "1.1.0", "1.2.0")
     add_machine(alice, "web", version="1.1.0")

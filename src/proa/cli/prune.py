@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import os
 from datetime import UTC, datetime
 from pathlib import Path
 
 from proa.cli import options, progress, remote, target
 from proa.cli.client import Client
+from proa.cli.target import Target
 from proa.factory import prune as pruning
 from proa.factory.editor import Editor
-from proa.factory.remote.mirror import Mirror
 from proa.factory.signing import retention, storage, sweep
 from proa.factory.signing.signer import Lifetimes
 from proa.server.fleet import context, upkeep, words
@@ -64,11 +65,18 @@ def _positive(text: str) -> int:
 
 
 def run(args: argparse.Namespace) -> int:
-    with remote.connect(args) as server, remote.mirror(server, args) as mirror:
-        if not server:
-            storage.current_state(args.repo)  # raises an error if there is no repository
-        with progress.announced("Removing old releases"):
-            pruned = prune(server, mirror, args, keep=args.keep, dry_run=args.dry_run)
+    keep, secret = args.keep or retention.NEWEST, options.passphrase(args.passphrase_file)
+    lifetimes = Lifetimes(args.expires_targets, args.expires_snapshot, args.expires_timestamp)
+    with (
+        remote.connect(args) as server,
+        remote.mirror(server, args) as mirror,
+        progress.announced("Looking for old releases"),
+    ):
+        editor = Editor(args.repo, mirror, args.keys, secret, lifetimes, progress.warn)
+        if server:
+            pruned = on_server(server, editor, keep, dry_run=args.dry_run)
+        else:
+            pruned = _here(args, editor, keep)
     if args.json:
         where = server.url if server else None
         options.show_json(vars(pruned) | {"dry_run": args.dry_run, "server": where})
@@ -82,35 +90,28 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def prune(
-    server: Client | None,
-    mirror: Mirror | None,
-    args: argparse.Namespace,
-    *,
-    keep: int | None = None,
-    dry_run: bool = False,
+def on_server(
+    server: Client | Target, editor: Editor, keep: int = retention.NEWEST, *, dry_run: bool = False
 ) -> Pruned:
-    """Prune the server's repository, or else ``args.repo``, with the keys that ``args`` names."""
-    now = datetime.now(UTC)
-    in_use = server.call(upkeep.versions_in_use) if server else _in_use_here(args, keep)
-    secret = options.passphrase(args.passphrase_file)
-    lifetimes = Lifetimes(args.expires_targets, args.expires_snapshot, args.expires_timestamp)
-    editor = Editor(args.repo, mirror, args.keys, secret, lifetimes, progress.warn)
-    selection = pruning.prune(editor, in_use, keep or retention.NEWEST, now, dry_run=dry_run)
-    if dry_run:
-        freed = 0
-    elif server:
-        freed = server.call(upkeep.sweep_repository).freed
-    else:
-        freed = sweep.sweep(args.repo, in_use, now)
+    """Prune the repository of a server. ``editor`` has its mirror."""
+    in_use = server.call(upkeep.versions_in_use)
+    selection = pruning.prune(editor, in_use, keep, datetime.now(UTC), dry_run=dry_run)
+    freed = 0 if dry_run else server.call(upkeep.sweep_repository).freed
     return Pruned(selection.kept, selection.removed, freed)
 
 
-def _in_use_here(args: argparse.Namespace, keep: int | None) -> dict[str, list[str]]:
-    named = getattr(args, "db", None)
-    database = target.database(argparse.Namespace(db=named))
+def _here(args: argparse.Namespace, editor: Editor, keep: int) -> Pruned:
+    storage.current_state(args.repo)  # raises an error if there is no repository
+    in_use, now = _in_use_here(args), datetime.now(UTC)
+    selection = pruning.prune(editor, in_use, keep, now, dry_run=args.dry_run)
+    freed = 0 if args.dry_run else sweep.sweep(args.repo, in_use, now)
+    return Pruned(selection.kept, selection.removed, freed)
+
+
+def _in_use_here(args: argparse.Namespace) -> dict[str, list[str]]:
+    database, named = target.database(args), args.db or os.environ.get("PROA_DB")
     if isinstance(database, Path) and not database.exists() and not named:
-        if keep is None:
+        if args.keep is None:
             raise UserError(
                 f"cannot tell which releases are in use: there is no database {database}",
                 hint="Pass --server or --db. To keep only the newest releases, pass --keep N.",

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 import sys
 from dataclasses import dataclass
 from datetime import UTC, datetime
 
-from proa.cli import changes, options, progress, remote, repo, review, tracker
+from proa.cli import changes, options, progress, prune, remote, repo, review, tracker
 from proa.cli.review import Examined
 from proa.cli.target import Target
 from proa.factory import publish
+from proa.factory.editor import Editor
 from proa.factory.remote.mirror import Mirror, retrying
-from proa.factory.signing import candidates, retention
+from proa.factory.signing import candidates
 from proa.factory.signing.errors import RELEASE_EXIT
-from proa.server.fleet import publications, releases, rollouts, upkeep, words
+from proa.server.fleet import publications, releases, rollouts
 from proa.server.fleet.context import STATE_EXIT, UNKNOWN_EXIT
 from proa.server.fleet.publications import Submission
 from proa.server.fleet.tokens import DENIED_EXIT
@@ -33,7 +33,7 @@ You trust the build machine that the images match the manifest. To be sure that 
 the build machine, pass the --fingerprint that it has printed.
 
 Signing needs a token with the scope `publish`. With `ship` or `admin`, the rollout starts too.
-If the command is interrupted, repeat it.
+Then old releases are removed, as by `proa repo prune`. If the command is interrupted, repeat it.
 
 examples:
   proa sign                     show the release that waits, and ask
@@ -70,6 +70,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--fingerprint", metavar="HASH", help="sign only the release with this fingerprint"
     )
     parser.add_argument("--no-rollout", action="store_true", help="do not start the rollout")
+    parser.add_argument("--no-prune", action="store_true", help="do not remove old releases")
     parser.add_argument(
         "--allow-back",
         action="store_true",
@@ -169,7 +170,8 @@ class _Signing:
                 self._publish(extension, step)
             step.text = f"{version} is already signed" if examined.signed else f"Signed {version}"
         self._ship(document | {"outcome": "signed"})
-        self._suggest_pruning()
+        if not self.args.no_prune:
+            self._prune()
 
     def _confirm(self, examined: Examined) -> None:
         """Raise an error unless the owner agrees to what is left to do."""
@@ -233,16 +235,16 @@ class _Signing:
         if failure:
             raise failure
 
-    def _suggest_pruning(self) -> None:
+    def _prune(self) -> None:
         """Removing releases needs a signature, so the build machine cannot do it."""
-        with contextlib.suppress(UserError):  # the release has shipped
-            self.mirror.fetch("")
-            targets, in_use = self.mirror.targets(""), self.server.call(upkeep.versions_in_use)
-            kept = retention.reasons_to_keep(targets, in_use, retention.NEWEST, datetime.now(UTC))
-            if unused := len(retention.published(targets)) - len(kept):
-                progress.warn(
-                    f"`proa repo prune` would remove {words.count(unused, 'old release')}."
-                )
+        args, secret = self.args, options.passphrase(self.args.passphrase_file)
+        try:
+            pruned = prune.on_server(self.server, Editor(args.repo, self.mirror, args.keys, secret))
+        except UserError as error:  # the release has shipped
+            progress.warn(f"warning: cannot remove old releases: {error.message}")
+        else:
+            if pruned.removed:
+                progress.warn(prune.describe(pruned))
 
     def _start_rollout(self) -> UserError | None:
         """Return the error if the rollout cannot start, and a retry would not help."""

@@ -81,6 +81,7 @@ def opened(server: Server, keys_dir: Path, cache_dir: Path, local: Path) -> Iter
         except UserError as error:
             error.message = error.message.replace(str(directory), server.location)
             raise
+        mirror.trim()
 
 
 def retrying(attempt: Callable[[], _T], report: Report) -> _T:
@@ -103,6 +104,7 @@ class Mirror:
     local: Path
     destination: Destination
     _states: dict[str, State | None] = field(default_factory=dict)
+    _pushed: set[str] = field(default_factory=set)
 
     def follow_roots(self) -> None:
         """Give a build machine's key directory the roots that the owner has published since."""
@@ -178,6 +180,11 @@ class Mirror:
         """Remove the files of :meth:`payload_file`."""
         cache.remove(self.directory / "payloads")
 
+    def trim(self) -> None:
+        """Remove old downloads. :meth:`push` does that too, but a build machine may never sign."""
+        for extension in self._states.keys() - self._pushed:
+            _prune(publish.part(self.directory, extension), self.targets(extension))
+
     def targets(self, extension: str) -> Targets:
         """Return the verified targets metadata of the last :meth:`fetch`."""
         state = self._states[extension]
@@ -216,6 +223,7 @@ class Mirror:
             if receipt.outcome != "incomplete" and not files:
                 atomic.write(part / "seen", b"%d\n" % targets.version)
                 _prune(part, targets)
+                self._pushed.add(extension)
                 return receipt
             if not files:
                 raise PublishError(

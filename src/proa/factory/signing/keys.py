@@ -159,13 +159,14 @@ def is_builder(directory: Path) -> bool:
     return not any(_key_file(directory, role).exists() for role in OFFLINE)
 
 
-def can_sign(directory: Path) -> bool:
+def can_sign(directory: Path, passphrase: bytes | None = None) -> bool:
     """Return whether ``directory`` has a private key that its newest root accepts for targets.
 
-    A key that needs a passphrase does not count. An unreadable one raises :class:`KeysError`.
+    An encrypted key counts only with a ``passphrase``. An unreadable one raises :class:`KeysError`.
     """
-    files = [one for one in _candidates(directory, "targets") if b"ENCRYPTED" not in _read(one)]
-    return any(_id_of(one) in roots(directory)[-1].signed.roles["targets"].keyids for one in files)
+    files = _candidates(directory, "targets")
+    ids = {_id_of(one, passphrase) for one in files if passphrase or b"ENCRYPTED" not in _read(one)}
+    return bool(ids and ids.intersection(roots(directory)[-1].signed.roles["targets"].keyids))
 
 
 def roots(directory: Path) -> list[Metadata[Root]]:
@@ -402,8 +403,8 @@ def check_private(path: Path) -> None:
         )
 
 
-def _id_of(path: Path) -> str:
-    return CryptoSigner(_load(path, None)).public_key.keyid
+def _id_of(path: Path, passphrase: bytes | None = None) -> str:
+    return CryptoSigner(_load(path, passphrase)).public_key.keyid
 
 
 def _read(path: Path) -> bytes:
