@@ -53,7 +53,9 @@ class Site:
 
     home: Path
     cache: Path
-    variables: Mapping[str, str] = field(default_factory=dict, compare=False, repr=False)
+    variables: Mapping[str, str] = field(
+        default_factory=dict, compare=False, repr=False, kw_only=True
+    )
 
     @property
     def keys(self) -> Path:
