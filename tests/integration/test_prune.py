@@ -101,6 +101,8 @@ def test_a_build_machine_prunes_a_server(tmp_path):
         assert listed["removed"] == ["1.0.0"]
         assert not any(one["withdrawn"] or one["incomplete"] for one in listed["versions"])
         assert alice.json("changes 1.0.0 1.2.0")["packages"]["changed"][0]["old"] == "3.0"
+        add_machine(server, "returned", version="1.0.0")
+        assert "1.0.0" in alice.run("audit --json").out
         assert "was removed by" in server.run("channel set alpha 1.0.0").err
         again = builder.json("repo prune --keep 1")
         assert (again["removed"], again["freed"]) == ([], 0)
