@@ -64,6 +64,7 @@ def test_a_builder_publishes_also_after_the_owner_has_changed_the_root(office):
     assert private_keys(builder) == ["builder.pem"]
 
 
+@pytest.mark.slow
 def test_an_attended_builder_gets_only_the_key_for_secure_boot(office):
     alice, _, _ = office
     alice.ok("keys secure-boot")
@@ -182,6 +183,7 @@ def submit(server, draft):
     return publisher.accept("", draft, datetime.now(UTC))
 
 
+@pytest.mark.slow
 def test_a_thief_cannot_use_up_version_numbers(office):
     alice, builder, server = office
 

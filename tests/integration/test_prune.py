@@ -131,6 +131,7 @@ def test_the_owner_prunes_while_signing_and_the_builders_cache_stays_small(tmp_p
         assert files(server.repository, "1.0.0") == ["manifest.json"]
 
 
+@pytest.mark.slow
 def test_files_outlast_their_metadata_while_machines_may_need_them(alice):
     publish(alice, "1.0.0", "1.1.0", "1.2.0")
     add_machine(alice, "web", version="1.1.0")
@@ -144,6 +145,7 @@ def test_files_outlast_their_metadata_while_machines_may_need_them(alice):
     assert [one["withdrawn"] for one in alice.json("repo list")["versions"]] == [True, True, False]
 
 
+@pytest.mark.slow
 def test_years_of_releases_do_not_make_the_repository_grow(alice, monkeypatch):
     monkeypatch.setattr(retention, "RECORDS", 2)
     sizes = []
