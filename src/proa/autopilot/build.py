@@ -36,13 +36,9 @@ def run(pilot: Pilot, state: State, job: Job) -> Job:
     folder = directory(pilot, job, finding.sources)
     shutil.rmtree(folder, ignore_errors=True)
     folder.mkdir(parents=True)
-    holds = {
-        update.source: update.new for update in job.updates if update.source in finding.sources
-    }
-    holds |= {
-        update.source: update.old for update in job.updates if update.source in finding.blamed
-    }
-    holds |= {hold.update.source: hold.update.old for hold in state.holds if job.can_hold}
+    held = (hold.update for hold in state.holds if job.can_hold)
+    blamed = (update for update in job.updates if update.source in finding.blamed)
+    holds = {update.source: update.old for update in (*held, *blamed)}
     with pilot.step(_title(job, finding.sources)) as progress:
         failure = _lock(pilot, job, finding.sources, holds, folder, progress.report)
         for _ in range(0 if failure else 2):

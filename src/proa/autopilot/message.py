@@ -66,7 +66,7 @@ def compose(name: str, state: State, channel: Channel | None, weekly: datetime |
     return Message(
         name,
         tuple(_shipment(release, channel) for release in reversed(state.releases) if channel),
-        (*state.holds, *state.recipe_holds),
+        (*state.holds, *state.other_holds),
         state.waiting,
         weekly,
         stopped,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import functools
 import shutil
 from collections.abc import Sequence
 from dataclasses import replace
@@ -12,7 +13,7 @@ from proa.autopilot import channel as channels
 from proa.autopilot import packages, updates
 from proa.autopilot.channel import Channel, Fate
 from proa.autopilot.pilot import Pilot, manifest_of
-from proa.autopilot.state import Block, Hold, Job, Kind, State
+from proa.autopilot.state import Block, Hold, Job, Kind, State, Update
 from proa.factory import build, recipe
 from proa.factory.debian import lock
 from proa.lab import up
@@ -32,23 +33,21 @@ def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
     name = max((release.version for release in ahead), key=parse, default=channel.base)
     start = pilot.release(name)
     extensions = _extensions(pilot, start)
+    last = state.weekly or datetime.fromtimestamp(manifest_of(start).source_date_epoch, UTC)
+    is_weekly = everything or pilot.settings.weekly.after(last) <= pilot.now()
     with pilot.step("Looking for updates") as progress:
-        newest = pilot.directory / "newest.lock"
-        own_holds = packages.resolve(pilot, newest, extensions, start, progress.report)
-        available, _ = packages.compare(pilot, start, lock.read(newest), progress.report)
-        state = replace(
-            state, recipe_holds=tuple(packages.recipe_holds(pilot, own_holds, progress.report))
-        )
-        last = state.weekly or datetime.fromtimestamp(manifest_of(start).source_date_epoch, UTC)
-        is_weekly = everything or pilot.settings.weekly.after(last) <= pilot.now()
-        holds = updates.still_held(state.holds, available)
-        kinds = set(Kind) if is_weekly else pilot.settings.at_once
-        chosen, waiting = updates.choose(available, holds, kinds)
-        new_recipe = _has_new_recipe(pilot, start, extensions)
-        can_hold = _keeps_packages(pilot, start, extensions, progress.report)
-    state = replace(state, holds=holds, waiting=waiting, weekly=last, checked=pilot.now())
+        state, available, can_hold = _look(pilot, state, start, extensions, progress.report)
+    holds = (*state.holds, *state.other_holds)
+    chosen, waiting = updates.choose(
+        available, holds, set(Kind) if is_weekly else pilot.settings.at_once
+    )
+    new_recipe = _has_new_recipe(pilot, start, extensions)
+    state = replace(state, waiting=waiting, weekly=last)
     if state.block and not _still_blocks(state.block, inputs, pilot.now()):
         state = replace(state, block=None)
+    if state.holds and not can_hold:
+        reason = f"updates are held, but the packages of {name} are not available any more"
+        state = replace(state, block=Block(reason, inputs, pilot.now()))
     if channel.stop or state.block:
         return replace(state, waiting=(*chosen, *waiting))
     if not chosen and not new_recipe:
@@ -97,17 +96,37 @@ def _has_new_recipe(pilot: Pilot, start: Path, extensions: Sequence[str]) -> boo
     return not now.items() <= built.items() or _extensions_of(start) != set(extensions)
 
 
-def _keeps_packages(pilot: Pilot, start: Path, extensions: Sequence[str], report: Report) -> bool:
-    """Download the packages of a release before Debian drops them. Return whether all are kept."""
-    if not (start / lock.FILE).exists():
-        return False
+def _look(
+    pilot: Pilot, state: State, start: Path, extensions: Sequence[str], report: Report
+) -> tuple[State, list[Update], bool]:
+    """Return the state with today's holds, all updates, and whether the old packages are kept."""
+    resolve = functools.partial(
+        packages.resolve, pilot, extensions=extensions, start=start, report=report
+    )
+    newest = pilot.directory / "newest.lock"
+    others = packages.recipe_holds(pilot, resolve(newest)["holds"], report)
+    available, _ = packages.compare(pilot, start, lock.read(newest), report)
+    holds, can_hold = updates.still_held(state.holds, available), (start / lock.FILE).exists()
+    scratch, versions = (
+        pilot.directory / "kept.lock",
+        {h.update.source: h.update.old for h in holds},
+    )
     try:
-        packages.resolve(pilot, pilot.directory / "kept.lock", extensions, start, report, only=())
+        if can_hold:  # this also downloads the old packages before Debian drops them
+            resolve(scratch, only=())
+        if can_hold and holds:
+            free = [one.source for one in available if one.source not in versions]
+            blocked = resolve(scratch, only=free, holds=versions)["kept_back"]
+            others += [
+                Hold(one, "it needs a held update")
+                for one in available
+                if one.source in blocked and one.source in free
+            ]
     except CommandFailed as error:
         if error.status != packages.UNSATISFIABLE_EXIT:
             raise
-        return False
-    return True
+        can_hold = False
+    return replace(state, holds=holds, other_holds=tuple(others)), available, can_hold
 
 
 def _next_version(pilot: Pilot, channel: Channel, state: State) -> str:

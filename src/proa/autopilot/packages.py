@@ -11,7 +11,7 @@ from proa.autopilot import updates
 from proa.autopilot.pilot import Pilot
 from proa.autopilot.state import Hold, Kind, Update
 from proa.factory.debian import changelogs, deb, dpkg, lock, store
-from proa.factory.debian.lock import Lock
+from proa.factory.debian.lock import Lock, Locked
 from proa.factory.progress import WARNING
 from proa.lab.site import Report
 from proa.server import contents
@@ -32,8 +32,8 @@ def resolve(
     *,
     only: Sequence[str] | None = None,
     holds: Mapping[str, str] | None = None,
-) -> list[dict[str, Any]]:
-    """Write the lock of the recipe with updates since the release ``start``, and return its holds.
+) -> dict[str, Any]:
+    """Write the lock of the recipe with updates since the release ``start``, and return its summary.
 
     With ``only``, the other source packages stay. Without it, the mirror is asked for news.
     """
@@ -44,7 +44,7 @@ def resolve(
         command += ["--from", start / lock.FILE, *(() if only is None else ("--only", *only))]
     out.parent.mkdir(parents=True, exist_ok=True)
     command += ["--refresh"] if only is None else []
-    return list(json.loads(pilot.proa(*command, "--json", report=report))["holds"])
+    return dict(json.loads(pilot.proa(*command, "--json", report=report)))
 
 
 def recipe_holds(pilot: Pilot, holds: Iterable[Mapping[str, Any]], report: Report) -> list[Hold]:
@@ -62,10 +62,19 @@ def recipe_holds(pilot: Pilot, holds: Iterable[Mapping[str, Any]], report: Repor
     return found
 
 
+def differs(release: Path, new: Lock) -> bool:
+    """Return whether a lock has updates for the machines that run a release."""
+    return not all(update.is_tool for update in updates.between(_packages_of(release), new))
+
+
+def _packages_of(release: Path) -> Sequence[Package | Locked]:
+    file = release / lock.FILE
+    return lock.read(file).everything if file.exists() else contents.built(release).packages
+
+
 def compare(pilot: Pilot, release: Path, new: Lock, report: Report) -> tuple[list[Update], str]:
     """Return the updates from a release to a lock, and a remark if their fixes are uncertain."""
-    file, installed = release / lock.FILE, contents.built(release).packages
-    old = lock.read(file).everything if file.exists() else installed
+    old, installed = _packages_of(release), contents.built(release).packages
     if not (sources := {one.source for one in updates.between(old, new) if not one.is_tool}):
         return updates.between(old, new), ""
     kept, shipped = pilot.site.home / store.DIRECTORY, (*new.packages, *new.extensions)

@@ -21,6 +21,7 @@ from proa.autopilot import state
 from proa.autopilot.settings import Settings
 from proa.autopilot.state import State
 from proa.factory import atomic
+from proa.factory.signing import keys
 from proa.lab import up
 from proa.lab.site import Report, Site
 from proa.server.fleet.context import Fleet
@@ -52,7 +53,7 @@ class Pilot:
     destination: Sequence[str]
     keys: Path
     step: up.Step
-    passphrase: Sequence[str] = ()
+    passphrase: Path | None = None
     webhook: str = ""
     now: Callable[[], datetime] = lambda: datetime.now(UTC)
 
@@ -63,6 +64,17 @@ class Pilot:
     @property
     def work(self) -> Path:
         return self.directory / "job"
+
+    @property
+    def can_sign(self) -> bool:
+        secret = self.passphrase.read_bytes().splitlines()[0] if self.passphrase else None
+        return keys.can_sign(self.keys, secret)
+
+    @property
+    def signing(self) -> list[str]:
+        """The options of commands that sign."""
+        secret = [f"--passphrase-file={self.passphrase}"] if self.passphrase else []
+        return [f"--keys={self.keys}", *secret, *self.destination]
 
     def load(self) -> State:
         return state.load(self.directory / "state.json")
@@ -82,7 +94,13 @@ class Pilot:
 
     def proa(self, *arguments: str | Path, report: Report) -> str:
         """Run a ``proa`` command with the owner's login, and return its output."""
-        return self.site.proa(*arguments, report=up.without_title(report), as_owner=True)
+        show = up.without_title(report)
+
+        def without_holds(line: str) -> None:
+            if " is held at " not in line:  # the message lists them
+                show(line)
+
+        return self.site.proa(*arguments, report=without_holds, as_owner=True)
 
     def release(self, version: str) -> Path:
         """Return the directory of a release. Download it from the server if necessary."""

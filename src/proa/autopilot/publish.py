@@ -16,7 +16,6 @@ from proa.autopilot.pilot import Pilot
 from proa.autopilot.state import Block, Hold, Job, Release, State
 from proa.factory.debian import lock
 from proa.factory.progress import WARNING
-from proa.factory.signing import keys
 from proa.factory.signing.errors import TAKEN_EXIT
 from proa.lab.site import CommandFailed
 from proa.server.fleet import rollouts
@@ -37,7 +36,8 @@ def run(pilot: Pilot, state: State, job: Job) -> State:
     blamed = [Hold(u, finding.blamed[u.source]) for u in job.updates if u.source in finding.blamed]
     weekly = pilot.now() if job.is_weekly else state.weekly
     state = replace(state, job=None, holds=(*state.holds, *blamed), weekly=weekly)
-    if not job.new_recipe and all(u.is_tool for u in job.updates if u.source in finding.sources):
+    built = lock.read(build.directory(pilot, job, finding.sources) / "release" / lock.FILE)
+    if not job.new_recipe and not packages.differs(pilot.release(job.start), built):
         return state
     try:
         release = _publish(pilot, state, job, finding.sources)
@@ -53,7 +53,7 @@ def _publish(pilot: Pilot, state: State, job: Job, sources: blame.Sources) -> Re
     built = folder / "release"
     channel = channels.read(pilot.server, pilot.settings.channel)
     versions = [name for name in trial.origins(pilot, channel, job)[0] if channel.is_usable(name)]
-    can_sign, base = keys.can_sign(pilot.keys), pilot.release(job.base)
+    can_sign, base = pilot.can_sign, pilot.release(job.base)
     with pilot.step(f"{'Publishing' if can_sign else 'Uploading'} {job.version}") as progress:
         updates, remark = packages.compare(
             pilot, base, lock.read(built / lock.FILE), progress.report
@@ -66,9 +66,9 @@ def _publish(pilot: Pilot, state: State, job: Job, sources: blame.Sources) -> Re
             job.version, job.base, tuple(updates), tested, remark, can_sign, new_recipe
         )
         output = pilot.proa(
-            *("publish", str(built), f"--keys={pilot.keys}", "--json", *pilot.destination),
+            *("publish", str(built), "--json", *pilot.signing),
             *trial.payload_options(folder, versions),
-            *(pilot.passphrase if can_sign else _to_sign(pilot, state, release)),
+            *(() if can_sign else _to_sign(pilot, state, release)),
             report=progress.report,
         )
     # The original stays until the state is saved, so that a crash repeats this step.
@@ -102,8 +102,7 @@ def start_rollout(pilot: Pilot, state: State) -> None:
 def _prune_repository(pilot: Pilot) -> None:
     with pilot.step("Removing old releases from the repository") as progress:
         try:
-            options = (f"--keys={pilot.keys}", *pilot.passphrase, *pilot.destination)
-            pilot.proa("repo", "prune", *options, report=progress.report)
+            pilot.proa("repo", "prune", *pilot.signing, report=progress.report)
         except CommandFailed as error:
             progress.report(f"{WARNING}{error.reason}")
 

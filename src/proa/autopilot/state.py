@@ -112,18 +112,17 @@ class Block:
 class State:
     """``waiting`` are the updates for the weekly release, and ``weekly`` is when the last was due.
 
-    ``recipe_holds`` are the updates that the recipe holds back. ``told`` identifies the last
+    ``other_holds`` are those of the recipe, and the updates that need a held one. ``told`` identifies the last
     message that the webhook has accepted.
     """
 
     job: Job | None = None
     releases: tuple[Release, ...] = ()
     holds: tuple[Hold, ...] = ()
-    recipe_holds: tuple[Hold, ...] = ()
+    other_holds: tuple[Hold, ...] = ()
     waiting: tuple[Update, ...] = ()
     block: Block | None = None
     weekly: datetime | None = None
-    checked: datetime | None = None
     error: str = ""
     failing_since: datetime | None = None
     told: str = ""

@@ -136,7 +136,7 @@ def _pilot(args: argparse.Namespace) -> Iterator[Pilot]:
             ["--server", target.server_url(args) or target.LOCAL],
             args.keys.absolute(),
             progress.step,
-            [f"--passphrase-file={args.passphrase_file}"] if args.passphrase_file else [],
+            args.passphrase_file,
             url,
         )
 

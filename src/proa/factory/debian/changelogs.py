@@ -28,6 +28,8 @@ from proa.wire.changelogs import Changelogs, ChangelogsError
 from proa.wire.errors import UserError
 
 _HEADING = re.compile(r"^[a-z0-9][a-z0-9+.-]+ \(([0-9][^() ]*)\) [^;\n]+;", re.MULTILINE)
+# The signed kernel 6.12.1+1 is the kernel 6.12.1-1.
+_SIGNED = re.compile(r"^linux-signed-\S+ \(([0-9.]+)\+", re.MULTILINE)
 _FILE = re.compile(r"(?:\./)?usr/share/doc/[^/]+/changelog(\.Debian)?\.gz")
 _KEPT_SECONDS = 30 * 86400
 
@@ -54,11 +56,11 @@ def parse(text: str, version: str) -> dict[str, tuple[str, ...]] | None:
     """Return the IDs by entry in the changelog of ``version``, or None if it is not Debian's."""
     if not _HEADING.match(text.lstrip()):
         return None
-    _, *parts = _HEADING.split(text.lstrip())
+    _, *parts = _HEADING.split(_SIGNED.sub(r"linux (\1-", text.lstrip()))
     entries: dict[str, set[str]] = {}
     for heading, body in zip(parts[::2], parts[1::2], strict=True):
         # A version contains all entries below its own, even those with a higher version: the upload
-        # that a backport is based on, or 6.12.1+1 in the signed kernel 6.12.1-1.
+        # that a backport is based on.
         version = min(version, heading, key=debian.order)
         entries.setdefault(version, set()).update(changelogs.ID.findall(body))
     return {version: tuple(sorted(ids)) for version, ids in entries.items() if ids}
