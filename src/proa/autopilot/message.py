@@ -131,7 +131,7 @@ def headline(message: Message) -> str:
 def text(message: Message) -> str:
     """Return the message for a terminal or a chat."""
     parts = [[f"Channel {message.channel}: {headline(message)}", *message.error.splitlines()[1:]]]
-    parts += [list(_release_lines(release)) for release in message.releases]
+    parts += [list(_release_lines(one, headline(message))) for one in message.releases]
     if message.held:
         held = (f"  {_update(hold.update)}\n    {hold.reason}" for hold in message.held)
         parts.append(["Held:", *"\n".join(held).splitlines()])
@@ -144,8 +144,8 @@ def text(message: Message) -> str:
     return "\n\n".join("\n".join(map(printable, lines)) for lines in parts)
 
 
-def _release_lines(release: Shipment) -> Iterator[str]:
-    yield release.summary
+def _release_lines(release: Shipment, first_line: str) -> Iterator[str]:
+    yield f"{release.version}:" if release.summary == first_line else release.summary
     yield f"  {release.running:,} of {count(release.machines)} run it. Since {release.previous}:"
     yield from ["    the recipe, or Proa itself, has changed"] if release.new_recipe else []
     yield from (f"  {line}" for line in _updates(release.updates))

@@ -33,7 +33,7 @@ def resolve(
     only: Sequence[str] | None = None,
     holds: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
-    """Write the lock of the recipe with updates since the release ``start``, and return its summary.
+    """Lock the recipe with updates since the release ``start``, and return the summary.
 
     With ``only``, the other source packages stay. Without it, the mirror is asked for news.
     """

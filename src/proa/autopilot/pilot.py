@@ -23,13 +23,16 @@ from proa.autopilot.state import State
 from proa.factory import atomic
 from proa.factory.signing import keys
 from proa.lab import up
-from proa.lab.site import Report, Site
+from proa.lab.site import CommandFailed, Report, Site
 from proa.server.fleet.context import Fleet
+from proa.server.fleet.tokens import DENIED_EXIT
 from proa.wire import manifest
 from proa.wire.errors import UserError
 
 BUSY_EXIT = 6
 UNREACHABLE_EXIT = 16
+# These mean the same for all commands.
+_SHARED_EXITS = (keys.KEYS_EXIT, DENIED_EXIT, UNREACHABLE_EXIT)
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -100,7 +103,12 @@ class Pilot:
             if " is held at " not in line:  # the message lists them
                 show(line)
 
-        return self.site.proa(*arguments, report=without_holds, as_owner=True)
+        try:
+            return self.site.proa(*arguments, report=without_holds, as_owner=True)
+        except CommandFailed as error:
+            error.message = f"`proa {arguments[0]}`: {error.reason}"
+            error.code = error.status if error.status in _SHARED_EXITS else 1
+            raise
 
     def release(self, version: str) -> Path:
         """Return the directory of a release. Download it from the server if necessary."""

@@ -112,8 +112,8 @@ class Block:
 class State:
     """``waiting`` are the updates for the weekly release, and ``weekly`` is when the last was due.
 
-    ``other_holds`` are those of the recipe, and the updates that need a held one. ``told`` identifies the last
-    message that the webhook has accepted.
+    ``other_holds`` are those of the recipe, and the updates that need a held one. ``told``
+    identifies the last message that the webhook has accepted.
     """
 
     job: Job | None = None

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import shutil
+import textwrap
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
@@ -30,6 +31,7 @@ from proa.wire.errors import UserError
 from proa.wire.manifest import UKI
 
 FAILURE_LOG = "failure.log"
+_MAX_REASON = 400
 
 
 class _Worse(Exception):
@@ -127,7 +129,8 @@ class _Lab:
             try:
                 _update_and_return(guest, boot, origin, version, is_healthy=not broken)
             except (UserError, ShellError) as error:
-                raise _Worse(getattr(error, "message", str(error)).splitlines()[0]) from None
+                reason = getattr(error, "message", str(error))
+                raise _Worse(textwrap.shorten(reason, _MAX_REASON)) from None
         note = f"updated from {origin}, rebooted and rolled back in {where}"
         return f"{note}; already broken: {'; '.join(broken)}" if broken else note
 

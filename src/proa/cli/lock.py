@@ -10,7 +10,7 @@ from proa import paths
 from proa.cli import options, progress
 from proa.cli.build import chosen_extensions
 from proa.factory import atomic, locks, recipe
-from proa.factory.debian import lock, resolve, snapshot, store
+from proa.factory.debian import download, lock, resolve, snapshot, store
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.locking import Locker, Result
 from proa.wire.debian import order
@@ -37,7 +37,8 @@ examples:
       follow a change of the recipe, and update nothing
 
 exit status: 0 written; 1 failed (the message says why); 2 wrong usage;
-4 a hold cannot be satisfied; 16 the mirror is unreachable, inconsistent or badly signed, or with
+4 a held or old version is not available;
+16 the mirror is unreachable, inconsistent or badly signed, or with
 --refresh, it is expired or older than before: try again later
 """
 
@@ -129,6 +130,8 @@ def run(args: argparse.Namespace) -> int:
             result = locker.make_newest(request) if args.refresh else locker.make(request)
         except snapshot.MirrorError as error:
             raise UserError(error.message, hint=error.hint, code=MIRROR_EXIT) from None
+        except download.Gone as error:
+            raise UserError(error.message, hint=error.hint, code=resolve.HOLD_EXIT) from None
         args.out.absolute().parent.mkdir(parents=True, exist_ok=True)
         atomic.write(args.out.resolve(), lock.dump(result.lock))
         locker.keep(result.lock, args.out, args.recipe or recipe.DEFAULT)

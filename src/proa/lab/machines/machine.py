@@ -306,9 +306,10 @@ class Machine:
         last = ""
         while time.monotonic() < end:
             if not self.is_running:
+                is_nspawn = self.record.accelerator is Accelerator.NSPAWN
                 raise UserError(
                     f"machine {self.record.name} stopped while waiting for {what}:\n"
-                    + _tail(self.directory / "qemu.log")
+                    + _tail(self.directory / (qemu.SERIAL_LOG if is_nspawn else "qemu.log"))
                 )
             try:
                 result = probe(shell)
