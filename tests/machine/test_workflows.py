@@ -101,7 +101,7 @@ def test_the_autopilot_ships_a_fix_with_the_key_from_a_secret(owner, tmp_path):
 
         second = owner.runner(**mirror.environment())
         with mirror.inconsistent():
-            assert second.run("proa-autopilot.yml", secrets) != 0
+            assert second.run("proa-autopilot.yml", secrets) == 16
     assert "package lists" in second.summary, second.log
     state = "autopilot/stable/state.json"
     assert "expat" in (second.temp / "proa" / state).read_text()
