@@ -22,6 +22,7 @@ from proa.factory import atomic, cache
 from proa.factory.debian import lock
 from proa.factory.debian.lock import Lock, Locked
 from proa.wire.errors import UserError
+from proa.wire.manifest import USR
 
 # The store's directory in PROA_HOME.
 DIRECTORY = "packages"
@@ -123,7 +124,9 @@ def _is_recent(used: float, now: float) -> bool:
 
 def _in_use(directory: Path) -> set[str]:
     """Return the locks of the users that exist, and of the releases in the repository."""
-    published = directory.parent.glob(f"repository/targets/*/*.{lock.FILE}")
+    found = directory.parent.glob(f"repository/targets/*/*.{lock.FILE}")
+    # A removed release keeps its lock file, but not its image.
+    published = (file for file in found if any(file.parent.glob(f"*.{USR}")))
     users = (sha256 for name, sha256 in _users(directory).items() if _may_exist(name))
     return {*users, *(file.name.partition(".")[0] for file in published)}
 

@@ -81,7 +81,8 @@ def test_a_mistake_in_a_hold_is_reported_with_its_line(tmp_path, value, message)
 
 
 def test_holds_are_shown_with_newer_versions_and_when_they_have_no_effect() -> None:
-    assert locks.describe_holds(EXAMPLE, {"openssl": "1", "tar": "1"}, {"openssl": "2"}) == [
+    newer = {"openssl": package("openssl", "2")}
+    assert locks.describe_holds(EXAMPLE, {"openssl": "1", "tar": "1"}, newer) == [
         "warning: openssl is held at 1; Debian has 2",
         "warning: tar is held at 1, but the release has no package from this source",
     ]
@@ -114,15 +115,18 @@ def test_old_locks_stay_only_while_they_are_in_use_or_have_held_packages() -> No
 
 def test_the_packages_of_published_releases_are_kept(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(store, "KEEP_LOCKS", 0)
-    directory, published = tmp_path / "packages", tmp_path / "repository/targets/1.0.0"
+    directory, targets = tmp_path / "packages", tmp_path / "repository/targets"
+    releases = {"published": EXAMPLE, "removed": Lock((package("jq"), package("old")))}
     with store.opened(directory):
-        for content in (EXAMPLE, Lock((package("jq"), package("old")))):
+        for name, content in releases.items():
+            sha256 = hashlib.sha256(lock.dump(content)).hexdigest()
+            (targets / name).mkdir(parents=True)
+            (targets / name / f"{sha256}.{lock.FILE}").touch()
             store.keep(directory, content)
             for one in content.everything:
                 store.path(directory, one).touch()
         for file in directory.glob("locks/*"):
             os.utime(file, (0, 0))
-        published.mkdir(parents=True)
-        (published / f"{hashlib.sha256(lock.dump(EXAMPLE)).hexdigest()}.{lock.FILE}").touch()
+        (targets / f"published/{'0' * 64}.usr.erofs").touch()
         store.prune(directory)
     assert {*directory.glob("*.deb")} == {store.path(directory, one) for one in EXAMPLE.everything}
