@@ -59,9 +59,10 @@ class Candidate:
 
     @property
     def fingerprint(self) -> str:
-        """A hash of everything that the owner signs."""
+        """A hash of everything that the owner signs, and of the channel that it ships to."""
         files = sorted(json.dumps(asdict(file), sort_keys=True) for file in self.files)
-        return hashlib.sha256(json.dumps([self.version, files]).encode()).hexdigest()[:32]
+        text = json.dumps([self.version, self.channel, files])
+        return hashlib.sha256(text.encode()).hexdigest()[:32]
 
     @property
     def extensions(self) -> list[str]:

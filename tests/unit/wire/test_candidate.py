@@ -46,3 +46,4 @@ def test_an_invalid_candidate_is_rejected(changes):
 def test_the_fingerprint_covers_what_is_signed():
     assert replace(VALID, files=FILES[::-1], notes="x").fingerprint == VALID.fingerprint
     assert replace(VALID, files=(*FILES, FILE)).fingerprint != VALID.fingerprint
+    assert replace(VALID, channel="beta").fingerprint != VALID.fingerprint
