@@ -1,5 +1,6 @@
 """Old releases are removed from a repository, here and on a server."""
 
+import itertools
 import json
 import os
 import shutil
@@ -9,6 +10,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from proa.factory.signing import repository, retention, storage, sweep
+from proa.server.backup import create
 from proa.server.fleet import context
 from proa.server.model import Machine, Trust, stamp
 from proa.server.store import machines
@@ -102,7 +104,7 @@ def test_a_build_machine_prunes_a_server(tmp_path):
         assert not any(one["withdrawn"] or one["incomplete"] for one in listed["versions"])
         assert alice.json("changes 1.0.0 1.2.0")["packages"]["changed"][0]["old"] == "3.0"
         add_machine(server, "returned", version="1.0.0")
-        assert "1.0.0" in alice.run("audit --json").out
+        assert "1.0.0" in [one["version"] for one in alice.json("audit")["versions"]]
         assert "was removed by" in server.run("channel set alpha 1.0.0").err
         again = builder.json("repo prune --keep 1")
         assert (again["removed"], again["freed"]) == ([], 0)
@@ -129,6 +131,32 @@ def test_the_owner_prunes_while_signing_and_the_builders_cache_stays_small(tmp_p
             (cached / "targets/0.9.0/download").touch()
         assert "Removed 2 old releases: 1.0.0, 1.1.0. Freed" in shown.err
         assert files(server.repository, "1.0.0") == ["manifest.json"]
+
+
+def test_signing_without_a_rollout_keeps_that_release(tmp_path):
+    alice, server = hosts.with_keys(tmp_path)
+    owner = Host(tmp_path / "owner")
+    for host in (alice, server):
+        shutil.copytree(host.home / "keys", owner.home / "keys", dirs_exist_ok=True)
+    publish(owner, *(f"2.{number}.0" for number in range(6)))
+    shutil.copytree(owner.repository, server.repository, dirs_exist_ok=True)
+    with server.serving() as url:
+        alice.log_in(server, url, "publish")
+        for host, removed in ((alice, ["2.0.0"]), (owner, [])):
+            host.ok(f"publish {host.release('1.0.1')} --to-sign --no-payloads")
+            host.ok("sign --yes --no-rollout")
+            assert host.json("repo list")["removed"] == removed
+
+
+def test_a_backup_survives_the_pruning_of_its_releases(alice, tmp_path):
+    publish(alice, "1.0.0", "1.1.0")
+    alice.ok("channel set stable 1.1.0")
+    now = datetime.now(UTC)
+    chunks = create.stream(alice.home / "server.db", alice.repository, None, now, releases=True)
+    first = next(chunks)
+    alice.ok("repo prune --keep 1")
+    summary = create.save(itertools.chain([first], chunks), tmp_path / "backup")
+    assert (summary.versions, summary.incomplete) == (("1.0.0", "1.1.0"), ("1.0.0",))
 
 
 @pytest.mark.slow

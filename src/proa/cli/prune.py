@@ -23,6 +23,7 @@ A release stays if one of these is true:
   - It is one of the newest {retention.NEWEST}, or as many as --keep says.
   - A channel, a rollout, a pin or a valid permission to go back names it.
   - A machine that was seen in the last {upkeep.SEEN_WITHIN.days} days runs it or has staged it.
+  - It is signed, and `proa sign` has yet to start its rollout.
 
 The others are removed with their extensions and payloads. They do not count as withdrawn, and their
 version numbers stay used. Machines that still run one can update, and `proa changes` and
@@ -91,10 +92,17 @@ def run(args: argparse.Namespace) -> int:
 
 
 def on_server(
-    server: Client | Target, editor: Editor, keep: int = retention.NEWEST, *, dry_run: bool = False
+    server: Client | Target,
+    editor: Editor,
+    keep: int = retention.NEWEST,
+    *,
+    signed: str = "",
+    dry_run: bool = False,
 ) -> Pruned:
-    """Prune the repository of a server. ``editor`` has its mirror."""
+    """Prune the repository of a server. ``editor`` has its mirror. The version ``signed`` stays."""
     in_use = server.call(upkeep.versions_in_use)
+    if signed:
+        in_use.setdefault(signed, ["just signed"])
     selection = pruning.prune(editor, in_use, keep, datetime.now(UTC), dry_run=dry_run)
     freed = 0 if dry_run else server.call(upkeep.sweep_repository).freed
     return Pruned(selection.kept, selection.removed, freed)

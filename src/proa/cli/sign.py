@@ -170,7 +170,9 @@ class _Signing:
                 self._publish(extension, step)
             step.text = f"{version} is already signed" if examined.signed else f"Signed {version}"
         self._ship(document | {"outcome": "signed"})
-        if not self.args.no_prune:
+        # Without a rollout, this computer's database may not be the one that knows the fleet.
+        knows_fleet = self.where["server"] or not self.args.no_rollout
+        if knows_fleet and not self.args.no_prune:
             self._prune()
 
     def _confirm(self, examined: Examined) -> None:
@@ -238,8 +240,9 @@ class _Signing:
     def _prune(self) -> None:
         """Removing releases needs a signature, so the build machine cannot do it."""
         args, secret = self.args, options.passphrase(self.args.passphrase_file)
+        editor = Editor(args.repo, self.mirror, args.keys, secret)
         try:
-            pruned = prune.on_server(self.server, Editor(args.repo, self.mirror, args.keys, secret))
+            pruned = prune.on_server(self.server, editor, signed=self.candidate.version)
         except UserError as error:  # the release has shipped
             progress.warn(f"warning: cannot remove old releases: {error.message}")
         else:

@@ -66,8 +66,12 @@ def pack(files: Iterable[tuple[str, Path | IO[bytes] | bytes]], now: datetime) -
     """Yield the bytes of an archive with these names and contents."""
     digests = {}
     for name, source in files:
+        try:
+            file = _readable(source)
+        except FileNotFoundError:  # its release was pruned meanwhile
+            continue
         digest = hashlib.sha256()
-        with _readable(source) as file:
+        with file:
             size = file.seek(0, os.SEEK_END)
             file.seek(0)
             yield _header(name, size, now)

@@ -25,7 +25,7 @@ _ONLINE_KEY = re.compile(r"(snapshot|timestamp)[A-Za-z0-9-]*\.pem(\.next)?")
 def of_repository(repository: Path, releases: bool) -> Iterator[tuple[str, Path | bytes]]:
     """Yield one state of a repository. Without ``releases``, its only targets are manifests.
 
-    This needs no lock, because published files never change. It fails if one is pruned meanwhile.
+    This needs no lock, because published files never change. They can only disappear.
     """
     for part in metadata.parts(repository).values():
         prefix = REPOSITORY / part.directory.relative_to(repository)

@@ -69,7 +69,7 @@ class _Releases:
 def _choose(parts: Mapping[str, Current], running: Collection[str]) -> _Releases:
     """Return the running versions that the repository knows, and those that could replace them."""
     published = contents.versions(parts)
-    known = {*published, *(parts[""].withdrawn if "" in parts else ())}
+    known = {*published, *(parts[""].retired if "" in parts else ())}
     audited = frozenset(known.intersection(running))
     oldest = min(map(parse, audited), default=None)
     newer = frozenset(one for one in published if oldest and oldest < parse(one))

@@ -23,7 +23,7 @@ class Swept:
 
 
 def versions_in_use(fleet: Fleet) -> dict[str, list[str]]:
-    """List the versions that channels, rollouts, pins and recent machines need, and why."""
+    """List the versions that channels, rollouts, pins, machines and `proa sign` need, and why."""
     uses = defaultdict[str | None, list[str]](list)
     with fleet.store.read() as db:
         for channel in channels.channels(db).values():
@@ -34,6 +34,8 @@ def versions_in_use(fleet: Fleet) -> dict[str, list[str]]:
     for rollout in (*current.values(), *queued.values()):
         uses[rollout.version].append(f"rollout on {rollout.channel}")
         uses[rollout.previous].append(f"before the rollout on {rollout.channel}")
+    for one in publications.list_waiting(fleet):
+        uses[one.version].append(f"waits for its rollout on {one.channel}")
     counts = {how: Counter[str]() for how in ("pinned on", "runs on", "staged on")}
     for cell, number in cells.items():
         counts["pinned on"][cell.pin] += number
