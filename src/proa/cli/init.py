@@ -173,7 +173,7 @@ def _show_github(directory: Path, source: str | None) -> None:
     named = re.findall(r"(?m)^ *([^#\s].*)", file.read_text("utf-8", errors="replace"))
     print("\nFor the autopilot on GitHub:")
     print(f"  {proa} keys builder --out .github/proa/keys    # commit this directory")
-    print(f"  {proa} token create github --scope ship")
+    print(f"  {proa} token create github --scope publish")
     print(
         "Save the token as the secret PROA_TOKEN, and the server's URL as PROA_SERVER.", flush=True
     )

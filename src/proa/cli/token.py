@@ -16,7 +16,7 @@ scopes:
   view      read machines, rollouts, releases and metrics
   operate   also change rollouts, channels, groups, pins and labels
   publish   also upload releases, but not ship them
-  ship      operate and publish: for the autopilot
+  ship      operate and publish: for an autopilot that signs
   admin     everything, also approvals, tokens, clusters and backups
   enrol     only for machines: put it into their cloud-config
 

@@ -2,7 +2,7 @@
 #
 # Secrets:
 #   PROA_SERVER             the URL of your update server
-#   PROA_TOKEN              from `proa token create github --scope ship`
+#   PROA_TOKEN              from `proa token create github --scope publish`; with a key, `ship`
 #   PROA_BUILDER_KEY        optional: builder.pem. Without it, releases wait for `proa sign`
 #   PROA_SECURE_BOOT_KEY    secure-boot.pem, if you use Secure Boot
 #   PROA_AUTOPILOT_WEBHOOK  optional: the URL that gets the autopilot's messages
