@@ -210,7 +210,6 @@ def _user_data(record: Record, key: str, root: str, extensions: Sequence[str]) -
     files = {f"/var/lib/proa/update/{name}/root.json": root for name in stores}
     # Without this file, the machine takes the stored root for damaged.
     files |= {f"/var/lib/proa/update/{name}/anchor.sha256": "none\n" for name in stores}
-    files |= {f"/var/lib/proa/update/{name}/anchor.sha256": "test\n" for name in stores}
     files["/etc/proa/update.conf"] = _update_conf(record)
     document = {
         "ssh_authorized_keys": [key],

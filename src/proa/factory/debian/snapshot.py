@@ -269,6 +269,12 @@ def _update(work: Path, keyring: str, settings: Mapping[str, str]) -> None:
         problems = re.findall(r"^[EW]: .*", result.stderr, re.MULTILINE)
         if problems and all(map(_UNREACHABLE.search, problems)):
             raise Unreachable(f"cannot read the Debian mirror:\n{tail}", hint=FETCH_HINT)
+        if re.search("Hash Sum mismatch|unexpected size", result.stderr):
+            raise MirrorError(
+                "cannot verify the package lists of the Debian mirror: they differ from the signed "
+                "ones",
+                hint="the mirror may be in the middle of an update: try again later",
+            )
         raise MirrorError(
             f"cannot verify the package lists of the Debian mirror:\n{tail}",
             hint="update debian-archive-keyring, check the clock, or use another PROA_MIRROR",
