@@ -63,9 +63,10 @@ def compose(name: str, state: State, channel: Channel | None, weekly: datetime |
     stopped = state.block.reason if state.block else ""
     if channel and channel.stop:
         stopped = f"the rollout of {channel.stop.version} is {channel.stop.state}"
+    shown = [release for release in reversed(state.releases) if not release.is_told]
     return Message(
         name,
-        tuple(_shipment(release, channel) for release in reversed(state.releases) if channel),
+        tuple(_shipment(release, channel) for release in shown if channel),
         (*state.holds, *state.other_holds),
         state.waiting,
         weekly,
@@ -102,6 +103,8 @@ def _summary(release: Release, channel: Channel) -> str:
             return f"{version} is published, but has no rollout yet."
         case Fate.TURNED_DOWN:
             return f"{version} {channel.why_turned_down(version)}."
+        case Fate.REPLACED if not release.is_signed and version not in channel.published:
+            return f"{version} no longer waits for your signature."
         case Fate.REPLACED:
             return f"{version} was replaced before it reached all machines."
         case Fate.DONE:

@@ -43,7 +43,7 @@ def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
     )
     new_recipe = _has_new_recipe(pilot, start, extensions)
     state = replace(state, waiting=waiting, weekly=last)
-    if state.block and not _still_blocks(state.block, inputs, pilot.now()):
+    if state.block and not still_blocks(state.block, inputs, channel.base, pilot.now()):
         state = replace(state, block=None)
     if state.holds and not can_hold:
         reason = f"updates are held, but the packages of {name} are not available any more"
@@ -57,7 +57,8 @@ def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
     shutil.rmtree(pilot.work, ignore_errors=True)
     version = _next_version(pilot, channel, state)
     job = Job(version, channel.base, name, inputs, chosen, extensions, is_weekly, new_recipe)
-    return replace(state, job=replace(job, can_hold=can_hold))
+    job = replace(job, can_hold=can_hold, build_inputs=pilot.settings.build_fingerprint())
+    return replace(state, job=job)
 
 
 def hold_turned_down(state: State, channel: Channel, inputs: str) -> State:
@@ -65,19 +66,22 @@ def hold_turned_down(state: State, channel: Channel, inputs: str) -> State:
     holds, releases, block = list(state.holds), [], state.block
     for release in state.releases:
         is_new = not release.is_held and channel.fate(release) is Fate.TURNED_DOWN
-        releases.append(replace(release, is_held=True) if is_new else release)
+        releases.append(replace(release, is_held=True, is_told=False) if is_new else release)
         if is_new:
             reason = f"it is in {release.version}, which {channel.why_turned_down(release.version)}"
             holds += [Hold(update, reason) for update in release.updates if not update.is_tool]
-        if is_new and release.new_recipe:
+        if is_new and release.new_recipe and parse(release.version) > parse(channel.base):
             why = channel.why_turned_down(release.version)
-            block = Block(f"{release.version} had a new recipe, and {why}", inputs)
+            reason = f"{release.version} had a new recipe or a new version of Proa, and {why}"
+            block = Block(reason, inputs, base=channel.base)
     unique = {hold.update.source: hold for hold in holds}
     return replace(state, holds=tuple(unique.values()), releases=tuple(releases), block=block)
 
 
-def _still_blocks(block: Block, inputs: str, now: datetime) -> bool:
-    return block.inputs == inputs and (block.until is None or now < block.until)
+def still_blocks(block: Block, inputs: str, base: str, now: datetime) -> bool:
+    """Return whether nothing has happened that ends a block."""
+    is_same = block.inputs == inputs and block.base in ("", base)
+    return is_same and (block.until is None or now < block.until)
 
 
 def _extensions(pilot: Pilot, start: Path) -> tuple[str, ...]:

@@ -90,7 +90,7 @@ class Pilot:
     def locked(self) -> Iterator[None]:
         """Keep other commands from changing this channel's autopilot."""
         message = f"another `proa autopilot` is working on channel {self.settings.channel}"
-        busy = UserError(message, hint="`proa autopilot` shows its step.", code=BUSY_EXIT)
+        busy = UserError(message, hint="`proa autopilot` shows its state.", code=BUSY_EXIT)
         self.directory.mkdir(parents=True, exist_ok=True)
         with atomic.lock(self.directory / "lock", seconds=1, busy=lambda: busy):
             yield

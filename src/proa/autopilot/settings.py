@@ -143,9 +143,14 @@ class Settings(_Table, frozen=True):
     test: Test = Test()
     rollout: Rollout = Rollout()
 
+    def build_fingerprint(self) -> str:
+        """Return a hash of what builds depend on, besides the packages."""
+        parts = [repr(recipe.load(self.recipe)), *self.extensions]
+        return hashlib.sha256(repr(parts).encode()).hexdigest()
+
     def fingerprint(self) -> str:
         """Return a hash of what builds and tests depend on, besides the packages."""
-        parts = [repr(recipe.load(self.recipe)), *self.extensions, self.test.machine]
+        parts = [self.build_fingerprint(), self.test.machine]
         parts += [digest.of_file(self.test.config)] if self.test.config else []
         parts += [digest.of_tree(self.test.files)] if self.test.files else []
         return hashlib.sha256(repr(parts).encode()).hexdigest()

@@ -77,6 +77,7 @@ class Job:
     is_weekly: bool = False
     new_recipe: bool = False
     can_hold: bool = True
+    build_inputs: str = ""
     attempts: tuple[Attempt, ...] = ()
     built: tuple[str, ...] | None = None
     """The sources of the release that is built, but not tried."""
@@ -97,15 +98,18 @@ class Release:
     """It shows `proa sign` that the release on the server is this one."""
     is_held: bool = False
     """Whether the owner has turned it down, and its updates were put on hold."""
+    is_told: bool = False
+    """Messages leave it out. It is remembered because the owner can still take it back."""
 
 
 @dataclass(frozen=True)
 class Block:
-    """Why no release is made, ``until`` a time or until the ``inputs`` change."""
+    """Why no release is made, ``until`` a time, or the ``inputs`` or the ``base`` change."""
 
     reason: str
     inputs: str
     until: datetime | None = None
+    base: str = ""
 
 
 @dataclass(frozen=True)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from proa.autopilot import blame, build, machine, notice, publish, tell, trial
 from proa.autopilot import channel as channels
+from proa.autopilot.channel import Fate
 from proa.autopilot.message import Message
 from proa.autopilot.pilot import Pilot
 from proa.autopilot.state import Job, State
@@ -55,11 +57,17 @@ def resume(pilot: Pilot) -> State:
     if (job := state.job) is None:
         return state
     channel = channels.read(pilot.server, pilot.settings.channel)
+    if not job.attempts and job.build_inputs == pilot.settings.build_fingerprint():
+        # Nothing is tested yet, so a corrected test configuration needs no new build.
+        job = replace(job, inputs=pilot.settings.fingerprint())
     is_sent = job.version in channel.published or job.version in channel.waiting
     is_current = (job.base, job.inputs) == (channel.base, pilot.settings.fingerprint())
+    # The job would ship the updates of its start, and its upload would erase the rejection.
+    fates = [channel.fate(release) for release in state.releases if release.version == job.start]
+    is_current = is_current and Fate.TURNED_DOWN not in fates
     # Publishing again does no harm, and shows whose release the server has.
     goes_on = next_step(job) == "publish" if is_sent else is_current
-    return state if goes_on and build.has_files(pilot, job) else replace(state, job=None)
+    return replace(state, job=job if goes_on and build.has_files(pilot, job) else None)
 
 
 def run(pilot: Pilot, *, everything: bool = False) -> UserError | None:
@@ -82,6 +90,23 @@ def _finish(pilot: Pilot, state: State) -> None:
     while state.job:
         perform(pilot, next_step(state.job))
         state = resume(pilot)
+
+
+def retry(pilot: Pilot, sources: Sequence[str]) -> list[str]:
+    """Forget failures, and the holds of ``sources`` or else all. Return what was held."""
+    channel = channels.read(pilot.server, pilot.settings.channel)
+    # No run may have seen yet that the owner has turned a release down.
+    state = notice.hold_turned_down(pilot.load(), channel, pilot.settings.fingerprint())
+    held = [hold.update.source for hold in state.holds]
+    if unknown := [source for source in sources if source not in held]:
+        hint = (
+            f"It holds {', '.join(held) or 'nothing'}. Holds in the recipe stay until you edit it."
+        )
+        raise UserError(f"the autopilot does not hold {unknown[0]!r}", hint=hint, code=2)
+    freed = list(sources) or held
+    holds = tuple(hold for hold in state.holds if hold.update.source not in freed)
+    pilot.save(replace(state, holds=holds, block=None, job=None))
+    return freed
 
 
 def announce(pilot: Pilot, message: Message) -> None:

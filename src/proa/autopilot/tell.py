@@ -23,6 +23,7 @@ from proa.wire.errors import UserError
 # Mirrors are often inconsistent for an hour, so a failure is news only after that.
 _PATIENCE = timedelta(hours=3)
 _OVER = (Fate.DONE, Fate.TURNED_DOWN, Fate.REPLACED)
+_REMEMBERED = 20
 
 
 def read(pilot: Pilot, state: State) -> Message:
@@ -56,16 +57,16 @@ def report(pilot: Pilot, message: Message) -> None:
 
 
 def send(pilot: Pilot, state: State, message: Message) -> State:
-    """Send a message to the webhook if it is news, and forget the releases that are over."""
+    """Send a message to the webhook if it is news, and note the releases that are over."""
     is_recent = state.failing_since and pilot.now() < state.failing_since + _PATIENCE
     if (message.error and is_recent) or message.news == state.told:
         return state
     if pilot.webhook and message.news:
         webhook.post(pilot.webhook, as_json(message))
     over = {release.version for release in message.releases[1:] if release.state in _OVER}
-    kept = tuple(release for release in state.releases if release.version not in over)
+    kept = tuple(replace(r, is_told=r.is_told or r.version in over) for r in state.releases)
     told = replace(message, releases=tuple(r for r in message.releases if r.version not in over))
-    return replace(state, releases=kept, told=told.news)
+    return replace(state, releases=kept[-_REMEMBERED:], told=told.news)
 
 
 def wait_for_rollout(pilot: Pilot) -> None:

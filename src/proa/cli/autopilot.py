@@ -124,6 +124,9 @@ def _pilot(args: argparse.Namespace) -> Iterator[Pilot]:
     loaded = settings.load(args.config)
     chosen = chosen_extensions(list(loaded.extensions), recipe.load(loaded.recipe))
     machine.check(loaded.test)
+    if not (args.keys / "roots").is_dir():
+        hint = "Run `proa keys builder --out DIR` on your computer, and copy DIR to this path."
+        raise UserError(f"there are no keys in {args.keys}", hint=hint, code=keys.KEYS_EXIT)
     keys.roots(args.keys)
     options.passphrase(args.passphrase_file)
     if url := os.environ.get("PROA_AUTOPILOT_WEBHOOK", "").strip():
@@ -176,6 +179,7 @@ def _step(pilot: Pilot, args: argparse.Namespace) -> int:
     from proa.autopilot import steps, tell
 
     state = steps.perform(pilot, args.action, everything=args.all)
+    state = pilot.save(dataclasses.replace(state, error="", failing_since=None))
     _show(args, tell.read(pilot, state))
     following = steps.next_step(state.job) if state.job else "tell"
     progress.warn(f"\nnext: {paths.command()} autopilot {following}")
@@ -184,16 +188,9 @@ def _step(pilot: Pilot, args: argparse.Namespace) -> int:
 
 
 def _retry(pilot: Pilot, args: argparse.Namespace) -> int:
-    state = pilot.load()
-    held = [hold.update.source for hold in state.holds]
-    if unknown := [source for source in args.sources if source not in held]:
-        hint = (
-            f"It holds {', '.join(held) or 'nothing'}. Holds in the recipe stay until you edit it."
-        )
-        raise UserError(f"the autopilot does not hold {unknown[0]!r}", hint=hint, code=2)
-    freed = args.sources or held
-    holds = tuple(hold for hold in state.holds if hold.update.source not in freed)
-    pilot.save(dataclasses.replace(state, holds=holds, block=None, job=None))
+    from proa.autopilot import steps
+
+    freed = steps.retry(pilot, args.sources)
     sentence = f"No longer held: {', '.join(freed)}." if freed else "No package was held."
     print(json.dumps({"released": freed}) if args.json else f"{sentence} The next run tests again.")
     return 0

@@ -10,7 +10,7 @@ from proa.autopilot import channel, message, notice, publish, steps, tell
 from proa.autopilot.channel import Fate
 from proa.autopilot.pilot import Pilot
 from proa.autopilot.settings import Settings
-from proa.autopilot.state import Hold, Kind, Release, State, Update
+from proa.autopilot.state import Attempt, Hold, Job, Kind, Release, State, Update
 from proa.cli import progress
 from proa.lab.services.inbox import Inbox
 from proa.lab.site import Site
@@ -106,7 +106,8 @@ def test_a_recipe_that_was_taken_back_is_not_shipped_again(pilot, server):
     publish.start_rollout(pilot, state)
     rollouts.take_back(server.fleet, "alpha")
     block = notice.hold_turned_down(state, alpha(pilot), "inputs").block
-    assert (block.inputs, block.until) == ("inputs", None)
+    assert notice.still_blocks(block, "inputs", "1.0.0", pilot.now() + timedelta(days=99))
+    assert not notice.still_blocks(block, "inputs", "1.1.0", pilot.now())  # shipped after all
 
 
 def test_a_release_gets_one_message_when_the_fleet_has_it(pilot, server, inbox):
@@ -154,3 +155,46 @@ def test_a_failure_is_sent_only_if_it_lasts(pilot, server, inbox):
 def test_text_from_a_test_machine_cannot_control_the_terminal(pilot):
     state = State(holds=(Hold(FIX, "\x1b[2Jworse"),), error="\x1b]0;title\x07")
     assert "\x1b" not in message.text(tell.read(pilot, state))
+
+
+@pytest.fixture
+def inputs(monkeypatch):
+    monkeypatch.setattr(Settings, "fingerprint", lambda _: "inputs")
+    monkeypatch.setattr(Settings, "build_fingerprint", lambda _: "recipe")
+
+
+def test_a_release_that_messages_leave_out_can_still_be_taken_back(pilot, server):
+    publish.start_rollout(pilot, STATE)
+    server.point("alpha", "1.1.0")
+    later = replace(RELEASE, version="1.1.1", base="1.1.0", is_signed=False)
+    announce(pilot, State(releases=(RELEASE, later)))
+    assert [one.version for one in tell.read(pilot, pilot.load()).releases] == ["1.1.1"]
+    server.point("alpha", "1.0.0")
+    state = notice.hold_turned_down(pilot.load(), alpha(pilot), "inputs")
+    assert [hold.update for hold in state.holds] == [FIX]
+    assert "1.1.0 was taken back." in message.text(tell.read(pilot, state))
+
+
+def test_retry_works_before_a_run_has_seen_that_a_release_was_taken_back(pilot, server, inputs):
+    publish.start_rollout(pilot, pilot.save(STATE))
+    rollouts.take_back(server.fleet, "alpha")
+    assert steps.retry(pilot, ["openssl"]) == ["openssl"]
+    assert notice.hold_turned_down(pilot.load(), alpha(pilot), "inputs").holds == ()
+
+
+def test_a_job_ends_if_the_release_that_it_continues_is_turned_down(pilot, server, inputs):
+    job = Job("1.1.1", "1.0.0", "1.1.0", "inputs", ())
+    pilot.save(replace(STATE, job=job))
+    assert steps.resume(pilot).job == job
+    publish.start_rollout(pilot, STATE)
+    rollouts.take_back(server.fleet, "alpha")
+    assert steps.resume(pilot).job is None
+
+
+def test_a_new_test_configuration_ends_only_a_job_that_has_results(pilot, inputs):
+    job = Job("1.0.1", "1.0.0", "1.0.0", "old test", (FIX,), build_inputs="recipe")
+    pilot.save(State(job=job))
+    assert steps.resume(pilot).job == replace(job, inputs="inputs")
+    for stale in ({"attempts": (Attempt(("openssl",), "worse"),)}, {"build_inputs": "old recipe"}):
+        pilot.save(State(job=replace(job, **stale)))
+        assert steps.resume(pilot).job is None
