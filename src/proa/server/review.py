@@ -7,6 +7,7 @@ from dataclasses import dataclass
 
 from proa.server import changes
 from proa.server.changes import Download, Packages, Start
+from proa.server.fleet import words
 from proa.server.vulnerabilities import fixes
 from proa.server.vulnerabilities.fixes import Fixes
 from proa.server.vulnerabilities.tracker import Tracker
@@ -115,8 +116,7 @@ def _release_warnings(
 
 
 def _some(names: Collection[str]) -> str:
-    more = f" and {len(names) - 5} more" if len(names) > 5 else ""
-    return ", ".join(name[:100] for name in sorted(names)[:5]) + more
+    return words.some([name[:100] for name in sorted(names)])
 
 
 def _start(old: Manifest, new: Manifest) -> Start:
