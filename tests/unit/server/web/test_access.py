@@ -344,5 +344,5 @@ def test_each_role_includes_the_ones_before_it():
     assert allowed == {
         "view": ["view"],
         "operate": ["view", "operate"],
-        "administer": ["view", "operate", "publish", "admin"],
+        "administer": ["view", "operate", "publish", "ship", "admin"],
     }
