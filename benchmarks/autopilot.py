@@ -29,11 +29,12 @@ def _release(stage: tour.Tour, machine: str, say: Callable[[str], None]) -> dict
     settings = builder.site.home / f"{machine}.toml"
     text = builder.settings.read_text()
     settings.write_text(text.replace("[test]", f'[test]\nmachine = "{machine}"'))
+    # The last rollout must have ended, so that the fleet runs one version.
+    builder.site.proa("autopilot", "run", "--wait", "--config", settings, report=say)
     builder.mirror.upload("openssl", fixes=[autopilot.FIX])
     for step in STEPS:
         started = time.monotonic()
         output = builder.site.proa("autopilot", step, "--config", settings, "--json", report=say)
         figures[step] = time.monotonic() - started
     tour.expect(json.loads(output)["releases"][0]["state"] == "shipping", output)
-    builder.site.proa("autopilot", "run", "--wait", "--config", settings, report=say)
     return figures | {TOTAL: sum(figures.values())}

@@ -79,7 +79,7 @@ def test_an_upload_has_its_files_and_the_next_one_repairs_it(lab: Mirror, tmp_pa
 
 def test_the_mirror_is_inconsistent_only_for_a_while(lab: Mirror, tmp_path: Path) -> None:
     lab.upload("tiny")
-    with lab.inconsistent(), pytest.raises(UserError, match=r"Hash Sum mismatch|Hashes of"):
+    with lab.inconsistent(), pytest.raises(UserError, match="differ from the signed"):
         current(tmp_path)
     with lab.inconsistent("files"), pytest.raises(snapshot.OutdatedSnapshot):
         unpack(state := current(tmp_path), tmp_path)
