@@ -44,6 +44,7 @@ def private_keys(host):
     return sorted(path.name for path in files if b"PRIVATE KEY" in path.read_bytes())
 
 
+@pytest.mark.slow
 def test_a_builder_publishes_also_after_the_owner_has_changed_the_root(office):
     alice, builder, server = office
     assert private_keys(builder) == ["builder.pem"]

@@ -136,6 +136,7 @@ def test_a_lock_separates_its_parts_and_changes_only_with_its_packages(owner: Ow
     assert Path("new.lock").read_bytes() == Path("old.lock").read_bytes()
 
 
+@pytest.mark.slow
 def test_only_updates_the_named_sources_and_what_they_force(owner: Owner) -> None:
     owner.offer(web("2", needs="1:2"), *ssl("1:2", SECURITY), *kernel("2"))
     assert owner.lock("--from old.lock --only") == system("1", "1", "1")

@@ -120,6 +120,7 @@ def test_a_release_is_invisible_until_the_owner_signs_it_without_its_images(offi
     assert "already signed" in alice.ok("sign 1.1.0").out
 
 
+@pytest.mark.slow
 def test_releases_are_replaced_rejected_and_limited(office, monkeypatch):
     alice, server, builder = office.alice, office.server, office.builder
     submit(builder, "1.1.0")

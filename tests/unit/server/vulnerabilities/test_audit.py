@@ -128,6 +128,7 @@ def test_changes_compares_published_releases_and_directories_alike(host):
     assert [host.run(f"changes {host.home} {new}").status for new in ("1.0.0", "./x")] == [2, 7]
 
 
+@pytest.mark.slow
 def test_the_server_keeps_its_data_when_the_tracker_breaks(host, tmp_path, monkeypatch):
     monkeypatch.setattr("proa.server.vulnerabilities.refresh._FILE_SECONDS", 0.05)
     file, laptop = tmp_path / "tracker.json", Host(tmp_path / "laptop")
