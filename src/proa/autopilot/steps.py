@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import contextlib
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from proa.autopilot import blame, build, machine, notice, publish, tell, trial
@@ -14,6 +15,10 @@ from proa.autopilot.state import Job, State
 from proa.wire.errors import UserError
 
 OUT_OF_ORDER_EXIT = 14
+
+
+class _OutOfOrder(UserError):
+    """The owner has asked for a step that is not the next one."""
 
 
 def next_step(job: Job | None) -> str:
@@ -35,7 +40,7 @@ def perform(pilot: Pilot, name: str, *, everything: bool = False) -> State:
         state = pilot.save(_advance(pilot, state, state.job))
     elif state.job or name != "publish":
         hint = f"Run `proa autopilot {next_step(state.job)}`, or all steps: `proa autopilot run`."
-        raise UserError(f"there is nothing to {name} now", hint=hint, code=OUT_OF_ORDER_EXIT)
+        raise _OutOfOrder(f"there is nothing to {name} now", hint=hint, code=OUT_OF_ORDER_EXIT)
     if state.job is None:
         publish.clean_up(pilot, state, channels.read(pilot.server, pilot.settings.channel))
     if name == "publish":
@@ -73,17 +78,29 @@ def resume(pilot: Pilot) -> State:
 def run(pilot: Pilot, *, everything: bool = False) -> UserError | None:
     """Finish the release in progress, then make one with today's updates. Return what failed."""
     try:
-        _finish(pilot, resume(pilot))
-        _finish(pilot, perform(pilot, "notice", everything=everything))
-        publish.start_rollout(pilot, pilot.load())
+        with recorded(pilot):
+            _finish(pilot, resume(pilot))
+            _finish(pilot, perform(pilot, "notice", everything=everything))
+            publish.start_rollout(pilot, pilot.load())
+    except UserError as error:
+        return error
+    return None
+
+
+@contextlib.contextmanager
+def recorded(pilot: Pilot) -> Iterator[None]:
+    """Save for the next message whether steps have failed."""
+    try:
+        yield
+    except _OutOfOrder:
+        raise
     except (UserError, OSError) as problem:
         error = problem if isinstance(problem, UserError) else UserError(str(problem))
         state = pilot.load()
         text = "\n  ".join(filter(None, (error.message, error.hint)))
         pilot.save(replace(state, error=text, failing_since=state.failing_since or pilot.now()))
-        return error
+        raise error from None
     pilot.save(replace(pilot.load(), error="", failing_since=None))
-    return None
 
 
 def _finish(pilot: Pilot, state: State) -> None:

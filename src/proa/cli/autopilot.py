@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import contextlib
-import dataclasses
 import json
 import os
 import sys
@@ -178,8 +177,9 @@ def _serve(args: argparse.Namespace) -> int:
 def _step(pilot: Pilot, args: argparse.Namespace) -> int:
     from proa.autopilot import steps, tell
 
-    state = steps.perform(pilot, args.action, everything=args.all)
-    state = pilot.save(dataclasses.replace(state, error="", failing_since=None))
+    with steps.recorded(pilot):
+        steps.perform(pilot, args.action, everything=args.all)
+    state = pilot.load()
     _show(args, tell.read(pilot, state))
     following = steps.next_step(state.job) if state.job else "tell"
     progress.warn(f"\nnext: {paths.command()} autopilot {following}")

@@ -7,6 +7,7 @@ test the commands that they show.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -40,7 +41,8 @@ class CommandFailed(UserError):
         last = "\n".join("  " + line for line in errors[-20:])
         super().__init__(f"`proa {command}` failed with exit status {status}:\n{last}")
         starts = [number for number, line in enumerate(errors) if line.startswith("proa: ")]
-        own = " ".join(errors[starts[-1] :] if starts else errors[-1:]).removeprefix("proa: ")
+        lines = "\n".join(errors[starts[-1] :] if starts else errors[-1:]).removeprefix("proa: ")
+        own = re.sub(r"(?<![.:,;\s])\n", "; ", lines)
         self.status, self.reason = status, textwrap.shorten(own, 600) or f"exit status {status}"
 
 

@@ -13,7 +13,7 @@ from proa.autopilot.settings import Settings
 from proa.autopilot.state import Attempt, Hold, Job, Kind, Release, State, Update
 from proa.cli import progress
 from proa.lab.services.inbox import Inbox
-from proa.lab.site import Site
+from proa.lab.site import CommandFailed, Site
 from proa.server.fleet import autopilot, machines, rollouts
 from proa.wire.errors import UserError
 from support import fleet
@@ -198,3 +198,19 @@ def test_a_new_test_configuration_ends_only_a_job_that_has_results(pilot, inputs
     for stale in ({"attempts": (Attempt(("openssl",), "worse"),)}, {"build_inputs": "old recipe"}):
         pilot.save(State(job=replace(job, **stale)))
         assert steps.resume(pilot).job is None
+
+
+def test_a_step_that_fails_by_hand_is_not_reported_as_a_success(pilot):
+    with pytest.raises(UserError), steps.recorded(pilot):
+        raise UserError("cannot hold runc")
+    with pytest.raises(UserError, match="nothing to try"), steps.recorded(pilot):
+        steps.perform(pilot, "try")
+    assert tell.read(pilot, pilot.load()).error == "cannot hold runc"
+    with steps.recorded(pilot):
+        pass
+    assert not tell.read(pilot, pilot.load()).needs_owner
+
+
+def test_the_error_of_a_command_and_its_hint_stay_apart_on_one_line():
+    failed = CommandFailed("lock", 4, ["proa: cannot hold runc", "  remove the hold"])
+    assert failed.reason == "cannot hold runc; remove the hold"
