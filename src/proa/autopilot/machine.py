@@ -31,6 +31,8 @@ from proa.wire.text import printable
 
 NAME = "autopilot-test"
 _MASKED = ("proa-cluster.service", "etcd.service")
+_SETTINGS = "/etc/proa/update.conf"
+_EXTENSIONS = ("/etc/proa/extensions/", "/etc/extensions/", "/var/lib/extensions/")
 _VERDICT_SECONDS = 3 * 3600.0
 _BOOT = """\
 cat /proc/sys/kernel/random/boot_id; . /etc/os-release; echo $IMAGE_VERSION
@@ -44,6 +46,8 @@ T = TypeVar("T")
 
 def check(test: Test) -> None:
     """Raise :class:`UserError` if a machine would reject the test configuration, or must."""
+    if test.files and (test.files / _SETTINGS[1:]).exists():
+        raise _replaces_settings(test.files)
     if test.config is None:
         return
     data = examine.content(str(test.config))
@@ -56,12 +60,31 @@ def check(test: Test) -> None:
             hint="Remove proa.cluster, coreos.etcd and coreos.etcd2 from it.",
             code=2,
         )
+    if _SETTINGS in examine.written_files(data):
+        raise _replaces_settings(test.config)
+
+
+def _replaces_settings(source: Path) -> UserError:
+    return UserError(
+        f"{source} writes {_SETTINGS}, so the test machine could contact your update server",
+        hint="Remove that file from it, or write the settings to /etc/coreos/update.conf.",
+        code=2,
+    )
+
+
+def uses_extensions(test: Test) -> bool:
+    """Return whether the test machine gets extensions, which systemd-nspawn cannot mount."""
+    paths = examine.written_files(examine.content(str(test.config))) if test.config else set()
+    if test.files:
+        paths |= {f"/{path.relative_to(test.files)}" for path in test.files.rglob("*")}
+    return any(path.startswith(_EXTENSIONS) for path in paths)
 
 
 def engine(test: Test, release: Path, caches: Path, *, reboots: bool) -> Accelerator:
     """Return what to run the test machine in. Only QEMU starts a new kernel."""
+    needs_qemu = test.machine == "qemu" or reboots or uses_extensions(test)
     found = accelerator.choose(Emulator.from_cache(caches, print), release / "vmlinuz", caches)
-    may_skip_kernel = test.machine == "auto" and not reboots and up.can_use_nspawn()
+    may_skip_kernel = not needs_qemu and up.can_use_nspawn()
     return Accelerator.NSPAWN if found is Accelerator.TCG and may_skip_kernel else found
 
 

@@ -75,3 +75,26 @@ def test_a_test_configuration_with_a_cluster_is_rejected(load, tmp_path, documen
     (tmp_path / "test.yaml").write_text(f"#cloud-config\n{document}\n")
     with pytest.raises(UserError, match="configures a cluster"):
         machine.check(load("[test]\nconfig = 'test.yaml'").test)
+
+
+@pytest.mark.parametrize("key", ["config = 'test.yaml'", "files = 'files'"])
+def test_a_test_configuration_cannot_replace_the_update_server(load, tmp_path, key):
+    document = "write_files: [{path: /etc/proa/update.conf, content: GROUP=stable}]"
+    (tmp_path / "test.yaml").write_text(f"#cloud-config\n{document}\n")
+    (tmp_path / "files/etc/proa").mkdir(parents=True)
+    (tmp_path / "files/etc/proa/update.conf").write_text("GROUP=stable")
+    with pytest.raises(UserError, match="could contact your update server"):
+        machine.check(load(f"[test]\n{key}").test)
+
+
+@pytest.mark.parametrize(
+    ("document", "expected"),
+    [
+        ("proa: {extensions: [podman]}", True),
+        ("runcmd: [docker compose up]", True),
+        ("runcmd: [docker ps]", False),
+    ],
+)
+def test_extensions_in_a_test_configuration_are_detected(load, tmp_path, document, expected):
+    (tmp_path / "test.yaml").write_text(f"#cloud-config\n{document}\n")
+    assert machine.uses_extensions(load("[test]\nconfig = 'test.yaml'").test) is expected
