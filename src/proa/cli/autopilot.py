@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 from proa import paths
 from proa.cli import options, progress
 from proa.wire.errors import UserError
+from proa.wire.text import printable
 
 if TYPE_CHECKING:
     from proa.autopilot.message import Message
@@ -181,10 +182,13 @@ def _step(pilot: Pilot, args: argparse.Namespace) -> int:
         steps.perform(pilot, args.action, everything=args.all)
     state = pilot.load()
     _show(args, tell.read(pilot, state))
-    following = steps.next_step(state.job) if state.job else "tell"
-    progress.warn(f"\nnext: {paths.command()} autopilot {following}")
-    has_failed = state.job and state.job.built is None and args.action != "notice"
-    return HELD_EXIT if has_failed and state.job and state.job.attempts[-1].failure else 0
+    job = state.job
+    has_ended = job and job.built is None and args.action != "notice"
+    failure = job.attempts[-1].failure if job and has_ended else ""
+    if failure:
+        progress.warn(f"\nThis attempt has failed: {printable(failure)}")
+    progress.warn(f"\nnext: {paths.command()} autopilot {steps.next_step(job) if job else 'tell'}")
+    return HELD_EXIT if failure else 0
 
 
 def _retry(pilot: Pilot, args: argparse.Namespace) -> int:
