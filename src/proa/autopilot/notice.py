@@ -20,6 +20,8 @@ from proa.lab import up
 from proa.lab.site import CommandFailed, Report
 from proa.wire.version import parse
 
+_RETRY = "run `proa autopilot retry`."
+
 
 def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
     """Return the state with a new job, if there is one. ``everything`` is a weekly release."""
@@ -47,7 +49,9 @@ def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
         state = replace(state, block=None)
     if state.holds and not can_hold:
         reason = f"updates are held, but the packages of {name} are not available any more"
-        state = replace(state, block=Block(reason, inputs, pilot.now()))
+        state = replace(
+            state, block=Block(f"{reason}. To ship them, {_RETRY}", inputs, pilot.now())
+        )
     if channel.stop or state.block:
         return replace(state, waiting=(*chosen, *waiting))
     if not chosen and not new_recipe:
@@ -73,7 +77,7 @@ def hold_turned_down(state: State, channel: Channel, inputs: str) -> State:
         if is_new and release.new_recipe and parse(release.version) > parse(channel.base):
             why = channel.why_turned_down(release.version)
             reason = f"{release.version} had a new recipe or a new version of Proa, and {why}"
-            block = Block(reason, inputs, base=channel.base)
+            block = Block(f"{reason}. Change the recipe, or {_RETRY}", inputs, base=channel.base)
     unique = {hold.update.source: hold for hold in holds}
     return replace(state, holds=tuple(unique.values()), releases=tuple(releases), block=block)
 
