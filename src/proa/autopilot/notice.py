@@ -69,8 +69,10 @@ def hold_turned_down(state: State, channel: Channel, inputs: str) -> State:
     """Hold the updates of releases that the owner has taken back, withdrawn or rejected."""
     holds, releases, block = list(state.holds), [], state.block
     for release in state.releases:
-        is_new = not release.is_held and channel.fate(release) is Fate.TURNED_DOWN
-        releases.append(replace(release, is_held=True, is_told=False) if is_new else release)
+        # The owner can sign a rejected release after all, and take it back later.
+        is_down = channel.fate(release) is Fate.TURNED_DOWN
+        is_new = is_down and not release.is_held
+        releases.append(replace(release, is_held=is_down, is_told=release.is_told and not is_new))
         if is_new:
             reason = f"it is in {release.version}, which {channel.why_turned_down(release.version)}"
             holds += [Hold(update, reason) for update in release.updates if not update.is_tool]

@@ -214,3 +214,12 @@ def test_a_step_that_fails_by_hand_is_not_reported_as_a_success(pilot):
 def test_the_error_of_a_command_and_its_hint_stay_apart_on_one_line():
     failed = CommandFailed("lock", 4, ["proa: cannot hold runc", "  remove the hold"])
     assert failed.reason == "cannot hold runc; remove the hold"
+
+
+def test_a_rejected_release_that_ships_after_all_can_still_be_taken_back(pilot, server):
+    state = State(releases=(replace(RELEASE, is_held=True),))
+    publish.start_rollout(pilot, state)
+    state = notice.hold_turned_down(state, alpha(pilot), "inputs")
+    rollouts.take_back(server.fleet, "alpha")
+    (hold,) = notice.hold_turned_down(state, alpha(pilot), "inputs").holds
+    assert hold.update == FIX
