@@ -144,6 +144,13 @@ class Guest:
 
         return self._wait(settled, "result of the health checks")
 
+    def image_has_server(self) -> bool:
+        """Return whether the running version names an update server."""
+        defaults = self._wait(
+            lambda remote: remote.run("cat /usr/share/proa/update.conf"), "answer"
+        )
+        return "SERVER=disabled" not in defaults.splitlines()
+
     def update(self, group: str, version: str) -> tuple[str, str]:
         """Install and start a version. Return the machine's verdict and its reason."""
         tryout.update(self.machine, self.remote, group, version, self.report)

@@ -30,6 +30,7 @@ class Shipment:
     tests: tuple[str, ...]
     running: int
     machines: int
+    was_sent: bool
 
 
 @dataclass(frozen=True)
@@ -90,6 +91,7 @@ def _shipment(release: Release, channel: Channel) -> Shipment:
         tests=release.notes,
         running=channel.machines[release.version],
         machines=channel.machines.total(),
+        was_sent=release.was_sent and channel.fate(release) is Fate.DONE,
     )
 
 
@@ -134,7 +136,8 @@ def headline(message: Message) -> str:
 def text(message: Message) -> str:
     """Return the message for a terminal or a chat."""
     parts = [[f"Channel {message.channel}: {headline(message)}", *message.error.splitlines()[1:]]]
-    parts += [list(_release_lines(one, headline(message))) for one in message.releases]
+    shown = (*message.releases[:1], *(one for one in message.releases[1:] if not one.was_sent))
+    parts += [list(_release_lines(one, headline(message))) for one in shown]
     if message.held:
         held = (f"  {_update(hold.update)}\n    {hold.reason}" for hold in message.held)
         parts.append(["Held:", *"\n".join(held).splitlines()])

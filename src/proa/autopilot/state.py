@@ -98,6 +98,8 @@ class Release:
     """It shows `proa sign` that the release on the server is this one."""
     is_held: bool = False
     """Whether the owner has turned it down, and its updates were put on hold."""
+    was_sent: bool = False
+    """Whether a message has said that it is over."""
     is_told: bool = False
     """Messages leave it out. It is remembered because the owner can still take it back."""
 

@@ -64,7 +64,11 @@ def send(pilot: Pilot, state: State, message: Message) -> State:
     if pilot.webhook and message.news:
         webhook.post(pilot.webhook, as_json(message))
     over = {release.version for release in message.releases[1:] if release.state in _OVER}
-    kept = tuple(replace(r, is_told=r.is_told or r.version in over) for r in state.releases)
+    ended = {release.version for release in message.releases if release.state in _OVER}
+    kept = tuple(
+        replace(one, is_told=one.is_told or one.version in over, was_sent=one.version in ended)
+        for one in state.releases
+    )
     told = replace(message, releases=tuple(r for r in message.releases if r.version not in over))
     return replace(state, releases=kept[-_REMEMBERED:], told=told.news)
 

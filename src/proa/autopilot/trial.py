@@ -17,7 +17,7 @@ from proa.autopilot import build, machine
 from proa.autopilot import channel as channels
 from proa.autopilot.channel import Channel
 from proa.autopilot.machine import Guest
-from proa.autopilot.pilot import UNREACHABLE_EXIT, Pilot, manifest_of
+from proa.autopilot.pilot import UNREACHABLE_EXIT, Pilot
 from proa.autopilot.state import Attempt, Job
 from proa.factory import publish
 from proa.factory.signing import keys
@@ -52,7 +52,6 @@ def run(pilot: Pilot, job: Job, sources: tuple[str, ...]) -> Job:
     versions, notes = origins(pilot, channels.read(pilot.server, pilot.settings.channel), job)
     failure = ""
     try:
-        _check_server(pilot.release(job.base), folder / "release")
         with _lab(pilot, job, folder, versions) as lab:
             notes = [*(lab.test(version) for version in versions), *notes]
     except _Worse as error:
@@ -86,13 +85,6 @@ def _fetch(pilot: Pilot, version: str) -> str:
             raise
         return error.reason
     return "" if has_disk else "the release is too old to have a disk image"
-
-
-def _check_server(old: Path, new: Path) -> None:
-    """Reject an image without an update server. The test machine has its own, and would pass."""
-    before, after = (manifest_of(one).inputs.get("update server", "disabled") for one in (old, new))
-    if after == "disabled" != before:
-        raise _Worse("the recipe no longer sets os.server, so machines could not update again")
 
 
 @dataclass(frozen=True)
@@ -160,9 +152,13 @@ class _Lab:
 
 
 def _update_and_return(guest: Guest, boot: str, old: str, new: str, *, is_healthy: bool) -> None:
+    had_server = guest.image_has_server()
     verdict, reason = guest.update(up.CHANNEL, new)
     if verdict != "good":
         raise (_Inconclusive if verdict == "inconclusive" else _Worse)(reason)
+    # The test machine has its own setting, so its verdict does not cover that of the image.
+    if had_server and not guest.image_has_server():
+        raise _Worse("the recipe no longer sets os.server, so machines could not update again")
     # A quiet update has neither booted the version nor started a container with it.
     if guest.wait_for_boot()[0] == boot and guest.reboot()[1] != new:
         raise _Worse(f"after a reboot: {guest.verdict(new)[1]}")

@@ -95,6 +95,8 @@ def _input_warnings(
     for name, text in _SENSITIVE.items():
         if name == "trusted root" and root and root not in own_roots:
             yield "The trusted root is NOT ONE OF YOURS. You would lose control of your machines."
+        elif old and name == "update server" and name not in old.inputs:
+            yield f"{old.version} does not record its update server, so a change would not show."
         elif old and old.inputs.get(name) != new.inputs.get(name):
             is_own = name == "trusted root" and root
             yield f"{text} The new one is in your key directory." if is_own else text

@@ -124,10 +124,13 @@ def test_a_release_gets_one_message_when_the_fleet_has_it(pilot, server, inbox):
     assert (sent["needs_owner"], sent["releases"][0]["running"]) == (False, 2)
     # The next release does not repeat it.
     state = pilot.load()
-    state = replace(state, releases=(RELEASE, replace(RELEASE, version="1.2.0", base="1.1.0")))
+    state = replace(
+        state, releases=(*state.releases, replace(RELEASE, version="1.2.0", base="1.1.0"))
+    )
     publish.start_rollout(pilot, state)
     announce(pilot, state)
     assert len(inbox.messages) == 1
+    assert "1.1.0 is shipped" not in message.text(tell.read(pilot, state))
 
 
 def test_a_message_is_repeated_until_the_webhook_accepts_it(pilot, server, inbox):
