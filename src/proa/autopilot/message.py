@@ -45,6 +45,7 @@ class Message:
     stopped: str
     error: str
     working_on: str = ""
+    chosen: tuple[Update, ...] = ()
 
     @property
     def needs_owner(self) -> bool:
@@ -74,6 +75,7 @@ def compose(name: str, state: State, channel: Channel | None, weekly: datetime |
         stopped,
         state.error,
         state.job.version if state.job else "",
+        tuple(one for one in state.job.updates if not one.is_tool) if state.job else (),
     )
 
 
@@ -138,6 +140,8 @@ def text(message: Message) -> str:
     parts = [[f"Channel {message.channel}: {headline(message)}", *message.error.splitlines()[1:]]]
     shown = (*message.releases[:1], *(one for one in message.releases[1:] if not one.was_sent))
     parts += [list(_release_lines(one, headline(message))) for one in shown]
+    if message.chosen:
+        parts.append([f"For {message.working_on}:", *_updates(message.chosen)])
     if message.held:
         held = (f"  {_update(hold.update)}\n    {hold.reason}" for hold in message.held)
         parts.append(["Held:", *"\n".join(held).splitlines()])

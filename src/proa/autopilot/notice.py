@@ -18,6 +18,7 @@ from proa.factory import build, recipe
 from proa.factory.debian import lock
 from proa.lab import up
 from proa.lab.site import CommandFailed, Report
+from proa.wire.manifest import Manifest
 from proa.wire.version import parse
 
 _RETRY = "run `proa autopilot retry`."
@@ -25,10 +26,8 @@ _RETRY = "run `proa autopilot retry`."
 
 def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
     """Return the state with a new job, if there is one. ``everything`` is a weekly release."""
-    channel, inputs = (
-        channels.read(pilot.server, pilot.settings.channel),
-        pilot.settings.fingerprint(),
-    )
+    channel = channels.read(pilot.server, pilot.settings.channel)
+    inputs = pilot.settings.fingerprint()
     state = hold_turned_down(state, channel, inputs)
     pending = (Fate.UNSIGNED, Fate.PUBLISHED)
     ahead = [r for r in state.releases if channel.fate(r) in pending and r.base == channel.base]
@@ -52,6 +51,8 @@ def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
         state = replace(
             state, block=Block(f"{reason}. To ship them, {_RETRY}", inputs, pilot.now())
         )
+    own = build.own_inputs(recipe.load(pilot.settings.recipe))["recipe"]
+    state = watch_recipe(state, own, manifest_of(start), inputs, pilot.now())
     if channel.stop or state.block:
         return replace(state, waiting=(*chosen, *waiting))
     if not chosen and not new_recipe:
@@ -82,6 +83,16 @@ def hold_turned_down(state: State, channel: Channel, inputs: str) -> State:
             block = Block(f"{reason}. Change the recipe, or {_RETRY}", inputs, base=channel.base)
     unique = {hold.update.source: hold for hold in holds}
     return replace(state, holds=tuple(unique.values()), releases=tuple(releases), block=block)
+
+
+def watch_recipe(state: State, own: str, start: Manifest, inputs: str, now: datetime) -> State:
+    """Block releases if somebody has shipped another recipe, which they would undo."""
+    if start.inputs.get("recipe") == own:
+        return replace(state, recipe=own)
+    if state.recipe != own or state.block:
+        return state
+    reason = f"{start.version} was built from another recipe, or with another version of Proa"
+    return replace(state, block=Block(f"{reason}. Use the same here, or {_RETRY}", inputs, now))
 
 
 def still_blocks(block: Block, inputs: str, base: str, now: datetime) -> bool:
@@ -117,10 +128,8 @@ def _look(
     others = packages.recipe_holds(pilot, resolve(newest)["holds"], report)
     available, _ = packages.compare(pilot, start, lock.read(newest), report)
     holds, can_hold = updates.still_held(state.holds, available), (start / lock.FILE).exists()
-    scratch, versions = (
-        pilot.directory / "kept.lock",
-        {h.update.source: h.update.old for h in holds},
-    )
+    scratch = pilot.directory / "kept.lock"
+    versions = {hold.update.source: hold.update.old for hold in holds}
     try:
         if can_hold:  # this also downloads the old packages before Debian drops them
             resolve(scratch, only=())

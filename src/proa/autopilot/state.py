@@ -132,6 +132,8 @@ class State:
     error: str = ""
     failing_since: datetime | None = None
     told: str = ""
+    recipe: str = ""
+    """The hash of the recipe when it last matched that of the channel's release."""
 
 
 _FORMAT = pydantic.TypeAdapter(State)

@@ -122,7 +122,7 @@ def retry(pilot: Pilot, sources: Sequence[str]) -> list[str]:
         raise UserError(f"the autopilot does not hold {unknown[0]!r}", hint=hint, code=2)
     freed = list(sources) or held
     holds = tuple(hold for hold in state.holds if hold.update.source not in freed)
-    pilot.save(replace(state, holds=holds, block=None, job=None))
+    pilot.save(replace(state, holds=holds, block=None, job=None, recipe=""))
     return freed
 
 

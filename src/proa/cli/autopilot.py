@@ -95,7 +95,7 @@ def check(args: argparse.Namespace) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    from proa.autopilot import tell
+    from proa.autopilot import channel, tell
 
     if args.action == "forget":
         return _forget(args)
@@ -103,6 +103,7 @@ def run(args: argparse.Namespace) -> int:
         return _serve(args)
     with _pilot(args) as pilot:
         if not args.action:
+            channel.read(pilot.server, pilot.settings.channel)  # report its error as our own
             return _show(args, tell.read(pilot, pilot.load()))
         with pilot.locked():
             if args.action == "retry":

@@ -226,3 +226,15 @@ def test_a_rejected_release_that_ships_after_all_can_still_be_taken_back(pilot, 
     rollouts.take_back(server.fleet, "alpha")
     (hold,) = notice.hold_turned_down(state, alpha(pilot), "inputs").holds
     assert hold.update == FIX
+
+
+def test_a_recipe_that_the_owner_has_shipped_by_hand_is_not_undone():
+    def watch(state, own, shipped):
+        start = SimpleNamespace(version="1.1.0", inputs={"recipe": shipped})
+        return notice.watch_recipe(replace(state, block=None), own, start, "", fleet.START)
+
+    state = watch(State(), own="old", shipped="old")
+    assert watch(state, own="new", shipped="old").block is None  # edited on the build machine
+    state = watch(state, own="old", shipped="new")
+    assert "1.1.0 was built from another recipe" in state.block.reason
+    assert watch(state, own="new", shipped="new").block is None
