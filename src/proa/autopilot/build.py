@@ -10,6 +10,7 @@ from proa.autopilot import blame, packages
 from proa.autopilot.pilot import Pilot
 from proa.autopilot.state import Attempt, Job, State
 from proa.factory.debian import lock
+from proa.factory.debian.resolve import HOLD_EXIT
 from proa.lab.site import CommandFailed, Report
 from proa.wire.errors import UserError
 
@@ -77,7 +78,7 @@ def _lock(
         only = sources if job.can_hold else None
         packages.resolve(pilot, out, job.extensions, start, report, only=only, holds=holds)
     except CommandFailed as error:
-        if error.status != packages.UNSATISFIABLE_EXIT:
+        if error.status != HOLD_EXIT:
             raise
         return error.reason
     return ""

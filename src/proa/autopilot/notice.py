@@ -16,6 +16,7 @@ from proa.autopilot.pilot import Pilot, manifest_of
 from proa.autopilot.state import Block, Hold, Job, Kind, State, Update
 from proa.factory import build, recipe
 from proa.factory.debian import lock
+from proa.factory.debian.resolve import HOLD_EXIT
 from proa.lab import up
 from proa.lab.site import CommandFailed, Report
 from proa.wire.manifest import Manifest
@@ -142,7 +143,7 @@ def _look(
                 if one.source in blocked and one.source in free
             ]
     except CommandFailed as error:
-        if error.status != packages.UNSATISFIABLE_EXIT:
+        if error.status != HOLD_EXIT:
             raise
         can_hold = False
     return replace(state, holds=holds, other_holds=tuple(others)), available, can_hold

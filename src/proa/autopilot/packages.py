@@ -20,8 +20,6 @@ from proa.server.vulnerabilities.entries import Urgency
 from proa.server.vulnerabilities.fixes import Fix, Fixes
 from proa.wire.manifest import Package
 
-UNSATISFIABLE_EXIT = 4
-
 
 def resolve(
     pilot: Pilot,

@@ -125,7 +125,7 @@ def _create_builder(args: argparse.Namespace, now: datetime, secret: bytes | Non
         return 0
     if unattended:
         print(f"Created {out} with the public roots and a new key that signs releases.")
-        print("Whoever has this key and a token to publish can run any code on your machines.")
+        print("Anyone with this key and a publish token can run any code on your machines.")
         print(f"Your keys in {args.dir} have a new root. Back them up again.")
     else:
         print(f"Created {out} with the public roots. It cannot sign releases: you do that.")

@@ -51,7 +51,7 @@ _ORDER = {remedy: rank for rank, remedy in enumerate(Remedy)}
 class Vulnerability:
     """A vulnerability that is open on `machines`, which run the `versions`.
 
-    `fix` is the `remedy` in words. `release` is the first published release with the fix, and
+    `fix` describes the `remedy`. `release` is the first published release with the fix, and
     `debian_version` the first version of the source package. Both can be empty.
     """
 
@@ -73,7 +73,7 @@ class AuditedSource:
 
     `programs` are the source packages that it is compiled into, if it is not installed itself. The
     server does not know which machines use an `extension`, so then `machines` is an upper limit.
-    `fixes` is `remedies` in words.
+    `fixes` describes the `remedies`.
     """
 
     source: str
