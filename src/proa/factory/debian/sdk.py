@@ -50,6 +50,7 @@ PACKAGES = (
     "python3-pefile",
     "qemu-system-x86",
     "qemu-utils",
+    "swtpm",
     "slirp4netns",
     "systemd",
     "systemd-boot-efi",

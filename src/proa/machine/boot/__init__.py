@@ -18,12 +18,16 @@ import dataclasses
 from collections.abc import Mapping
 from pathlib import Path
 
+from proa.machine.boot import mirror
 from proa.machine.boot.entry import TRIES, Entry
 from proa.machine.system.machine import System
 
 
 class Loaders:
-    """Both boot loaders. A power cut during any call leaves a slot that boots."""
+    """Both boot loaders. A power cut during any call leaves a slot that boots.
+
+    Each change is copied to the other disk of a mirror before the call returns.
+    """
 
     def __init__(self, system: System) -> None:
         from proa.machine.boot.grub import Grub
@@ -56,6 +60,7 @@ class Loaders:
         for loader in self._all:
             loader.remove(slot)
         self._system.files.remove(self.staged(slot))
+        mirror.follow(self._system)
 
     def staged(self, slot: str) -> Path:
         """Return the path of a slot's boot image while it has no entry."""
@@ -73,11 +78,13 @@ class Loaders:
         """Boot the slot next, on trial. ``uki`` is a file on the ESP that is moved."""
         for loader in self._all:
             loader.arm(slot, uki, running)
+        mirror.follow(self._system)
 
     def rearm(self, slot: str, running: str) -> None:
         """Put a slot that has an entry on trial again."""
         for loader in self._all:
             loader.rearm(slot, running)
+        mirror.follow(self._system)
 
     def return_try(self, slot: str) -> None:
         """Do not count this boot as a try."""
@@ -85,11 +92,13 @@ class Loaders:
         if entry is not None and entry.left is not None:
             for loader in self._all:
                 loader.set_left(slot, min(entry.left + 1, TRIES), max(entry.done - 1, 0))
+            mirror.follow(self._system)
 
     def fail(self, slot: str) -> None:
         """End the trial of a slot without success."""
         for loader in self._all:
             loader.set_left(slot, 0, TRIES)
+        mirror.follow(self._system)
 
     def commit(self, slot: str) -> None:
         """End the trial of the running slot with success."""
@@ -97,3 +106,4 @@ class Loaders:
             self._systemd_boot.arm(slot, self.staged(slot), slot)
         for loader in self._all:
             loader.commit(slot)
+        mirror.follow(self._system)

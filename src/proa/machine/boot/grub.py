@@ -7,7 +7,7 @@ with ``#`` (GRUB manual, 15.2 "The GRUB environment block").
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.boot.entry import TRIES, Entry
@@ -53,8 +53,10 @@ class Grub:
         self._files.replace(
             directory / "cmdline.cfg", command_line(pe.read_text(uki, ".cmdline")).encode()
         )
-        self._extract(uki, ".initrd", directory / "initrd")
-        self._extract(uki, ".linux", directory / "vmlinuz")
+        # The kernel looks for microcode at the start of the initrd.
+        microcode = [".ucode"] if ".ucode" in pe.sections(uki) else []
+        self._extract(uki, [*microcode, ".initrd"], directory / "initrd")
+        self._extract(uki, [".linux"], directory / "vmlinuz")
         self.rearm(slot, running)
 
     def rearm(self, slot: str, running: str) -> None:
@@ -86,14 +88,17 @@ class Grub:
             target.write(0, data)
             target.sync()
 
-    def _extract(self, uki: Path, name: str, path: Path) -> None:
-        section = pe.sections(uki).get(name)
-        if section is None:
-            raise pe.PeError(f"{uki.name} has no section {name}")
+    def _extract(self, uki: Path, names: Sequence[str], path: Path) -> None:
+        """Write these sections of a boot image to one file."""
+        sections, end = pe.sections(uki), 0
+        if missing := [name for name in names if name not in sections]:
+            raise pe.PeError(f"{uki.name} has no section {missing[0]}")
         with uki.open("rb") as source, self._files.replacing(path) as target:
-            source.seek(section.offset)
-            for offset in range(0, section.size, CHUNK):
-                target.write(offset, source.read(min(CHUNK, section.size - offset)))
+            for section in (sections[name] for name in names):
+                source.seek(section.offset)
+                for offset in range(0, section.size, CHUNK):
+                    target.write(end + offset, source.read(min(CHUNK, section.size - offset)))
+                end += section.size
 
 
 def load_env(data: bytes) -> Mapping[str, str]:

@@ -1,0 +1,1 @@
+"""Mirror and encrypt the disks of the system."""
