@@ -85,6 +85,15 @@ def closure(tree: Path, names: Collection[str]) -> set[str]:
     return found
 
 
+def users(tree: Path, name: str) -> set[str]:
+    """Return the installed packages that depend on this one directly."""
+    return {
+        fields["Package"]
+        for fields in _paragraphs((tree / _STATUS).read_text())
+        if any(name in alternatives for alternatives in _names(fields.get("Depends", "")))
+    }
+
+
 def _names(relation: str) -> Iterator[list[str]]:
     """Yield the names in each part of a field like "a (>= 1) | b, c:any"."""
     for part in filter(None, relation.split(",")):

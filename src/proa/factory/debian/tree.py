@@ -14,7 +14,7 @@ from proa.factory.progress import Report
 from proa.wire.errors import UserError
 
 # Increase this when the same packages give another result.
-_REVISION = 4
+_REVISION = 5
 
 # The build tools that can change the result.
 _INSTALLERS = ("apt", "dpkg", "mmdebstrap", "tar")
@@ -27,10 +27,17 @@ _BYTE_CODE = (
     " --invalidation-mode unchecked-hash /usr/lib/python3.13 /usr/lib/python3/dist-packages"
 )
 
+# The TPM's libraries would create this account in the middle of the others, and change their IDs.
+_TSS = (
+    'echo tss:x:59:59::/nonexistent:/usr/sbin/nologin >> "$1"/etc/passwd &&'
+    ' echo tss:x:59: >> "$1"/etc/group'
+)
+
 _OPTIONS = (
     "--format=tar",
     "--dpkgopt=path-exclude=/usr/share/info/*",
     '--setup-hook=mkdir -p "$1"/etc/kernel "$1"/etc/initramfs-tools',
+    f"--essential-hook={_TSS}",
     f"--customize-hook={_BYTE_CODE}",
 )
 

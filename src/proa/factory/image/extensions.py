@@ -40,7 +40,7 @@ def make(
     ``root`` has all packages of the release and of its extensions, and ``installed`` are the names
     of those in the release.
     """
-    packages = dpkg.closure(root, extension.packages) - set(installed)
+    packages = dpkg.closure(root, extension.packages) - (set(installed) - {rootfs.ICU})
     work = out.with_name(f"{name}.work")
     tree = work / "tree"
     tree.mkdir(parents=True)

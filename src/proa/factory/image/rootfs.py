@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from proa.factory.debian import dpkg
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import defaults, leftovers
 from proa.factory.recipe import Recipe
@@ -38,6 +39,7 @@ _PROGRAMS = {
     "usr/lib/proa/cloudinit": "proa.machine.commands.cloudinit",
     "usr/lib/proa/cluster": "proa.machine.cluster.agent",
     "usr/lib/proa/containers": "proa.machine.containers.deploy",
+    "usr/lib/proa/disks": "proa.machine.disks.main",
     "usr/lib/proa/proxy": "proa.machine.commands.proxy",
     "usr/lib/proa/quiet": "proa.machine.reboot.quiet",
     "usr/lib/proa/reboot": "proa.machine.reboot.service",
@@ -56,6 +58,9 @@ from {module} import main
 gc.freeze()
 raise SystemExit(main())
 """
+
+ICU = "libicu76"
+"""A package of 37 MB that is left out if only xfs_scrub would use it."""
 
 _PERL = re.compile(r"/(lib)?perl5?\*?$")
 _UNITS = "usr/lib/systemd/system"
@@ -95,6 +100,8 @@ def make(
     kernel = kernel_version(tree)
     shutil.move(tree / f"boot/vmlinuz-{kernel}", tree / f"usr/lib/modules/{kernel}/vmlinuz")
     _unpack_modules(tree, tools, kernel)
+    if dpkg.users(tree, ICU) == {"xfsprogs"} and ICU not in recipe.packages:
+        remove(tree, ["usr/lib/*/libicu*"])
     remove(tree, removals(recipe))
     for unit in recipe.remove_units:
         remove(tree, (f"{_UNITS}/{unit}", f"{_UNITS}/*.wants/{unit}"))
