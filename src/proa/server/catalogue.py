@@ -14,7 +14,7 @@ from datetime import datetime
 from pathlib import Path
 from typing import Any
 
-from proa.wire import back, manifest, removed
+from proa.wire import back, manifest, removed, variant
 from proa.wire.back import WayBack
 from proa.wire.errors import UserError
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, ManifestError
@@ -36,13 +36,15 @@ class File:
 class Release:
     """A published release. ``files`` are the files that a machine installs, ``usr.erofs`` first.
 
-    ``channels`` are the channels that it was built for; empty means any.
+    ``channels`` are the channels that it was built for; empty means any. ``variants`` has the
+    default variant first, which the files belong to; :func:`variant.choose` picks a machine's.
     """
 
     version: str
     architecture: str
     files: tuple[File, ...]
     channels: tuple[str, ...] = ()
+    variants: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -133,8 +135,8 @@ def _signed(path: Path) -> dict[str, Any]:
 def _release(repository: Path, name: str, targets: Mapping[str, Any]) -> Release:
     # usr.erofs comes first: Omaha's postinstall action has the hash of the first file.
     files = tuple(_file(file, targets[f"{name}/{file}"]) for file in (*PAYLOAD_FILES, MANIFEST))
-    architecture, channels = _manifest(repository / "targets" / name / files[-1].name)
-    return Release(name, architecture, files, channels)
+    architecture, channels, default = _manifest(repository / "targets" / name / files[-1].name)
+    return Release(name, architecture, files, channels, (default, *variant.others(targets, name)))
 
 
 def _file(name: str, target: Mapping[str, Any]) -> File:
@@ -144,14 +146,14 @@ def _file(name: str, target: Mapping[str, Any]) -> File:
 
 
 @functools.lru_cache(maxsize=4096)
-def _manifest(path: Path) -> tuple[str, tuple[str, ...]]:
-    """Return the architecture and the channels of a published release.
+def _manifest(path: Path) -> tuple[str, tuple[str, ...], str]:
+    """Return the architecture, the channels and the default variant of a published release.
 
     They can be cached, because the manifest's path contains its hash. A whole manifest has 60 kB.
     """
     try:
         contents = manifest.load(path.read_bytes())
-        return contents.architecture, contents.channels
+        return contents.architecture, contents.channels, contents.variant
     except ManifestError as error:
         raise ValueError(f"{path}: {error}") from None
 

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
+from proa.wire import variant
 from proa.wire.version import Version, VersionError, parse
 
 FORMAT = "proa-release/1"
@@ -31,6 +32,8 @@ CHANGELOGS = "changelogs.json"
 # The directory of extensions, in a release and in a repository. Each is like a release of its own,
 # with an empty boot image.
 EXTENSIONS = "extensions"
+# The directory of a release with its other variants. Each is like a release of its own.
+VARIANTS = "variants"
 # Names of extensions, and the ID of a recipe.
 SHORT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
@@ -76,7 +79,8 @@ class Package:
 class Manifest:
     """The contents of a release. ``root_hash`` is the dm-verity root hash of ``usr.erofs``.
 
-    ``channels`` are the channels that it was built for; empty means any.
+    ``channels`` are the channels that it was built for; empty means any. The default variant lists
+    the manifests of the other ``variants``, so its hash identifies them all.
     """
 
     version: Version
@@ -88,6 +92,12 @@ class Manifest:
     packages: tuple[Package, ...] = ()
     inputs: Mapping[str, str] = field(default_factory=dict)
     channels: tuple[str, ...] = ()
+    variants: Mapping[str, File] = field(default_factory=dict)
+
+    @property
+    def variant(self) -> str:
+        """The variant that this manifest describes."""
+        return variant.of(self.architecture, self.kernel)
 
 
 def dump(manifest: Manifest) -> bytes:
@@ -104,6 +114,8 @@ def dump(manifest: Manifest) -> bytes:
         "inputs": dict(manifest.inputs),
         "channels": list(manifest.channels),
     }
+    if manifest.variants:
+        document["variants"] = {name: asdict(file) for name, file in manifest.variants.items()}
     if built_using := _dump_built_using(manifest.packages):
         document["built_using"] = built_using
     return (json.dumps(document, indent=1, sort_keys=True) + "\n").encode()
@@ -149,6 +161,7 @@ def load(data: bytes) -> Manifest:
         packages=tuple(_package(p, f"packages[{i}]", used) for i, p in enumerate(packages)),
         inputs={name: top.object("inputs").text(name) for name in top.object("inputs").names()},
         channels=_channels(top),
+        variants=_variants(top),
     )
 
 
@@ -208,6 +221,16 @@ def _channels(top: _Object) -> tuple[str, ...]:
         if not isinstance(name, str) or not CHANNEL_NAME.fullmatch(name):
             raise ManifestError(f"channels: {name!r} cannot name a channel")
     return tuple(names)
+
+
+def _variants(top: _Object) -> dict[str, File]:
+    if "variants" not in top.names():
+        return {}
+    table = top.object("variants")
+    for name in table.names():
+        if not variant.NAME.fullmatch(name):
+            raise ManifestError(f"variants: {name!r} cannot name a variant")
+    return {name: _file(table, name) for name in table.names()}
 
 
 def _built_using(top: _Object) -> dict[str, list[tuple[str, str]]]:

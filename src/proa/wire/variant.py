@@ -1,0 +1,60 @@
+"""Variants: the builds of one version for different kernels, named ARCHITECTURE-FLAVOUR.
+
+The default variant of a version is published as ``VERSION/FILE``, where machines that do not know
+variants look. The others are ``VERSION/VARIANT.FILE``, in the same signed metadata.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable
+
+CLOUD, GENERIC = "cloud", "generic"
+FLAVOURS = (CLOUD, GENERIC)
+NAME = re.compile(r"[a-z][a-z0-9]{0,15}-[a-z]{1,16}")
+
+_KERNEL = re.compile(r"[0-9].*-(amd64|arm64)")
+
+
+def of_kernel(release: str) -> str:
+    """Return the variant with a kernel such as ``6.12.9-cloud-amd64``; "" if it is not Debian's."""
+    match = _KERNEL.fullmatch(release)
+    return of(match[1], release) if match else ""
+
+
+def of(architecture: str, kernel: str) -> str:
+    """Return the variant with an architecture and a kernel release."""
+    return f"{architecture}-{CLOUD if '-cloud-' in kernel else GENERIC}"
+
+
+def flavour(name: str) -> str:
+    """Return the flavour of a variant."""
+    return name.partition("-")[2]
+
+
+def choose(own: str, available: Collection[str]) -> str:
+    """Return the variant that a machine with the variant ``own`` installs, or "" if none fits.
+
+    The generic kernel can replace the cloud kernel, because it has all its drivers.
+    """
+    generic = f"{own.partition('-')[0]}-{GENERIC}"
+    return next((name for name in (own, generic) if name in available), "")
+
+
+def file_name(variant: str, file: str) -> str:
+    """Return the published name of a variant's file. The default variant is ""."""
+    return f"{variant}.{file}" if variant else file
+
+
+def split(name: str) -> tuple[str, str]:
+    """Return the variant and the file of a published name. This reverses :func:`file_name`."""
+    variant, _, file = name.partition(".")
+    # A delta's name, from-HASH.payload, can look like a variant's.
+    return (variant, file) if NAME.fullmatch(variant) and "." in file else ("", name)
+
+
+def others(targets: Iterable[str], version: str) -> list[str]:
+    """Return the variants of a version besides the default one, from the paths of all targets."""
+    start = f"{version}/"
+    found = (split(path.removeprefix(start)) for path in targets if path.startswith(start))
+    return sorted({name for name, _ in found if name})
