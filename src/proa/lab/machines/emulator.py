@@ -22,13 +22,13 @@ class Emulator:
     sdk: Path
 
     @classmethod
-    def from_cache(cls, caches: Path, report: Report) -> Emulator:
-        """Return QEMU from the most recently used SDK in the cache; without one, build an SDK.
+    def from_cache(cls, caches: Path, report: Report, program: str = _SYSTEM) -> Emulator:
+        """Return QEMU from the most recently used SDK with ``program``; without one, build an SDK.
 
         Any SDK can run any machine, so existing machines start offline, even after the SDK that
         created them was deleted.
         """
-        return cls(sdk.latest(caches, f"usr/bin/{_SYSTEM}", report).path)
+        return cls(sdk.latest(caches, f"usr/bin/{program}", report).path)
 
     @property
     def uefi_code(self) -> Path:
@@ -57,4 +57,6 @@ class Emulator:
         """Return the command line of a program in the SDK's ``/usr/bin``."""
         loader = f"{self.sdk}/usr/lib64/ld-linux-x86-64.so.2"
         libraries = f"{self.sdk}/usr/lib/x86_64-linux-gnu"
+        if name == "swtpm":
+            libraries += f":{libraries}/swtpm"
         return [loader, "--library-path", libraries, f"{self.sdk}/usr/bin/{name}", *arguments]

@@ -9,6 +9,7 @@ Each machine has a directory:
     serial.log     all output of its serial port
     console.sock   its serial console
     qmp.sock       QEMU's control socket
+    tpm/           the state of its TPM, if it has one
 
 To remove a stopped machine, delete its directory.
 """
@@ -32,7 +33,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from proa.lab import process
-from proa.lab.machines import configdrive, qemu, qmp
+from proa.lab.machines import configdrive, qemu, qmp, tpm
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Accelerator, Firmware, Hardware
 from proa.lab.machines.shell import USER, Shell, ShellError
@@ -104,10 +105,10 @@ def create(
     ) as temporary:
         new = Path(temporary, "machine")
         new.mkdir(mode=0o700)
-        _convert(emulator, disk, new / qemu.DISK)
-        _qemu_img(emulator, "resize", "-q", str(new / qemu.DISK), DISK_SIZE)
+        convert(emulator, disk, new / qemu.DISK)
+        qemu_img(emulator, "resize", "-q", str(new / qemu.DISK), DISK_SIZE)
         if record.firmware is not Firmware.BIOS:
-            _convert(emulator, emulator.uefi_variables, new / qemu.VARS)
+            convert(emulator, emulator.uefi_variables, new / qemu.VARS)
         configdrive.write(
             new / qemu.CONFIG_DRIVE, name=record.name, ssh_keys=ssh_keys, user_data=user_data
         )
@@ -180,6 +181,8 @@ class Machine:
         """Power on the machine. With ``die_with_parent`` it stops when this process ends."""
         self._restart = functools.partial(self.start, emulator, die_with_parent=die_with_parent)
         self._powered_on = self.serial_size()
+        if self.hardware.tpm:
+            tpm.start(emulator, self.directory, die_with_parent=die_with_parent)
         started = process.start(
             qemu.command(emulator, self.hardware, snapshot=snapshot),
             directory=self.directory,
@@ -204,6 +207,7 @@ class Machine:
         if self.record.qemu is not None:
             process.stop(self.record.qemu, grace=0)
             self.remember(qemu=None, started=None)
+        tpm.stop(self.directory)
         for name in (qemu.CONSOLE, qemu.QMP):
             (self.directory / name).unlink(missing_ok=True)
 
@@ -371,11 +375,12 @@ def _tail(path: Path, lines: int = 5) -> str:
         return "(no output)"
 
 
-def _convert(emulator: Emulator, raw: Path, target: Path) -> None:
-    _qemu_img(emulator, "convert", "-q", "-f", "raw", "-O", "qcow2", str(raw), str(target))
+def convert(emulator: Emulator, raw: Path, target: Path) -> None:
+    """Copy a raw image to a qcow2 file."""
+    qemu_img(emulator, "convert", "-q", "-f", "raw", "-O", "qcow2", str(raw), str(target))
 
 
-def _qemu_img(emulator: Emulator, *arguments: str) -> None:
+def qemu_img(emulator: Emulator, *arguments: str) -> None:
     command = emulator.img(*arguments)
     result = subprocess.run(command, capture_output=True, text=True, check=False)
     if result.returncode:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
+from pathlib import Path
 
 from proa.lab.machines.emulator import Emulator
 
@@ -18,6 +19,10 @@ CONFIG_DRIVE = "config.iso"
 SERIAL_LOG = "serial.log"
 CONSOLE = "console.sock"
 QMP = "qmp.sock"
+TPM = "tpm.sock"
+
+# The PCIe ports for `Hardware.disks`. Their number is fixed, so the network card keeps its name.
+BAYS = 6
 
 # The host's address in QEMU's user network.
 HOST_SEEN_FROM_GUEST = "10.0.2.2"
@@ -40,10 +45,22 @@ class Accelerator(StrEnum):
 
 
 @dataclass(frozen=True)
+class Kernel:
+    """A kernel that QEMU starts without a boot loader."""
+
+    image: Path
+    initrd: Path
+    options: str
+
+
+@dataclass(frozen=True)
 class Hardware:
     """The hardware that QEMU emulates. ``forwards`` maps TCP ports of the host to guest ports.
 
     If nothing on the disk boots, UEFI starts the program at the URL ``boot_url``.
+
+    ``disks`` replace the single disk of an ordinary machine. They are in boot order, and the first
+    is ``/dev/vda``. Each name is a serial number, and stands for the file ``NAME.qcow2``.
     """
 
     firmware: Firmware
@@ -53,6 +70,9 @@ class Hardware:
     cpus: int = 2
     credentials: Mapping[str, str] | None = None
     boot_url: str = ""
+    disks: Sequence[str] | None = None
+    tpm: bool = False
+    kernel: Kernel | None = None
 
 
 def accelerator_options(accelerator: Accelerator) -> list[str]:
@@ -75,6 +95,7 @@ def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = No
         # UEFI would first wait a minute for TFTP.
         names = (f"opt/org.tianocore/IPv{version}PXESupport" for version in (4, 6))
         network_boot = tuple(w for name in names for w in ("-fw_cfg", f"name={name},string=n"))
+    last = f",bootindex={2 if hardware.disks is None else BAYS + 1}"
     arguments = [
         *("-name", "proa"),
         # No HPET, like libvirt's default: under TCG it can cause an interrupt storm after a warm
@@ -85,15 +106,10 @@ def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = No
         *("-m", str(hardware.memory_mib)),
         *("-nodefaults", "-no-user-config", "-display", "none"),
         *_firmware(emulator, hardware.firmware),
-        # Data that the guest has flushed may stay in the host's page cache. It survives the end of
-        # QEMU, so power cuts of the guest remain realistic.
-        *("-drive", f"if=none,id=disk,file={DISK},format=qcow2,cache=unsafe,discard=unmap"),
-        *("-device", "virtio-blk-pci,drive=disk,bootindex=1"),
-        *("-drive", f"if=none,id=config,file={CONFIG_DRIVE},format=raw,readonly=on"),
-        *("-device", "virtio-blk-pci,drive=config"),
+        *_disks(hardware.disks),
         *("-netdev", f"user,id=net{forwards}"),
         # No boot ROM: UEFI has its own driver, and the firmware starts faster.
-        *("-device", f"virtio-net-pci,netdev=net,romfile={',bootindex=2' if network_boot else ''}"),
+        *("-device", f"virtio-net-pci,netdev=net,romfile={last if network_boot else ''}"),
         *network_boot,
         *("-device", "virtio-rng-pci"),
         *(
@@ -108,9 +124,54 @@ def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = No
         # QEMU's option syntax requires commas in values to be doubled.
         credential = f"io.systemd.credential:{name}={value}".replace(",", ",,")
         arguments += ["-smbios", f"type=11,value={credential}"]
+    if hardware.tpm:
+        arguments += ["-chardev", f"socket,id=swtpm,path={TPM}"]
+        arguments += ["-tpmdev", "emulator,id=tpm,chardev=swtpm", "-device", "tpm-crb,tpmdev=tpm"]
+    if kernel := hardware.kernel:
+        arguments += ["-kernel", str(kernel.image), "-initrd", str(kernel.initrd)]
+        arguments += ["-append", kernel.options]
     if snapshot is not None:
         arguments += ["-loadvm", snapshot]
     return emulator.system(*arguments)
+
+
+def disk_file(name: str) -> str:
+    return f"{name}.qcow2"
+
+
+def drive(name: str) -> str:
+    """Return the options of the drive for the disk ``name``."""
+    # Data that the guest has flushed may stay in the host's page cache. It survives the end of
+    # QEMU, so power cuts of the guest remain realistic.
+    return f"if=none,id={name},file={disk_file(name)},format=qcow2,cache=unsafe,discard=unmap"
+
+
+def device(name: str, bay: int) -> str:
+    """Return the options of the device that puts the disk ``name`` into a bay."""
+    where = f"bus=bay{bay},bootindex={bay + 1}"
+    return f"virtio-blk-pci,id={name}-device,drive={name},serial={name},{where}"
+
+
+def _disks(disks: Sequence[str] | None) -> Sequence[str]:
+    config = (
+        *("-drive", f"if=none,id=config,file={CONFIG_DRIVE},format=raw,readonly=on"),
+        *("-device", "virtio-blk-pci,drive=config" + ("" if disks is None else f",bus=bay{BAYS}")),
+    )
+    if disks is None:
+        return (
+            "-drive",
+            drive("disk"),
+            "-device",
+            "virtio-blk-pci,drive=disk,bootindex=1",
+            *config,
+        )
+    arguments = []
+    # The config drive gets one more port: Linux names the devices behind ports last.
+    for bay in range(BAYS + 1):
+        arguments += ["-device", f"pcie-root-port,id=bay{bay},chassis={bay + 1}"]
+    for bay, name in enumerate(disks):
+        arguments += ["-drive", drive(name), "-device", device(name, bay)]
+    return (*arguments, *config)
 
 
 def _firmware(emulator: Emulator, firmware: Firmware) -> Sequence[str]:

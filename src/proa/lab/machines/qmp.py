@@ -36,7 +36,7 @@ def unix_socket(path: Path, timeout: float | None = None) -> Iterator[socket.soc
         os.close(directory)
 
 
-def execute(path: Path, command: str, timeout: float = 60.0, **arguments: Any) -> Any:
+def execute(path: Path, command: str, /, timeout: float = 60.0, **arguments: Any) -> Any:
     """Run a QMP command on the socket ``path`` and return its result.
 
     Raises :class:`QmpError` if the command fails, and :class:`OSError` if QEMU cannot be reached.

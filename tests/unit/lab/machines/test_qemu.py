@@ -47,3 +47,12 @@ def test_credentials_may_contain_commas() -> None:
 def test_a_machine_resumes_from_a_snapshot_only_on_request() -> None:
     assert "-loadvm" not in qemu.command(EMULATOR, UEFI)
     assert _after(qemu.command(EMULATOR, UEFI, snapshot="booted"), "-loadvm") == ["booted"]
+
+
+def test_disks_boot_in_their_order_and_have_serial_numbers() -> None:
+    hardware = Hardware(Firmware.UEFI, Accelerator.TCG, {}, disks=("new", "old"))
+    command = qemu.command(EMULATOR, hardware)
+    first, second = (device for device in _after(command, "-device") if "serial=" in device)
+    assert "serial=new" in first and "bootindex=1" in first
+    assert "serial=old" in second and "bootindex=2" in second
+    assert not any(qemu.DISK in drive for drive in _after(command, "-drive"))
