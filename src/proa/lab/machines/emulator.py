@@ -54,9 +54,11 @@ class Emulator:
         return self.program("qemu-img", *arguments)
 
     def program(self, name: str, *arguments: str) -> list[str]:
-        """Return the command line of a program in the SDK's ``/usr/bin``."""
+        """Return the command line of a program in the SDK."""
         loader = f"{self.sdk}/usr/lib64/ld-linux-x86-64.so.2"
         libraries = f"{self.sdk}/usr/lib/x86_64-linux-gnu"
         if name == "swtpm":
             libraries += f":{libraries}/swtpm"
-        return [loader, "--library-path", libraries, f"{self.sdk}/usr/bin/{name}", *arguments]
+        directory = "sbin" if (self.sdk / "usr/sbin" / name).exists() else "bin"
+        path = f"{self.sdk}/usr/{directory}/{name}"
+        return [loader, "--library-path", libraries, path, *arguments]

@@ -13,7 +13,11 @@ Its config drive has the SSH key, so an installation needs no configuration.
 from __future__ import annotations
 
 import dataclasses
+import shutil
+import subprocess
+import tempfile
 import time
+import uuid
 from collections.abc import Callable
 from pathlib import Path
 
@@ -24,9 +28,10 @@ from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Accelerator, Firmware, Hardware, Kernel
 from proa.lab.machines.shell import Shell
+from proa.wire import manifest
 from proa.wire.errors import UserError
 
-_INITRD = "initrd"
+_INITRD, _MEDIUM = "initrd", "medium.raw"
 
 
 def create(
@@ -94,13 +99,24 @@ class Metal(Machine):
         self.remember(firmware=firmware or self.record.firmware)
         if memory or self._kernel:  # a system in memory has its own host keys
             (self.directory / "known_hosts").unlink(missing_ok=True)
-        self._kernel = None
-        initrd = (self.directory / _INITRD).absolute()
-        initrd.unlink(missing_ok=True)
-        if memory:
-            live.write_initrd(memory, initrd, {})
-            self._kernel = Kernel(memory.absolute() / "vmlinuz", initrd, live.command_line(memory))
+        for name in (_INITRD, _MEDIUM):
+            (self.directory / name).unlink(missing_ok=True)
+        self._kernel = self._live_kernel(memory) if memory else None
         self.start(self.emulator, die_with_parent=True)
+
+    def _live_kernel(self, release: Path) -> Kernel:
+        """Put /usr on a disk: emulated firmware needs a minute to hash it as part of the initrd."""
+        initrd, medium = (self.directory.absolute() / name for name in (_INITRD, _MEDIUM))
+        identifier = uuid.uuid4()
+        source = f"{identifier.hex}/{manifest.USR}\n".encode()
+        live.write_initrd(release, initrd, {"source": source}, with_usr=False)
+        with tempfile.TemporaryDirectory(dir=self.directory) as content:
+            size = Path(shutil.copy(release / manifest.USR, content)).stat().st_size
+            options = ("-q", "-t", "ext4", "-O", "^has_journal", "-U", str(identifier))
+            kib = f"{size * 5 // 4 >> 10}k"
+            command = self.emulator.program("mke2fs", *options, "-d", content, str(medium), kib)
+            subprocess.run(command, check=True, stdout=subprocess.DEVNULL)
+        return Kernel(release.absolute() / "vmlinuz", initrd, live.command_line(release), medium)
 
     def start(
         self, emulator: Emulator, *, die_with_parent: bool, snapshot: str | None = None

@@ -46,11 +46,12 @@ class Accelerator(StrEnum):
 
 @dataclass(frozen=True)
 class Kernel:
-    """A kernel that QEMU starts without a boot loader."""
+    """A kernel that QEMU starts without a boot loader. ``medium`` is a read-only disk for it."""
 
     image: Path
     initrd: Path
     options: str
+    medium: Path
 
 
 @dataclass(frozen=True)
@@ -130,6 +131,9 @@ def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = No
     if kernel := hardware.kernel:
         arguments += ["-kernel", str(kernel.image), "-initrd", str(kernel.initrd)]
         arguments += ["-append", kernel.options]
+        arguments += ["-drive", f"if=none,id=medium,file={kernel.medium},format=raw,readonly=on"]
+        arguments += ["-device", f"pcie-root-port,id=last,chassis={BAYS + 2}"]
+        arguments += ["-device", "virtio-blk-pci,drive=medium,bus=last"]
     if snapshot is not None:
         arguments += ["-loadvm", snapshot]
     return emulator.system(*arguments)
