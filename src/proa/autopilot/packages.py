@@ -75,7 +75,7 @@ def compare(pilot: Pilot, release: Path, new: Lock, report: Report) -> tuple[lis
     old, installed = _packages_of(release), contents.built(release).packages
     if not (sources := {one.source for one in updates.between(old, new) if not one.is_tool}):
         return updates.between(old, new), ""
-    kept, shipped = pilot.site.home / store.DIRECTORY, (*new.packages, *new.extensions)
+    kept, shipped = pilot.site.home / store.DIRECTORY, new.shipped
     debs = {one: store.path(kept, one) for one in shipped if one.source in sources}
     # Unlike a lock, a control file lists the libraries that are compiled in.
     found = fixes.between(

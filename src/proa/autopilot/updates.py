@@ -17,8 +17,8 @@ _BOOTED = ("linux", "linux-signed-amd64", "intel-microcode", "amd64-microcode")
 
 def between(old: Iterable[Package | Locked], new: Lock, fixes: Iterable[Fix] = ()) -> list[Update]:
     """Return the source packages that both lists have in different versions or builds."""
-    before, after = _by_source(old), _by_source((*new.tools, *new.extensions, *new.packages))
-    shipped = {one.source for one in (*new.packages, *new.extensions)}
+    before, after = _by_source(old), _by_source((*new.tools, *new.shipped))
+    shipped = {one.source for one in new.shipped}
     fixed = defaultdict[str, list[str]](list)
     for fix in fixes:
         fixed[fix.source].append(fix.id)

@@ -12,7 +12,7 @@ from proa.cli import options, progress
 from proa.factory import build, locks, privileges, recipe
 from proa.factory.debian import lock, store
 from proa.server import catalogue
-from proa.wire import manifest
+from proa.wire import manifest, variant
 from proa.wire.errors import UserError
 from proa.wire.version import VersionError, parse
 
@@ -30,6 +30,7 @@ examples:
   proa build --version 1.1.0 --lock packages.lock --out r     use exactly these packages
   proa build --version 1.1.0 --compression lz4 --out /tmp/r   build faster
   proa build --version 1.1.0 --extensions all --out r         also docker compose, podman and others
+  proa build --version 1.1.0 --flavours cloud generic --out r for virtual and physical machines
 
 exit status: 0 built; 1 failed (the message says why); 2 wrong usage;
 4 a hold cannot be satisfied
@@ -74,13 +75,28 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         help='also build these extensions of the recipe, or "all"',
     )
+    add_flavours(parser, "build")
     options.add(parser, "--json")
+
+
+def add_flavours(parser: argparse.ArgumentParser, verb: str) -> None:
+    """Add the option ``--flavours``."""
+    parser.add_argument(
+        "--flavours",
+        nargs="+",
+        default=[],
+        choices=variant.FLAVOURS,
+        metavar="FLAVOUR",
+        help=f"{verb} these kernels besides the recipe's `flavour`: cloud, generic "
+        "(default: the recipe's `flavours`)",
+    )
 
 
 def check(args: argparse.Namespace) -> None:
     chosen = _options(args)
     if args.lock:
-        locks.check(lock.read(args.lock), recipe.load(chosen.recipe), chosen.extensions)
+        plan = recipe.load(chosen.recipe)
+        locks.check(lock.read(args.lock), plan, chosen.extensions, chosen.flavours)
     options.output_directory(args.out)
     if args.root and not args.root.is_file():
         raise UserError(f"{args.root}: no such file", hint="create keys: proa keys init")
@@ -108,6 +124,7 @@ def _options(args: argparse.Namespace) -> build.BuildOptions:
         compression=args.compression,
         refresh=args.refresh,
         extensions=chosen_extensions(args.extensions, recipe.load(recipe_file)),
+        flavours=tuple(args.flavours),
         lock=args.lock,
         store=paths.data_dir() / store.DIRECTORY,
     )
@@ -132,11 +149,14 @@ def run(args: argparse.Namespace) -> int:
             "kernel": release.kernel,
             "packages": len(release.packages),
             "files": {name: file.size for name, file in release.files.items()},
+            "variants": [release.variant, *release.variants],
         }
         print(json.dumps(summary, indent=1))
         return 0
-    mib = release.files[manifest.USR].size / (1 << 20)
-    print(f"{out}: {len(release.packages)} packages, kernel {release.kernel}, /usr {mib:.1f} MiB")
+    for directory in (out, *(out / manifest.VARIANTS / name for name in release.variants)):
+        one = manifest.load((directory / manifest.MANIFEST).read_bytes())
+        mib = one.files[manifest.USR].size / (1 << 20)
+        print(f"{directory}: {len(one.packages)} packages, kernel {one.kernel}, /usr {mib:.1f} MiB")
     if "Secure Boot" in release.inputs:
         print("  signed for Secure Boot")
     print(f"  sizes by package: {out / 'sizes.txt'}\n  next: {paths.command()} publish {args.out}")

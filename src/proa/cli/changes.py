@@ -12,7 +12,7 @@ from pathlib import Path
 
 from proa.cli import options, progress, remote, tracker
 from proa.server import changes
-from proa.server.changes import Changes, Download, ExtensionChanges, Packages, Sizes
+from proa.server.changes import Changes, Download, ExtensionChanges, Packages, Sizes, VariantChanges
 from proa.server.fleet import releases
 from proa.server.vulnerabilities import fixes
 from proa.server.vulnerabilities.findings import CHANGELOG
@@ -28,8 +28,8 @@ asks the server of `proa login`, unless you pass --repo. A server uses its own s
 The fixed vulnerabilities come from Debian's security tracker and from changelogs. Changelogs alone
 are incomplete. Nothing is downloaded without --tracker or $PROA_TRACKER.
 
-An update is quiet if the kernel, the initrd and the kernel command line stay the same: containers
-keep running. A machine's own settings can still require a reboot.
+An update is quiet if the kernel, the initrd, the microcode and the kernel command line stay the
+same: containers keep running. A machine's own settings can still require a reboot.
 
 examples:
   proa changes 1.1.0 1.2.0
@@ -121,10 +121,25 @@ def describe(
     }
     lines = [f"{label:10}{options.wrapped(text, 10)}" for label, text in facts.items() if text]
     lines += _table(found.packages)
+    for one in found.variants:
+        lines += ["", *_variant(one, found)]
     for extension in found.extensions:
         lines += ["", *_extension(extension, found, is_built)]
     lines += [*fix_table("REOPENS", result.undone, limit), *fix_table("FIXES", result.found, limit)]
     return "\n".join(lines)
+
+
+def _variant(one: VariantChanges, found: Changes) -> list[str]:
+    """Describe a variant, without the packages that change in the default variant, too."""
+    heading = f"Variant {printable(one.name)}"
+    if one.usr.new is None:
+        return [f"{heading}: not in {found.new}"]
+    size = describe_download(one.download, found.old) or _sizes(one.usr)
+    if one.start is None:
+        return [f"{heading}: {size}; not in {found.old}"]
+    pairs = zip(vars(one.packages).values(), vars(found.packages).values(), strict=True)
+    own = Packages(*(tuple(p for p in mine if p not in shown) for mine, shown in pairs))
+    return [f"{heading}: {size}; {_STARTS[one.start.kind]}: {one.start.reason}", *_table(own)]
 
 
 def _extension(extension: ExtensionChanges, found: Changes, is_built: bool) -> list[str]:

@@ -16,9 +16,10 @@ from proa.server.fleet import releases
 from proa.wire.manifest import SHORT_NAME
 
 DESCRIPTION = """\
-Download a release and its extensions, and verify them with the roots in --keys. No private key is
-needed. The directory has a bootable disk.raw, and `proa publish` accepts it. It appears when it is
-complete; an interrupted download continues. A withdrawn release works while its files exist.
+Download a release with its variants and extensions, and verify them with the roots in --keys. No
+private key is needed. The directory has a bootable disk.raw, and `proa publish` accepts it. It
+appears when it is complete; an interrupted download continues. A withdrawn release works while
+its files exist.
 """
 
 

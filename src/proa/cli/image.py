@@ -14,12 +14,15 @@ from proa.factory.debian import sdk
 from proa.factory.platforms import make
 from proa.factory.platforms.table import PLATFORMS
 from proa.factory.signing import secureboot, ssh
+from proa.wire import variant
 from proa.wire.errors import UserError
 from proa.wire.manifest import MANIFEST
 
 EPILOG = f"""\
 platforms:
 {chr(10).join(f"  {name:<13}{platform.title}" for name, platform in PLATFORMS.items())}
+
+Images for iso and pxe get the generic kernel if the release has it, and the others its default one.
 
 The file images.json lists the images with their hashes, and the commands that start a machine. It
 is signed with the key that signs releases: see images.json.sig.
@@ -28,6 +31,7 @@ examples:
   proa image openstack --release release-1.1.0 --out images
   proa image ec2 gce --release release-1.1.0 --out images --config user-data
   proa image all --release release-1.1.0 --out images
+  proa image qemu --release release-1.1.0 --out images --flavour generic
 
 exit status: 0 made; 1 failed (the message says why); 2 wrong usage
 """
@@ -43,6 +47,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--config", type=Path, metavar="FILE", help="put this cloud-config into the images"
+    )
+    parser.add_argument(
+        "--flavour", choices=variant.FLAVOURS, help="use this kernel for all platforms"
     )
     options.add(parser, "--keys", "--passphrase-file", "--json")
 
@@ -87,12 +94,16 @@ def run(args: argparse.Namespace) -> int:
             key,
             config,
             secureboot.find(args.keys),
+            args.flavour or "",
         )
         step.text = f"Made images of {index['version']}"
-    if "cloud" in index["kernel"] and any(PLATFORMS[name].generic for name in platforms):
+    physical = (
+        index["platforms"][name]["variant"] for name in platforms if PLATFORMS[name].generic
+    )
+    if variant.CLOUD in map(variant.flavour, physical) and not args.flavour:
         print(
             f"warning: {index['version']} cannot use the network cards of most physical machines;"
-            ' for these, build it with flavour = "generic" below [kernel] in its recipe',
+            ' for these, build it with flavours = ["generic"] below [kernel] in its recipe',
             file=sys.stderr,
         )
     if args.json:

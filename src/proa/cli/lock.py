@@ -8,7 +8,7 @@ from pathlib import Path
 
 from proa import paths
 from proa.cli import options, progress
-from proa.cli.build import chosen_extensions
+from proa.cli.build import add_flavours, chosen_extensions
 from proa.factory import atomic, locks, recipe
 from proa.factory.debian import download, lock, resolve, snapshot, store
 from proa.factory.debian.lock import Lock, Locked
@@ -55,6 +55,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         metavar="NAME",
         help='also lock these extensions of the recipe, or "all"',
     )
+    add_flavours(parser, "lock")
     parser.add_argument(
         "--refresh", action="store_true", help="check for new Debian packages now, not once a day"
     )
@@ -109,7 +110,7 @@ def _request(args: argparse.Namespace) -> resolve.Request:
     if args.only is not None and not args.old:
         raise UserError("--only needs --from", hint="name the lock to update", code=2)
     plan = recipe.load(args.recipe or recipe.DEFAULT)
-    request = locks.request(plan, chosen_extensions(args.extensions, plan))
+    request = locks.request(plan, chosen_extensions(args.extensions, plan), args.flavours)
     holds = dict(request.holds)
     for source, version in args.hold:
         if holds.setdefault(source, version) != version:
@@ -157,6 +158,7 @@ def _summary(
         "date": snapshot.day(new.date),
         "packages": len(new.packages),
         "extensions": len(new.extensions),
+        "variants": len(new.kernels) + len(new.firmware),
         "tools": len(new.tools),
         "size": sum(package.size for package in new.everything),
         "changes": [
@@ -178,6 +180,8 @@ def _newer(package: Locked | None) -> dict[str, object]:
 
 def _show(args: argparse.Namespace, old: Lock | None, new: Lock) -> None:
     more = f", {len(new.extensions)} for extensions" if new.extensions else ""
+    if number := len(new.kernels) + len(new.firmware):
+        more += f", {number} for other kernels and firmware"
     counts = f"{len(new.packages)} packages{more} and {len(new.tools)} for the build tools"
     print(f"{args.out}: {counts}, as of {snapshot.day(new.date)}")
     for source, before, after in _changes(old, new) if old else ():

@@ -15,14 +15,16 @@ from proa.cli import options, progress, remote, repo, submit
 from proa.cli.client import Client
 from proa.factory import atomic, cache, publish
 from proa.factory.progress import Report
+from proa.factory.publish import Route
 from proa.factory.remote.directory import DirectoryLink
 from proa.factory.remote.mirror import Mirror, retrying
 from proa.factory.signing import builder, candidates, repository
 from proa.factory.signing.repository import Published
+from proa.factory.signing.targets import variant_directory
 from proa.server.fleet.publications import Submitted
 from proa.wire.candidate import Candidate, CandidateFile
 from proa.wire.errors import UserError
-from proa.wire.version import parse
+from proa.wire.manifest import VARIANTS
 
 EPILOG = """\
 Publishing does not update any machine. To do that, run `proa rollout start`.
@@ -124,14 +126,14 @@ def run(args: argparse.Namespace) -> int:
         # The extensions come first: a machine needs them together with the release.
         for extension in (*extensions, ""):
             job = _Job(args, mirror, extension)
-            published, origins = retrying(job.run, progress.warn)
+            published, routes = retrying(job.run, progress.warn)
         if mirror and not args.dry_run:
             mirror.forget_payloads()
         back = repo.read(server, args).back if args.allow_back and not args.dry_run else None
     if args.json:
         document = {**dataclasses.asdict(published), "dry_run": args.dry_run}
         if args.dry_run:
-            document["to_make"] = [_title(origin, published.version) for origin in origins]
+            document["to_make"] = [_title(route, published.version) for route in routes]
         print(json.dumps(document | {"server": server.url if server else None}, indent=1))
     elif not args.dry_run:
         if back is not None:
@@ -184,33 +186,42 @@ class _Job:
     def repository(self) -> Path:
         return self.mirror.directory if self.mirror else Path(self.args.repo)
 
-    def run(self) -> tuple[Published, list[str]]:
-        """Return what was published, with the origins of its payloads."""
+    def run(self) -> tuple[Published, list[Route]]:
+        """Return what was published, with the routes of its payloads."""
         # Report errors before making payloads, which takes long, and publish everything together.
         published = self.check()
-        if not self.extension and (previous := publish.loses_server(self.release, self.repository)):
-            progress.warn(
-                f"warning: the recipe of {previous} sets os.server, but that of "
-                f"{published.version} does not.\n"
-                "  Machines without SERVER in their own update.conf cannot update from it."
-            )
-        origins = [] if self.args.no_payloads else self._missing_payloads(published.version)
+        if not self.extension:
+            self._warn_of_losses(published.version)
+        routes = [] if self.args.no_payloads else self._missing_payloads(published.version)
         if self.args.dry_run:
-            print(_plan(published, origins), file=sys.stderr)
-            return published, origins
+            print(_plan(published, routes), file=sys.stderr)
+            return published, routes
         with cache.scratch(paths.cache_dir()) as scratch:
-            payloads = [self._payload(origin, published.version, scratch) for origin in origins]
+            payloads = [self._payload(route, published.version, scratch) for route in routes]
             with progress.step(f"Publishing {self.release}") as step:
                 published = self._sign(step.report, payloads)
                 restored = self._push(payloads, step.report)
                 step.text = _outcome(published, self.extension) + restored
-        return published, origins
+        return published, routes
+
+    def _warn_of_losses(self, name: str) -> None:
+        if previous := publish.loses_server(self.release, self.repository):
+            progress.warn(
+                f"warning: the recipe of {previous} sets os.server, but that of {name} does not.\n"
+                "  Machines without SERVER in their own update.conf cannot update from it."
+            )
+        previous, dropped = publish.dropped_variants(self.release, self.repository)
+        if dropped:
+            progress.warn(
+                f"warning: {previous} has the variant {', '.join(dropped)}, but {name} does not.\n"
+                f"  Machines with this variant cannot update to {name}."
+            )
 
     def prepare(self, name: str, scratch: Path) -> dict[CandidateFile, Path]:
         """Make the payloads, and return all files that the owner is to sign."""
         scratch.mkdir()
-        origins = [] if self.args.no_payloads else self._missing_payloads(name)
-        payloads = [self._payload(origin, name, scratch) for origin in origins]
+        routes = [] if self.args.no_payloads else self._missing_payloads(name)
+        payloads = [self._payload(route, name, scratch) for route in routes]
         repo = publish.part(self.repository, self.extension)
         with progress.step(f"Verifying {self.release}") as step:
             return candidates.describe(self.release, repo, self.extension, payloads, step.report)
@@ -219,7 +230,8 @@ class _Job:
         """Send the signed release to the server. Return a remark about files that it had lost."""
         if self.mirror is None:
             return ""
-        receipt = self.mirror.push(self.extension, [*payloads, *self.release.iterdir()], report)
+        files = [*payloads, *self.release.iterdir(), *self.release.glob(f"{VARIANTS}/*/*")]
+        receipt = self.mirror.push(self.extension, files, report)
         remote.warn_of_losses(receipt, report)
         return "".join(f"; {change}" for change in receipt.changes if "lost files" in change)
 
@@ -245,40 +257,44 @@ class _Job:
                 hint = "`proa repo list` shows the published versions"
                 raise UserError(message, hint=hint, code=2)
 
-    def _missing_payloads(self, name: str) -> list[str]:
-        listed = publish.listed(publish.part(self.repository, self.extension))
+    def _missing_payloads(self, name: str) -> list[Route]:
+        repo = publish.part(self.repository, self.extension)
+        listed = publish.listed(repo)
         if self.mirror:
             listed = publish.without(listed, self.mirror.lost(self.extension), name)
         args = self.args
-        return publish.missing(parse(name), listed, args.deltas, not args.no_full, args.origins)
+        return list(
+            publish.routes(self.release, repo, listed, args.deltas, not args.no_full, args.origins)
+        )
 
-    def _payload(self, origin: str, name: str, scratch: Path) -> Path:
-        with progress.step(_title(origin, name, self.extension)) as step:
-            kept = self._kept(origin, name)
+    def _payload(self, route: Route, name: str, scratch: Path) -> Path:
+        with progress.step(_title(route, name, self.extension)) as step:
+            kept = self._kept(route, name)
             repo = publish.part(self.repository, self.extension)
-            if kept and publish.is_usable(kept, origin, self.release, repo):
+            if kept and publish.is_usable(kept, route, self.release, repo):
                 step.text += f": {options.size(kept.stat().st_size)}, made earlier"
                 return kept
-            payload = self._make(origin, scratch, step.report)
+            payload = self._make(route, scratch, step.report)
             if kept:
                 kept.parent.mkdir(parents=True, exist_ok=True)
                 atomic.copy(payload, kept, accept=lambda _: None)
             step.text += f": {options.size(payload.stat().st_size)}"
         return payload
 
-    def _kept(self, origin: str, name: str) -> Path | None:
+    def _kept(self, route: Route, name: str) -> Path | None:
         """Return where a payload is kept for the next run, if anywhere."""
         if self.args.payloads:
-            return publish.kept_file(self.args.payloads, name, origin, self.extension)
-        return self.mirror.payload_file(self.release, origin) if self.mirror else None
+            return publish.kept_file(self.args.payloads, name, route, self.extension)
+        release = variant_directory(self.release, route.target)
+        return self.mirror.payload_file(release, route.origin) if self.mirror else None
 
-    def _make(self, origin: str, scratch: Path, report: Report) -> Path:
-        if self.mirror and origin:
+    def _make(self, route: Route, scratch: Path, report: Report) -> Path:
+        if self.mirror and route.origin:
             for extension in {"", self.extension}:
-                self.mirror.provide_release(extension, origin, report)
+                self.mirror.provide_release(extension, route.origin, report, route.source)
         release, caches = self.args.release, paths.cache_dir()
         return publish.make_for(
-            origin, release, self.repository, scratch, caches, report, self.extension
+            route, release, self.repository, scratch, caches, report, self.extension
         )
 
     def _sign(
@@ -300,9 +316,11 @@ class _Job:
         )
 
 
-def _title(origin: str, version: str, extension: str = "") -> str:
-    text = f"Delta from {origin} to {version}" if origin else f"Full payload of {version}"
-    return f"{extension}: {text}" if extension else text
+def _title(route: Route, version: str, extension: str = "") -> str:
+    text = (
+        f"Delta from {route.origin} to {version}" if route.origin else f"Full payload of {version}"
+    )
+    return f"{part}: {text}" if (part := extension or route.target) else text
 
 
 def _outcome(published: Published, extension: str) -> str:
@@ -313,8 +331,8 @@ def _outcome(published: Published, extension: str) -> str:
     return f"{published.version} is already published with the same content"
 
 
-def _plan(published: Published, origins: Sequence[str]) -> str:
-    payloads = f" {len(origins)} payloads would be made." if origins else ""
+def _plan(published: Published, routes: Sequence[Route]) -> str:
+    payloads = f" {len(routes)} payloads would be made." if routes else ""
     if published.new:
         return f"{published.version} can be published. Nothing was written.{payloads}"
     return f"{published.version} is already published with the same content.{payloads}"

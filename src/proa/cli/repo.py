@@ -20,6 +20,7 @@ from proa.factory.signing.signer import Lifetimes
 from proa.server import listing
 from proa.server.fleet import releases, words
 from proa.server.listing import Listing, PublishedRelease
+from proa.wire import variant
 from proa.wire.back import WayBack
 
 BACK = timedelta(days=30)
@@ -245,7 +246,8 @@ def _print_list(found: Listing) -> None:
     if not found.expires:
         print("Nothing is published yet. Publish a release with `proa publish`.")
         return
-    print(options.table(("VERSION", "RELEASE", "FULL", "DELTAS"), map(_row, found.versions)))
+    rows = [_row(one, other) for one in found.versions for other in ("", *one.other_variants)]
+    print(options.table(("VERSION", "RELEASE", "FULL", "DELTAS"), rows))
     for one in found.versions:
         if one.version in found.back:
             print(f"{describe_back(found.back, one.version)}.")
@@ -257,16 +259,17 @@ def _print_list(found: Listing) -> None:
         progress.warn(remote.describe_losses(lost))
 
 
-def _row(listed: PublishedRelease) -> tuple[str, str, str, str]:
+def _row(listed: PublishedRelease, other: str) -> tuple[str, str, str, str]:
+    """Return the row of a release, whose size includes all variants, or of an ``other`` one."""
     if listed.withdrawn:
         return listed.version, "withdrawn", "", ""
-    full = [options.size(p.size) for p in listed.payloads if not p.source]
+    payloads = [p for p in listed.payloads if variant.split(p.name)[0] == other]
+    full = [options.size(p.size) for p in payloads if not p.source]
     deltas = [
-        f"{options.size(p.size)} from {p.origin or p.source[:16]}"
-        for p in listed.payloads
-        if p.source
+        f"{options.size(p.size)} from {p.origin or p.source[:16]}" for p in payloads if p.source
     ]
-    return listed.version, options.size(listed.size), "".join(full) or "-", ", ".join(deltas) or "-"
+    name, size = (f"  {other}", "") if other else (listed.version, options.size(listed.size))
+    return name, size, "".join(full) or "-", ", ".join(deltas) or "-"
 
 
 def _expiries(found: Listing) -> str:

@@ -18,12 +18,13 @@ from proa.factory.signing import keys, retention
 from proa.factory.signing.errors import RELEASE_EXIT
 from proa.factory.signing.targets import OPTIONAL_FILES
 from proa.server import review
+from proa.server.changes import Start
 from proa.server.fleet.publications import Submission
 from proa.server.model import Rules
 from proa.server.review import Review
 from proa.server.vulnerabilities.tracker import Tracker
 from proa.wire import candidate as candidates
-from proa.wire import changelogs, manifest
+from proa.wire import changelogs, manifest, variant
 from proa.wire.candidate import Candidate
 from proa.wire.changelogs import Changelogs
 from proa.wire.errors import UserError
@@ -46,7 +47,8 @@ def examine(submission: Submission, mirror: Mirror, tracker: Tracker | None) -> 
     candidate = submission.candidate
     try:
         new = candidates.manifests(candidate, submission.documents)
-        _check_complete(candidate, new)
+        others = candidates.variant_manifests(candidate, new[""], submission.documents)
+        _check_complete(candidate, new, others)
         logs = [_new_changelogs(submission)]
     except ValueError as error:
         hint = "Nothing was signed. Submit it again with `proa publish --to-sign`."
@@ -64,7 +66,8 @@ def examine(submission: Submission, mirror: Mirror, tracker: Tracker | None) -> 
     old = old if "" in old else {}
     logs += [_old_changelogs(mirror, old[""])] if old else []
     roots = _root_hashes(mirror)
-    found = review.compare(candidate, old, new, roots, changelogs.merge(logs), tracker)
+    variants = (list(_signed_variants(mirror, old[""])) if old else [], others.values())
+    found = review.compare(candidate, old, new, roots, changelogs.merge(logs), tracker, variants)
     warnings = (*_context(submission, base, newest, found), *found.warnings)
     found = dataclasses.replace(found, warnings=warnings)
     return Examined(candidate, found, candidate.version in published)
@@ -79,11 +82,22 @@ def _signed_manifests(
             yield part, manifest.load(data)
 
 
-def _check_complete(candidate: Candidate, manifests: Mapping[str, Manifest]) -> None:
-    for extension, contents in manifests.items():
+def _signed_variants(mirror: Mirror, default: Manifest) -> Iterator[Manifest]:
+    for name, listed in default.variants.items():
+        file = variant.file_name(name, MANIFEST)
+        if data := fetch.read(mirror.server.link, "", str(default.version), listed.sha256, file):
+            yield manifest.load(data)
+
+
+def _check_complete(
+    candidate: Candidate, manifests: Mapping[str, Manifest], others: Mapping[str, Manifest]
+) -> None:
+    parts = [(name, one, candidate.part(name)) for name, one in manifests.items()]
+    parts += [(name, one, candidate.of_variant(name)) for name, one in others.items()]
+    for part, contents, files in parts:
         for name in OPTIONAL_FILES:
-            if name in contents.files and name not in candidate.part(extension):
-                raise ValueError(f"{extension or 'it'} has no {name}")
+            if name in contents.files and name not in files:
+                raise ValueError(f"{part or 'it'} has no {name}")
 
 
 def _new_changelogs(submission: Submission) -> Changelogs:
@@ -153,11 +167,16 @@ def _facts(
     yield "Packages", changes.count_packages(found.system.packages)
     yield "Download", changes.describe_download(found.system.download, found.old)
     if found.start:
-        kind = "quiet update" if found.start.kind == "quiet" else found.start.kind
-        yield "Start", f"{kind}: {found.start.reason}"
+        yield "Start", _start(found.start)
     if fixed := found.fixes:
         count = changes.count_fixes(fixed.found) or ("none known" if fixed.note else "none")
         yield "Fixes", f"{count}. {fixed.note}" if fixed.note else count
+    for other in found.variants:
+        download = changes.describe_download(other.download, found.old)
+        yield (
+            "Variant",
+            f"{other.name}: {download}; {_start(other.start) if other.start else 'new'}",
+        )
     for part in found.extensions:
         download = changes.describe_download(part.download, found.old)
         summary = f"{download}; packages: {changes.count_packages(part.packages)}"
@@ -165,6 +184,10 @@ def _facts(
     usual, proposed = vars(Rules()), vars(submission.rules).items()
     if rules := [f"{name} {json.dumps(one)[:200]}" for name, one in proposed if one != usual[name]]:
         yield "Rollout", f"with the build machine's rules: {', '.join(rules)}"
+
+
+def _start(start: Start) -> str:
+    return f"{'quiet update' if start.kind == 'quiet' else start.kind}: {start.reason}"
 
 
 def _notes(notes: str) -> str:
@@ -182,7 +205,7 @@ def _table(found: Review) -> str:
             one.old or "-",
             one.new or "-",
         )
-        for part in (found.system, *found.extensions)
+        for part in (found.system, *found.variants, *found.extensions)
         if part.download
         for kind, packages in vars(part.packages).items()
         for one in packages

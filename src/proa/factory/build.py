@@ -10,7 +10,7 @@ import dataclasses
 import hashlib
 import os
 import shutil
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from proa.factory import atomic, cache, digest, locks, privileges, recipe, syste
 from proa.factory.debian import archive, changelogs, dpkg, lock, sdk, store, tree
 from proa.factory.debian.lock import Lock
 from proa.factory.debian.locking import Locker
-from proa.factory.image import extensions, images, initrd, inventory, kernel, rootfs
+from proa.factory.image import extensions, firmware, images, initrd, inventory, kernel, rootfs
 from proa.factory.progress import Report, with_time_left
 from proa.factory.signing import secureboot
 from proa.wire import changelogs as changelogs_file
@@ -64,10 +64,26 @@ class BuildOptions:
     refresh: bool = False
     extensions: tuple[str, ...] = ()
     """The names of extensions to build with the release."""
+    flavours: tuple[str, ...] = ()
+    """The flavours to build besides the default one. By default, those of the recipe."""
     lock: Path | None = None
     """A lock file with the packages to use. By default, the build makes a lock."""
     store: Path | None = None
     """The directory that keeps the packages. By default, they are kept only in the cache."""
+
+
+@dataclass(frozen=True)
+class Additions:
+    """What a release has besides its installed packages."""
+
+    everything: Path | None = None
+    """A tar in which the packages of the extensions are installed, too."""
+    debs: Sequence[Path] = ()
+    """The files of all packages, for the changelogs."""
+    firmware: Sequence[Path] = ()
+    """The files of the packages with microcode and firmware."""
+    variants: Sequence[Path] = ()
+    """The directories of the other variants, which move into the release."""
 
 
 def build(options: BuildOptions, report: Report) -> Path:
@@ -76,30 +92,49 @@ def build(options: BuildOptions, report: Report) -> Path:
     The directory appears when the release is complete. Raises :class:`UserError`.
     """
     _check(options)
-    report = with_time_left(report, stages(options.cache))
     plan = recipe.load(options.recipe)
+    others = plan.other_flavours(options.flavours)
+    timed = with_time_left(report, stages(options.cache))
     caches, kept = options.cache, options.store or sdk.cached_store(options.cache)
-    locker = Locker(caches, kept, report)
+    locker = Locker(caches, kept, report if others else timed)
     locked = _lock(plan, options, locker)
     holds = {**locked.holds, **plan.hold}
     for line in locks.describe_holds(locked, holds, locker.newer(holds)):
         report(line)
-    tools = sdk.ensure(caches, locked.tools, kept, report)
-    everything = packages = tree.ensure(locked.packages, locked.added, tools, caches, kept, report)
-    if options.extensions:
-        everything = tree.ensure(*_with_extensions(locked), tools, caches, kept, report)
-    debs = [store.path(kept, package) for package in (*locked.packages, *locked.extensions)]
-    out = build_from(packages, locked, tools, options, report, everything, debs)
+    tools = sdk.ensure(caches, locked.tools, kept, report if others else timed)
+    debs = {package.name: store.path(kept, package) for package in locked.shipped}
+
+    def make(flavour: str, own: BuildOptions, report: Report, variants: Sequence[Path]) -> Path:
+        everything = packages = tree.ensure(
+            locked.system(flavour), locked.added, tools, caches, kept, report
+        )
+        if own.extensions:
+            everything = tree.ensure(*_with_extensions(locked), tools, caches, kept, report)
+        blobs = [debs[name] for name in plan.firmware([flavour])]
+        more = Additions(everything, list(debs.values()), blobs, variants)
+        return build_from(packages, locked, tools, own, report, more)
+
+    with cache.scratch(caches) as work:
+        variants = []
+        for flavour in others:
+            own = dataclasses.replace(options, out=work / flavour, extensions=())
+            variants.append(make(flavour, own, _naming(flavour, report), ()))
+        out = make(plan.kernel, options, timed, variants)
     locker.keep(locked, out / lock.FILE, options.recipe, *filter(None, [options.lock]))
     return out
+
+
+def _naming(flavour: str, report: Report) -> Report:
+    return lambda detail: report(f"{detail} for the {flavour} kernel")
 
 
 def _lock(plan: recipe.Recipe, options: BuildOptions, locker: Locker) -> Lock:
     """Return the lock to build from. The store then has its packages."""
     if options.lock is None:
-        return locker.make(locks.request(plan, options.extensions), refresh=options.refresh).lock
+        request = locks.request(plan, options.extensions, options.flavours)
+        return locker.make(request, refresh=options.refresh).lock
     locked = lock.read(options.lock)
-    locks.check(locked, plan, options.extensions)
+    locks.check(locked, plan, options.extensions, options.flavours)
     locker.provide(locked)
     return locked
 
@@ -124,14 +159,12 @@ def build_from(
     tools: sdk.Sdk,
     options: BuildOptions,
     report: Report,
-    everything: Path | None = None,
-    debs: Sequence[Path] = (),
+    more: Additions = Additions(),
 ) -> Path:
     """Build a release from a tar of installed packages, and return its directory.
 
     ``packages`` is the result of :func:`proa.factory.debian.tree.ensure`, and ``locked`` the lock
-    with these packages. ``everything`` also has those of the extensions. ``debs`` are their
-    files, for the changelogs.
+    with these packages.
     """
     _check(options)
     plan = recipe.load(options.recipe)
@@ -151,6 +184,11 @@ def build_from(
 
         report("making /usr")
         rootfs.make(root, plan, options.version, epoch, tools, own / "rootfs", options.root_json)
+
+        added = firmware.add(root, more.firmware, modules, plan.firmware_drivers)
+        by_name = {one.package.name: one for one in (*installed, *added.packages)}
+        installed = tuple(by_name[name] for name in sorted(by_name))
+        owners |= added.owners
 
         attach = root / "usr/lib/proa/attach"
         initrd.compile_program(own / "attach.c", attach, work, tools)
@@ -177,6 +215,8 @@ def build_from(
         report("making the boot image")
         command_line = images.command_line(plan.cmdline, usr.root_hash)
         shutil.copyfile(modules / "vmlinuz", out / "vmlinuz")
+        if firmware.MICROCODE in added.owners:
+            shutil.copyfile(root / firmware.MICROCODE, out / manifest.MICROCODE)
         uki = images.make_uki(work, out, tools, kernel_release, command_line, epoch)
         if secure_boot := secureboot.find(options.root_json.parent):
             secure_boot.sign(uki, tools, epoch)
@@ -186,7 +226,7 @@ def build_from(
         images.write_boot(out / "disk.raw", out / manifest.BOOT, tools)
 
         report("reading the changelogs")
-        named = changelogs.read(debs, options.cache)
+        named = changelogs.read(more.debs, options.cache)
 
         report("writing the manifest")
         serial = images.stable_uuid(f"sbom {usr.root_hash}")
@@ -216,12 +256,13 @@ def build_from(
                 **({"Secure Boot": digest.of_file(secure_boot.certificate)} if secure_boot else {}),
             },
             channels=plan.channels,
+            variants=_adopt(more.variants, out),
         )
         (out / manifest.MANIFEST).write_bytes(manifest.dump(content))
-        if options.extensions and everything:
+        if options.extensions and more.everything:
             shutil.rmtree(root)
             root.mkdir()
-            tree.unpack(everything, root)
+            tree.unpack(more.everything, root)
             names = [details.package.name for details in installed]
             for name in options.extensions:
                 report(f"making the extension {name}")
@@ -238,6 +279,18 @@ def build_from(
                 )
         atomic.move_directory(out, options.out)
     return options.out
+
+
+def _adopt(variants: Sequence[Path], out: Path) -> Mapping[str, manifest.File]:
+    """Move other variants into the release ``out``, and return their manifests by name."""
+    found = {}
+    for directory in variants:
+        data = (directory / manifest.MANIFEST).read_bytes()
+        name = manifest.load(data).variant
+        found[name] = manifest.File(len(data), hashlib.sha256(data).hexdigest())
+        (out / manifest.VARIANTS).mkdir(exist_ok=True)
+        directory.rename(out / manifest.VARIANTS / name)
+    return found
 
 
 def own_inputs(plan: recipe.Recipe) -> dict[str, str]:

@@ -18,9 +18,9 @@ KEEP: Mapping[str, int] = {
     "snapshots": 2,
     "locks": 20,
     "sdk": 2,
-    "trees": 3,
+    "trees": 5,
     "releases": 16,  # half of them are lock files
-    "kernels": 5,
+    "kernels": 8,
     "libraries": 12,
     "lxc": 2,
     "compression": 2,

@@ -15,8 +15,9 @@ from proa.factory.recipe import Recipe
 from proa.wire.errors import UserError
 
 
-def request(plan: Recipe, extensions: Sequence[str] = ()) -> Request:
-    """Return what to lock for a recipe and some of its extensions."""
+def request(plan: Recipe, extensions: Sequence[str] = (), flavours: Sequence[str] = ()) -> Request:
+    """Return what to lock for a recipe, some of its extensions, and its or these ``flavours``."""
+    others = plan.other_flavours(flavours)
     own = dataclasses.replace(recipe.load(recipe.DEFAULT), kernel=plan.kernel).packages
     return Request(
         plan.packages,
@@ -25,16 +26,22 @@ def request(plan: Recipe, extensions: Sequence[str] = ()) -> Request:
         base=own if {*own} <= {*plan.packages} else (),
         extensions={name: plan.extensions[name].packages for name in sorted(extensions)},
         holds=dict(sorted(plan.hold.items())),
+        flavours={name: recipe.kernel_package(name) for name in others},
+        firmware=plan.firmware([plan.kernel, *others]),
     )
 
 
-def check(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> None:
-    """Raise :class:`UserError` unless a lock was made for this recipe and these extensions."""
+def check(
+    lock: Lock, plan: Recipe, extensions: Sequence[str], flavours: Sequence[str] = ()
+) -> None:
+    """Raise :class:`UserError` unless a lock fits this recipe, these extensions and flavours."""
     chosen = sorted({*extensions, *(plan.extensions.keys() & lock.requested_extensions.keys())})
     more = f" --extensions {' '.join(chosen)}" if chosen else ""
+    more += f" --flavours {' '.join(flavours)}" if flavours else ""
     command = f"{paths.command()} lock --recipe RECIPE{more} --from LOCK --only --out LOCK"
     hint = f"use the recipe that it was made for, or update it: {command}"
-    if problems := "; ".join(_differences(lock, plan, extensions)):
+    differences = [*_differences(lock, plan, extensions), *_lacking(lock, plan, flavours)]
+    if problems := "; ".join(differences):
         raise UserError(f"the lock does not fit the recipe: {problems}", hint=hint)
     for one in lock.everything:
         held = plan.hold.get(one.source, one.source_version)
@@ -59,6 +66,14 @@ def _differences(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> Iterato
         yield f"it lacks the build tools {_names(tools)}, which this version of Proa needs"
 
 
+def _lacking(lock: Lock, plan: Recipe, flavours: Sequence[str]) -> Iterator[str]:
+    others = plan.other_flavours(flavours)
+    if missing := {*others} - lock.flavours.keys():
+        yield f"it was made without the flavour {_names(missing)}"
+    elif missing := {*plan.firmware([plan.kernel, *others])} - {one.name for one in lock.firmware}:
+        yield f"it was made without {_names(missing)}"
+
+
 def _names(names: Collection[str]) -> str:
     listed = ", ".join(sorted(names)[:5])
     return f"{listed} and {len(names) - 5} more" if len(names) > 5 else listed
@@ -66,7 +81,7 @@ def _names(names: Collection[str]) -> str:
 
 def describe_holds(lock: Lock, holds: Mapping[str, str], newer: Mapping[str, Locked]) -> list[str]:
     """Return a warning for each hold. ``newer`` has the versions that the holds keep out."""
-    shipped = {package.source for package in (*lock.packages, *lock.extensions)}
+    shipped = {package.source for package in lock.shipped}
     lines = []
     for source, version in sorted(holds.items()):
         line = f"{WARNING}{source} is held at {version}"

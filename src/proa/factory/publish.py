@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
 from proa.factory.payload import compressor, file
@@ -17,11 +17,25 @@ from proa.factory.payload import make as payload
 from proa.factory.payload.make import Release, Report
 from proa.factory.signing import repository
 from proa.factory.signing.repository import Listed
+from proa.factory.signing.targets import variant_directory
+from proa.wire import variant
 from proa.wire.errors import UserError
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES, load
 from proa.wire.version import Version, parse
 
 FULL = ""  # instead of the version that a delta updates
+
+
+@dataclasses.dataclass(frozen=True)
+class Route:
+    """A payload from the variant ``source`` of the version ``origin`` to the variant ``target``.
+
+    The default variant of each version is "".
+    """
+
+    origin: str
+    source: str = ""
+    target: str = ""
 
 
 def listed(repo: Path) -> list[Listed]:
@@ -31,12 +45,13 @@ def listed(repo: Path) -> list[Listed]:
 
 def without(listed: Sequence[Listed], lost: Collection[str], version: str) -> list[Listed]:
     """Remove the payloads in ``lost``, and the other releases than ``version`` that lack a file."""
+    damaged = {path.partition("/")[0] for path in lost if variant.file_of(path) in PAYLOAD_FILES}
     return [
         dataclasses.replace(
             one, payloads=tuple(p for p in one.payloads if f"{one.version}/{p.name}" not in lost)
         )
         for one in listed
-        if one.version == version or not any(f"{one.version}/{f}" in lost for f in PAYLOAD_FILES)
+        if one.version == version or one.version not in damaged
     ]
 
 
@@ -61,16 +76,61 @@ def missing(
     return new_origins if not full or any(not p.source for p in payloads) else [FULL, *new_origins]
 
 
+def routes(
+    release: Path,
+    repo: Path,
+    listed: Sequence[Listed],
+    deltas: int,
+    full: bool,
+    also: Collection[str] = (),
+) -> Iterator[Route]:
+    """Yield the payloads that are :func:`missing` for each variant of a release."""
+    contents = load((release / MANIFEST).read_bytes())
+    new, names = (
+        [contents.variant, *contents.variants],
+        [v.version for v in listed if not v.withdrawn],
+    )
+    old = repository.variants(repo, names) if names else {}
+    for name in new:
+        target = "" if name == new[0] else name
+        sources = {version: variant.predecessor(name, old[version], new) for version in old}
+        usable = [_of_variant(one, target) for one in listed if sources.get(one.version)]
+        for origin in missing(contents.version, usable, deltas, full, also):
+            is_default = origin == FULL or sources[origin] == old[origin][0]
+            yield Route(origin, "" if is_default else sources[origin], target)
+
+
+def _of_variant(one: Listed, name: str) -> Listed:
+    payloads = tuple(p for p in one.payloads if variant.split(p.name)[0] == name)
+    return dataclasses.replace(one, payloads=payloads)
+
+
+def dropped_variants(release: Path, repo: Path) -> tuple[str, list[str]]:
+    """Return the previous version, and those of its variants that cannot update to ``release``."""
+    new = load((release / MANIFEST).read_bytes())
+    if not (previous := _previous(new.version, repo)):
+        return "", []
+    try:
+        old = repository.variants(repo, [previous])[previous]
+    except UserError:  # a damaged release must not prevent the next one
+        return "", []
+    return previous, [one for one in old if not variant.choose(one, [new.variant, *new.variants])]
+
+
+def _previous(version: Version, repo: Path) -> str:
+    versions = (parse(one.version) for one in listed(repo) if not one.withdrawn)
+    return str(max((one for one in versions if one < version), default=""))
+
+
 def loses_server(release: Path, repo: Path) -> str:
     """Return the previous version if it has an update server and ``release`` has none, or ""."""
     new = load((release / MANIFEST).read_bytes())
     if new.inputs.get("update server") != "disabled":
         return ""
-    versions = (parse(one.version) for one in listed(repo) if not one.withdrawn)
-    previous = max((version for version in versions if version < new.version), default="")
+    previous = _previous(new.version, repo)
     files = repo.glob(f"targets/{previous}/*.{MANIFEST}")
     servers = {load(file.read_bytes()).inputs.get("update server", "disabled") for file in files}
-    return str(previous) if servers - {"disabled"} else ""
+    return previous if servers - {"disabled"} else ""
 
 
 def tools(release: Release, store: Path, cache: Path) -> payload.Tools:
@@ -89,18 +149,20 @@ def part(directory: Path, extension: str) -> Path:
     return directory / EXTENSIONS / extension if extension else directory
 
 
-def kept_file(directory: Path, version: str, origin: str, extension: str = "") -> Path:
+def kept_file(directory: Path, version: str, route: Route, extension: str = "") -> Path:
     """Return where a payload is kept in the directory of ``proa publish --payloads``."""
-    name = f"from-{origin}.payload" if origin else "full.payload"
-    return part(directory / version, extension) / name
+    name = f"from-{route.origin}.payload" if route.origin else "full.payload"
+    return part(directory / version, extension) / variant.file_name(route.target, name)
 
 
-def is_usable(path: Path, origin: str, release: Path, repo: Path) -> bool:
-    """Return whether a file is an intact payload from the published ``origin`` to ``release``."""
-    source = repository.root_hash(repo, origin) if origin else ""
+def is_usable(path: Path, route: Route, release: Path, repo: Path) -> bool:
+    """Return whether a file is an intact payload for a route to ``release``."""
+    source = repository.root_hash(repo, route.origin, route.source) if route.origin else ""
     try:
         found = file.open_payload(path)
-        file.compare(found, load((release / MANIFEST).read_bytes()))
+        file.compare(
+            found, load((variant_directory(release, route.target) / MANIFEST).read_bytes())
+        )
         file.check_blobs(found)
     except UserError:
         return False
@@ -108,7 +170,7 @@ def is_usable(path: Path, origin: str, release: Path, repo: Path) -> bool:
 
 
 def make_for(
-    origin: str,
+    route: Route,
     release: Path,
     repo: Path,
     scratch: Path,
@@ -116,22 +178,20 @@ def make_for(
     report: Report,
     extension: str = "",
 ) -> Path:
-    """Make the payload that updates the published version ``origin`` to ``release``.
+    """Make the payload that updates a published version to ``release``.
 
     With ``extension``, this is that of an extension. Return its file in the directory ``scratch``.
     """
-    new = payload.open_release(part(release, extension))
-    old = None
+    new = payload.open_release(variant_directory(part(release, extension), route.target))
+    origin, old = route.origin, None
+    scratch = variant_directory(scratch, route.target)
+    scratch.mkdir(parents=True, exist_ok=True)
     if origin != FULL:
         report("reading the published release")
-        published = repository.find_release(part(repo, extension), origin, scratch / origin)
+        published = repository.find_release(
+            part(repo, extension), origin, scratch / origin, route.source
+        )
         old = payload.open_release(published)
-        if old.manifest.architecture != new.manifest.architecture:
-            raise UserError(
-                f"{origin} is for {old.manifest.architecture}, {new.manifest.version} for "
-                f"{new.manifest.architecture}",
-                hint="a repository can serve only one architecture; publish with --deltas 0",
-            )
     source = old.manifest.root_hash if old else ""
     out = scratch / file.target_name(source)
     system = old or new

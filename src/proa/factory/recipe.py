@@ -11,7 +11,7 @@ import os
 import re
 import tomllib
 import unicodedata
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
@@ -22,12 +22,13 @@ from proa.factory.debian import lock
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME, SHORT_NAME
 from proa.wire.text import decode, plain
+from proa.wire.variant import CLOUD, FLAVOURS, GENERIC
 from proa.wire.version import VersionError, parse
 
 # Proa's own recipe, which others extend with `extends = "proa"`.
 DEFAULT = system.RECIPE
 
-FLAVOURS = ("cloud", "generic")
+MICROCODE = ("amd64-microcode", "intel-microcode")
 COMPRESSIONS = ("zstd", "lz4")
 
 
@@ -58,6 +59,7 @@ class Recipe:
 
     An empty ``version`` has to be set on the command line. Releases without ``channels`` can go to
     all channels. ``hold`` has the version at which each of some source packages stays.
+    ``kernel`` is the default flavour. Only the generic flavour gets microcode and firmware.
     """
 
     name: str = ""
@@ -67,7 +69,12 @@ class Recipe:
     home_url: str = ""
     group: str = ""
     server: str = ""
-    kernel: str = "cloud"
+    kernel: str = CLOUD
+    flavours: tuple[str, ...] = ()
+    microcode: bool = False
+    network_firmware: bool = False
+    firmware_packages: tuple[str, ...] = ()
+    firmware_drivers: tuple[str, ...] = ()
     cmdline: tuple[str, ...] = ()
     initrd_required: tuple[str, ...] = ()
     initrd_drivers: tuple[str, ...] = ()
@@ -84,13 +91,29 @@ class Recipe:
 
     @property
     def kernel_package(self) -> str:
-        """The Debian package with the kernel."""
-        return "linux-image-cloud-amd64" if self.kernel == "cloud" else "linux-image-amd64"
+        """The Debian package with the default kernel."""
+        return kernel_package(self.kernel)
 
     @property
     def packages(self) -> tuple[str, ...]:
         """All packages to install, including the kernel, sorted."""
         return tuple(sorted({*self.include, self.kernel_package} - {*self.exclude}))
+
+    def other_flavours(self, chosen: Iterable[str] = ()) -> list[str]:
+        """Return the flavours to build besides the default one. ``chosen`` replaces the list."""
+        return sorted(({*chosen} or {*self.flavours}) - {self.kernel})
+
+    def firmware(self, flavours: Iterable[str]) -> tuple[str, ...]:
+        """Return the packages with microcode and firmware that these flavours need, sorted."""
+        names = {*MICROCODE} if self.microcode else set()
+        if self.network_firmware:
+            names |= {*self.firmware_packages} - {*self.include}
+        return tuple(sorted(names - {*self.exclude})) if GENERIC in flavours else ()
+
+
+def kernel_package(flavour: str) -> str:
+    """Return the Debian package with the kernel of a flavour."""
+    return "linux-image-cloud-amd64" if flavour == CLOUD else "linux-image-amd64"
 
 
 # The field of Recipe for each key of each table.
@@ -101,7 +124,18 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
             key: key for key in ("name", "id", "home_url", "version", "channels", "group", "server")
         },
     },
-    "kernel": {"flavour": "kernel", "cmdline": "cmdline", "cmdline_extra": "cmdline"},
+    "kernel": {
+        "flavour": "kernel",
+        "flavours": "flavours",
+        "cmdline": "cmdline",
+        "cmdline_extra": "cmdline",
+    },
+    "firmware": {
+        "microcode": "microcode",
+        "network": "network_firmware",
+        "packages": "firmware_packages",
+        "drivers": "firmware_drivers",
+    },
     "initrd": {"required": "initrd_required", "drivers": "initrd_drivers"},
     "image": {"compression": "compression"},
     "packages": {"include": "include", "exclude": "exclude", "hold": "hold"},
@@ -217,9 +251,10 @@ def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe
             old = changes.get(field, getattr(base, field))
             if field == "hold":
                 changes[field] = {**old, **_holds(value, source)}
-            elif isinstance(old, str):
-                if not isinstance(value, str):
-                    raise source.error(table, key, "must be a string")
+            elif isinstance(old, str | bool):
+                if type(value) is not type(old):
+                    kind = "a string" if isinstance(old, str) else "true or false"
+                    raise source.error(table, key, f"must be {kind}")
                 changes[field] = value
             elif isinstance(value, list) and all(isinstance(item, str) for item in value):
                 changes[field] = tuple(dict.fromkeys((*old, *value)))
@@ -311,6 +346,11 @@ def _is_clean(path: str) -> bool:
 def _check(recipe: Recipe, source: _Source) -> None:
     if recipe.kernel not in FLAVOURS:
         raise source.error("kernel", "flavour", f"must be one of {', '.join(FLAVOURS)}")
+    if not {*recipe.flavours} <= {*FLAVOURS}:
+        raise source.error("kernel", "flavours", f"can only list {', '.join(FLAVOURS)}")
+    for name in recipe.firmware_packages:
+        if not _PACKAGE.fullmatch(name):
+            raise source.error("firmware", "packages", f"{name!r} is not a Debian package name")
     if recipe.compression not in COMPRESSIONS:
         raise source.error("image", "compression", f"must be one of {', '.join(COMPRESSIONS)}")
     if not SHORT_NAME.fullmatch(recipe.id):

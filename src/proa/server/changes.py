@@ -15,7 +15,7 @@ from proa.server.metadata import Current
 from proa.server.vulnerabilities import fixes
 from proa.server.vulnerabilities.fixes import Fixes
 from proa.server.vulnerabilities.tracker import Tracker
-from proa.wire import changelogs, pe
+from proa.wire import changelogs, pe, variant
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, UKI, USR, Manifest, Package
 
 _OLD_SERVER = Fixes(note="The fixes are unknown: upgrade proa on the server.")
@@ -75,10 +75,22 @@ class ExtensionChanges:
 
 
 @dataclass(frozen=True)
+class VariantChanges:
+    """The changes of a variant. ``start`` is None if the old or the new release lacks it."""
+
+    name: str
+    packages: Packages
+    download: Download | None
+    start: Start | None
+    usr: Sizes
+
+
+@dataclass(frozen=True)
 class Changes:
     """The differences between two releases. ``download`` is None if ``new`` is not published.
 
-    ``usr`` has the size of the compressed /usr. ``fixes`` includes those in extensions.
+    ``usr`` has the size of the compressed /usr. ``fixes`` includes those in extensions and in
+    the other ``variants``. The rest describes the default variant of ``new``.
     """
 
     old: str
@@ -89,6 +101,7 @@ class Changes:
     extensions: tuple[ExtensionChanges, ...]
     usr: Sizes = Sizes()
     fixes: Fixes = _OLD_SERVER
+    variants: tuple[VariantChanges, ...] = ()
 
 
 def compare(repository: Path, old: str, new: str, tracker: Tracker | None = None) -> Changes:
@@ -105,7 +118,11 @@ def compare_directories(old: Path, new: Path, tracker: Tracker | None = None) ->
 def _compare(
     old: Contents, new: Contents, parts: Mapping[str, Current], tracker: Tracker | None
 ) -> Changes:
-    before, after = old.system, new.system
+    source = old.variants.get(new.system.variant, old)
+    before, after = source.system, new.system
+    others = sorted(
+        {*old.variants, *new.variants} - {before.variant, after.variant} | {*new.others}
+    )
     version, names = str(after.version), sorted({*old.extensions, *new.extensions})
     logs = changelogs.merge([old.changelogs(), new.changelogs()])
     return Changes(
@@ -113,11 +130,24 @@ def _compare(
         version,
         compare_packages(before.packages, after.packages),
         download(parts[""].targets, version, before.root_hash) if parts else None,
-        start(before, after, _kernel(old, bool(parts)), _kernel(new, bool(parts))),
+        start(before, after, _kernel(source, bool(parts)), _kernel(new, bool(parts))),
         tuple(_extension(name, old, new, parts.get(name)) for name in names),
         Sizes(_size(before), _size(after)),
         fixes.between(old.packages, new.packages, tracker, logs),
+        tuple(_variant(name, old, new, parts.get("")) for name in others),
     )
+
+
+def _variant(name: str, old: Contents, new: Contents, part: Current | None) -> VariantChanges:
+    had, has = old.variants.get(name), new.variants.get(name)
+    before, after = (one.system if one else None for one in (had, has))
+    root_hash, version = before.root_hash if before else "", str(new.system.version)
+    found = download(part.targets, version, root_hash, name) if part else None
+    packages, how = Packages((), (), ()), None
+    if had and has:
+        packages = compare_packages(had.system.packages, has.system.packages)
+        how = start(had.system, has.system, _kernel(had, bool(part)), _kernel(has, bool(part)))
+    return VariantChanges(name, packages, found, how, Sizes(_size(before), _size(after)))
 
 
 def compare_packages(old: Iterable[Package], new: Iterable[Package]) -> Packages:
@@ -132,12 +162,15 @@ def compare_packages(old: Iterable[Package], new: Iterable[Package]) -> Packages
     )
 
 
-def download(targets: Mapping[str, Any], version: str, root_hash: str) -> Download | None:
-    """Return the smallest download of ``version`` for a machine that runs ``root_hash``."""
-    if f"{version}/{MANIFEST}" not in targets:
+def download(
+    targets: Mapping[str, Any], version: str, root_hash: str, other: str = ""
+) -> Download | None:
+    """Return the smallest download of a version, or its ``other`` variant, from ``root_hash``."""
+    path = functools.partial(variant.path, version, other)
+    if path(MANIFEST) not in targets:
         return None
-    image = sum(targets[f"{version}/{file}"]["length"] for file in PAYLOAD_FILES)
-    names = {"full": f"{version}/full.payload", "delta": f"{version}/from-{root_hash[:16]}.payload"}
+    image = sum(targets[path(file)]["length"] for file in PAYLOAD_FILES)
+    names = {"full": path("full.payload"), "delta": path(f"from-{root_hash[:16]}.payload")}
     payloads = [Download(kind, targets[n]["length"]) for kind, n in names.items() if n in targets]
     return min([Download("image", image), *payloads], key=lambda one: one.size)
 
@@ -153,6 +186,8 @@ def start(old: Manifest, new: Manifest, before: pe.Kernel | None, after: pe.Kern
         return Start("reboot", f"the kernel {new.kernel} is a different build")
     if before.initrd != after.initrd:
         return Start("reboot", "the initrd changes")
+    if before.microcode != after.microcode:
+        return Start("reboot", "the microcode changes")
     if before != after:
         return Start("reboot", "the kernel command line changes")
     reason = "the kernel, the initrd and the kernel command line are the same"

@@ -3,14 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from proa.server.metadata import REPOSITORY_EXIT, Current
-from proa.wire import changelogs, manifest
+from proa.wire import changelogs, manifest, variant
 from proa.wire.changelogs import Changelogs, ChangelogsError
 from proa.wire.errors import UserError
-from proa.wire.manifest import CHANGELOGS, EXTENSIONS, MANIFEST, Manifest, ManifestError, Package
+from proa.wire.manifest import (
+    CHANGELOGS,
+    EXTENSIONS,
+    MANIFEST,
+    VARIANTS,
+    Manifest,
+    ManifestError,
+    Package,
+)
 from proa.wire.text import printable
 from proa.wire.version import parse
 
@@ -19,17 +27,26 @@ UNKNOWN_EXIT = 7
 
 @dataclass(frozen=True)
 class Contents:
-    """The manifests of a release and of its extensions. ``files`` has the paths of its files."""
+    """The manifests of a release and of its extensions. ``files`` has the paths of its files.
+
+    ``others`` are its variants besides the default one, which have no extensions.
+    """
 
     system: Manifest
     extensions: Mapping[str, Manifest]
     files: Mapping[str, Path]
+    others: Mapping[str, Contents] = field(default_factory=dict)
+
+    @property
+    def variants(self) -> dict[str, Contents]:
+        """All variants by name, the default first."""
+        return {self.system.variant: self, **self.others}
 
     @property
     def packages(self) -> tuple[Package, ...]:
-        """Return the packages of the release and of its extensions."""
-        parts = (self.system, *self.extensions.values())
-        return tuple(package for part in parts for package in part.packages)
+        """Return the packages of all variants and extensions."""
+        parts = (*(one.system for one in self.variants.values()), *self.extensions.values())
+        return tuple(dict.fromkeys(package for part in parts for package in part.packages))
 
     def changelogs(self) -> Changelogs:
         """Return the changelogs, or none if they are missing or damaged."""
@@ -53,9 +70,18 @@ def published(parts: Mapping[str, Current], version: str) -> Contents:
         )
         raise UserError(f"the version {version!r} is not published", hint=hint, code=UNKNOWN_EXIT)
     system = found.pop("")
-    listed = system.files.items()
-    files = {name: parts[""].file(f"{version}/{name}", one.sha256) for name, one in listed}
-    return Contents(system, found, files)
+    others = {}
+    for name, listed in system.variants.items():
+        file = parts[""].file(variant.path(version, name, MANIFEST), listed.sha256)
+        if file.exists():  # an older Proa publishes only the default variant
+            other = _load(file, "Publish the release again.", REPOSITORY_EXIT)
+            others[name] = Contents(other, {}, _files(parts[""], other, name))
+    return Contents(system, found, _files(parts[""], system, ""), others)
+
+
+def _files(part: Current, contents: Manifest, other: str) -> dict[str, Path]:
+    version, listed = str(contents.version), contents.files.items()
+    return {name: part.file(variant.path(version, other, name), f.sha256) for name, f in listed}
 
 
 def built(directory: Path) -> Contents:
@@ -64,7 +90,8 @@ def built(directory: Path) -> Contents:
     system = _load(directory / MANIFEST, hint, UNKNOWN_EXIT)
     found = sorted(directory.glob(f"{EXTENSIONS}/*/{MANIFEST}"))
     extensions = {file.parent.name: _load(file, hint, UNKNOWN_EXIT) for file in found}
-    return Contents(system, extensions, {name: directory / name for name in system.files})
+    others = {name: built(directory / VARIANTS / name) for name in system.variants}
+    return Contents(system, extensions, {name: directory / name for name in system.files}, others)
 
 
 def versions(parts: Mapping[str, Current]) -> list[str]:

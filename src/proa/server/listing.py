@@ -10,7 +10,7 @@ from pathlib import Path
 from proa.server import metadata, waiting
 from proa.server.metadata import Current
 from proa.server.waiting import Waiting
-from proa.wire import back
+from proa.wire import back, variant
 from proa.wire.back import WayBack
 from proa.wire.version import parse
 
@@ -33,6 +33,7 @@ class PublishedRelease:
     """A version. ``size`` is in bytes without payloads, and 0 if it is withdrawn.
 
     It is ``incomplete`` if files of it or of its extensions are missing on the disk.
+    ``other_variants`` are those besides the default one; their payloads start with their names.
     """
 
     version: str
@@ -41,6 +42,7 @@ class PublishedRelease:
     payloads: tuple[PublishedPayload, ...] = ()
     extensions: tuple[str, ...] = ()
     incomplete: bool = False
+    other_variants: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -103,4 +105,5 @@ def _release(
             size += target["length"]
     # The full payload, then the deltas, from the newest source to the oldest.
     payloads.sort(key=lambda one: (not one.source, parse(one.origin or "0.0.0")), reverse=True)
-    return PublishedRelease(name, size, False, tuple(payloads), extensions, incomplete)
+    others = tuple(variant.others(system.targets, name))
+    return PublishedRelease(name, size, False, tuple(payloads), extensions, incomplete, others)

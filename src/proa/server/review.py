@@ -11,10 +11,10 @@ from proa.server.fleet import words
 from proa.server.vulnerabilities import fixes
 from proa.server.vulnerabilities.fixes import Fixes
 from proa.server.vulnerabilities.tracker import Tracker
-from proa.wire import debian, pe
+from proa.wire import debian, pe, variant
 from proa.wire.candidate import Candidate
 from proa.wire.changelogs import Changelogs
-from proa.wire.manifest import Manifest
+from proa.wire.manifest import MICROCODE, Manifest
 
 # Entries of a manifest's inputs, with what a change means.
 _SENSITIVE = {
@@ -37,6 +37,13 @@ class PartReview:
 
 
 @dataclass(frozen=True)
+class VariantReview(PartReview):
+    """The changes of another variant, without those of the default one. A new one has no start."""
+
+    start: Start | None
+
+
+@dataclass(frozen=True)
 class Review:
     """What a candidate changes against the signed version ``old``, which is "" if there is none."""
 
@@ -46,6 +53,7 @@ class Review:
     start: Start | None
     fixes: Fixes | None
     warnings: tuple[str, ...]
+    variants: tuple[VariantReview, ...] = ()
 
 
 def compare(
@@ -55,16 +63,28 @@ def compare(
     own_roots: Collection[str],
     logs: Changelogs | None = None,
     tracker: Tracker | None = None,
+    others: tuple[Collection[Manifest], Collection[Manifest]] = ((), ()),
 ) -> Review:
-    """Compare manifests by extension; "" is the system. ``own_roots`` are sha256 of root files."""
+    """Compare manifests by extension; "" is the system. ``own_roots`` are sha256 of root files.
+
+    ``others`` has the old and the new variants besides the default ones.
+    """
+    had_variants = {one.variant: one for one in (*filter(None, [old.get("")]), *others[0])}
+    if source := had_variants.get(new[""].variant):
+        old = {**old, "": source}
     names = sorted({*old, *new})
     system, *extensions = (_part(candidate, name, old.get(name), new.get(name)) for name in names)
     before, after = old.get(""), new[""]
     warnings = [*_input_warnings(before, after, own_roots)]
+    variants = [
+        _variant(candidate, had_variants.get(one.variant), one, system) for one in others[1]
+    ]
     fixed = None
     if before:
         warnings += _release_warnings(before, after, [system, *extensions], old)
-        had, has = ([p for part in side.values() for p in part.packages] for side in (old, new))
+        warnings += _variant_warnings(had_variants, [after.variant, *after.variants], variants)
+        sides = ([*old.values(), *had_variants.values()], [*new.values(), *others[1]])
+        had, has = ([*dict.fromkeys(p for one in side for p in one.packages)] for side in sides)
         if (fixed := fixes.between(had, has, tracker, logs)).undone:
             warnings.append(f"Fixes are undone: {_some({fix.id for fix in fixed.undone})}.")
     return Review(
@@ -74,17 +94,37 @@ def compare(
         _start(before, after) if before else None,
         fixed,
         tuple(warnings),
+        tuple(variants),
     )
 
 
+def _variant(
+    candidate: Candidate, old: Manifest | None, new: Manifest, system: PartReview
+) -> VariantReview:
+    part = _part(candidate, "", old, new, new.variant)
+    pairs = zip(vars(part.packages).values(), vars(system.packages).values(), strict=True)
+    own = Packages(*(tuple(one for one in mine if one not in shown) for mine, shown in pairs))
+    lower = tuple(name for name in part.downgraded if name not in system.downgraded)
+    return VariantReview(new.variant, own, lower, part.download, _start(old, new) if old else None)
+
+
+def _variant_warnings(
+    old: Collection[str], new: Collection[str], parts: Collection[VariantReview]
+) -> Iterator[str]:
+    if lost := [name for name in old if not variant.choose(name, new)]:
+        yield f"Machines with the variant {', '.join(lost)} cannot update to this release."
+    if downgraded := {name for part in parts for name in part.downgraded}:
+        yield f"Packages of other variants are downgraded: {_some(downgraded)}."
+
+
 def _part(
-    candidate: Candidate, name: str, old: Manifest | None, new: Manifest | None
+    candidate: Candidate, name: str, old: Manifest | None, new: Manifest | None, other: str = ""
 ) -> PartReview:
     packages = changes.compare_packages(old.packages if old else (), new.packages if new else ())
     lower = (one.name for one in packages.changed if debian.order(one.new) < debian.order(one.old))
     files = candidate.part(name).values()
     targets = {f"{candidate.version}/{file.name}": {"length": file.size} for file in files}
-    download = changes.download(targets, candidate.version, old.root_hash if old else "")
+    download = changes.download(targets, candidate.version, old.root_hash if old else "", other)
     return PartReview(name, packages, tuple(lower), download)
 
 
@@ -137,4 +177,5 @@ def _start(old: Manifest, new: Manifest) -> Start:
 
 def _kernel(contents: Manifest) -> pe.Kernel | None:
     linux, initrd = contents.files.get("vmlinuz"), contents.files.get("initrd")
-    return pe.Kernel(linux.sha256, initrd.sha256, ()) if linux and initrd else None
+    microcode = contents.files[MICROCODE].sha256 if MICROCODE in contents.files else ""
+    return pe.Kernel(linux.sha256, initrd.sha256, (), microcode) if linux and initrd else None

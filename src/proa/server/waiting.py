@@ -27,7 +27,7 @@ from proa.server import metadata
 from proa.server.metadata import Current
 from proa.server.model import Rules
 from proa.server.uploads import WRITE_EXIT
-from proa.wire.candidate import DOCUMENTS, Candidate, CandidateFile
+from proa.wire.candidate import Candidate, CandidateFile
 from proa.wire.errors import UserError
 from proa.wire.manifest import MANIFEST
 from proa.wire.publication import UPLOADS, Upload
@@ -166,7 +166,7 @@ def _is_intact(path: Path, file: CandidateFile) -> bool:
 def documents(repository: Path, candidate: Candidate) -> dict[str, str]:
     """Return the manifests and changelogs of a candidate by sha256, as far as they are here."""
     found = {}
-    for file in (file for file in candidate.files if file.name in DOCUMENTS):
+    for file in (file for file in candidate.files if file.is_document):
         for folder in (UPLOADS, _FILES):
             with (
                 contextlib.suppress(OSError),

@@ -11,15 +11,13 @@ import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 
-from proa.wire import manifest, version
+from proa.wire import manifest, variant, version
 from proa.wire.manifest import CHANGELOGS, MANIFEST, PAYLOAD_FILES, SHORT_NAME, Manifest
 from proa.wire.publication import SHA256
 
 MAX_NOTES = 64 << 10
 MAX_FILES = 500
 MAX_BYTES = 8 << 30
-DOCUMENTS = (MANIFEST, CHANGELOGS)
-"""The files that the owner downloads to see what a release changes."""
 _MAX_DOCUMENTS = 32 << 20
 _SHA1 = re.compile(r"[0-9a-f]{40}")
 
@@ -47,6 +45,11 @@ class CandidateFile:
     sha1: str = ""
     payload: PayloadDetails | None = None
 
+    @property
+    def is_document(self) -> bool:
+        """Whether the owner downloads it to see what a release changes."""
+        return variant.split(self.name)[1] in (MANIFEST, CHANGELOGS)
+
 
 @dataclass(frozen=True)
 class Candidate:
@@ -68,16 +71,26 @@ class Candidate:
     def extensions(self) -> list[str]:
         return sorted({file.extension for file in self.files} - {""})
 
+    @property
+    def variants(self) -> list[str]:
+        """The variants besides the default one."""
+        return sorted({variant.split(name)[0] for name in self.part("")} - {""})
+
     def part(self, extension: str) -> dict[str, CandidateFile]:
-        """Return the files of an extension, or of the system, by name."""
+        """Return the files of an extension, or of the system, by published name."""
         return {file.name: file for file in self.files if file.extension == extension}
+
+    def of_variant(self, name: str) -> dict[str, CandidateFile]:
+        """Return the files of one variant of the system by name. The default variant is ""."""
+        files = ((variant.split(one), file) for one, file in self.part("").items())
+        return {own: file for (other, own), file in files if other == name}
 
 
 def check(candidate: Candidate) -> None:
     """Raise ``ValueError`` unless a candidate is well-formed and within the limits."""
     version.parse(candidate.version)
     files = candidate.files
-    documents = sum(file.size for file in files if file.name in DOCUMENTS)
+    documents = sum(file.size for file in files if file.is_document)
     limits = (
         (manifest.CHANNEL_NAME.fullmatch(candidate.channel), "the channel's name is invalid"),
         (len(candidate.notes) <= MAX_NOTES, f"its notes exceed {MAX_NOTES} characters"),
@@ -96,6 +109,10 @@ def check(candidate: Candidate) -> None:
         for name in (MANIFEST, *PAYLOAD_FILES):
             if name not in candidate.part(extension):
                 raise ValueError(f"{extension or 'it'} has no {name}")
+    for other in candidate.variants:
+        for name in (MANIFEST, *PAYLOAD_FILES):
+            if name not in candidate.of_variant(other):
+                raise ValueError(f"{other} has no {name}")
 
 
 def _is_valid(file: CandidateFile) -> bool:
@@ -108,7 +125,7 @@ def _is_valid(file: CandidateFile) -> bool:
     version.parse(payload.origin or "0.0.0")
     name = f"from-{payload.source[:16]}.payload" if payload.source else "full.payload"
     return (
-        file.name == name
+        (file.name if file.extension else variant.split(file.name)[1]) == name
         and all(SHA256.fullmatch(one) for one in (payload.head_sha256, payload.source or "0" * 64))
         and 0 < payload.head_length <= file.size
         and 0 <= payload.scratch < 1 << 63
@@ -132,14 +149,36 @@ def manifests(candidate: Candidate, documents: Mapping[str, str]) -> dict[str, M
     the payloads. Machines check the result of a payload against the manifest.
     """
     check(candidate)
-    found = {}
-    for extension in ("", *candidate.extensions):
-        files = candidate.part(extension)
-        contents = found[extension] = manifest.load(document(files.pop(MANIFEST), documents))
-        if str(contents.version) != candidate.version:
-            raise ValueError(f"it has the manifest of {contents.version}")
-        for name, file in files.items():
-            listed = contents.files.get(name)
-            if not file.payload and listed != manifest.File(file.size, file.sha256):
-                raise ValueError(f"{name[:130]!r} does not match the manifest")
+    found = {"": _manifest(candidate.version, candidate.of_variant(""), documents)}
+    for extension in candidate.extensions:
+        found[extension] = _manifest(candidate.version, candidate.part(extension), documents)
+    variant_manifests(candidate, found[""], documents)
     return found
+
+
+def variant_manifests(
+    candidate: Candidate, default: Manifest, documents: Mapping[str, str]
+) -> dict[str, Manifest]:
+    """Return the manifests of the other variants, which must be those that ``default`` lists."""
+    if candidate.variants != sorted(default.variants):
+        raise ValueError("it has other variants than its manifest lists")
+    found = {}
+    for name, listed in default.variants.items():
+        files = candidate.of_variant(name)
+        found[name] = _manifest(candidate.version, files, documents)
+        if files[MANIFEST].sha256 != listed.sha256 or not default.has_variant(name, found[name]):
+            raise ValueError(f"the variant {name} is from another build")
+    return found
+
+
+def _manifest(
+    name: str, files: Mapping[str, CandidateFile], documents: Mapping[str, str]
+) -> Manifest:
+    contents = manifest.load(document(files[MANIFEST], documents))
+    if str(contents.version) != name:
+        raise ValueError(f"it has the manifest of {contents.version}")
+    for own, file in files.items():
+        is_listed = contents.files.get(own) == manifest.File(file.size, file.sha256)
+        if own != MANIFEST and not file.payload and not is_listed:
+            raise ValueError(f"{file.name[:130]!r} does not match the manifest")
+    return contents

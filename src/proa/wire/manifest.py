@@ -26,6 +26,8 @@ MANIFEST = "manifest.json"
 # What an installer also needs: everything on the disk image but /usr. It is a tar archive, and the
 # name of each file is its position on the disk in bytes.
 BOOT = "boot.tar"
+# A copy of the boot image's microcode, if it has any. It is not published.
+MICROCODE = "microcode.cpio"
 # The vulnerabilities that the changelogs of the packages name. Machines do not download it.
 CHANGELOGS = "changelogs.json"
 
@@ -98,6 +100,11 @@ class Manifest:
     def variant(self) -> str:
         """The variant that this manifest describes."""
         return variant.of(self.architecture, self.kernel)
+
+    def has_variant(self, name: str, other: Manifest) -> bool:
+        """Return whether ``other`` is the variant ``name`` of the same build."""
+        is_same = (other.version, other.inputs) == (self.version, self.inputs)
+        return is_same and other.variant == name != self.variant
 
 
 def dump(manifest: Manifest) -> bytes:

@@ -32,13 +32,14 @@ class Section:
 class Kernel:
     """What only a reboot can replace. An update can be quiet if this does not change.
 
-    ``linux`` and ``initrd`` are sha256 digests. ``options`` is the command line without
-    ``usrhash=``.
+    ``linux``, ``initrd`` and ``microcode`` are sha256 digests; the last is "" if there is none.
+    ``options`` is the command line without ``usrhash=``.
     """
 
     linux: str
     initrd: str
     options: tuple[str, ...]
+    microcode: str = ""
 
 
 def sections(path: Path) -> Mapping[str, Section]:
@@ -92,6 +93,7 @@ def kernel(path: Path) -> Kernel:
         _digest(path, found[".linux"]),
         _digest(path, found[".initrd"]),
         tuple(option for option in options if not option.startswith("usrhash=")),
+        _digest(path, found[".ucode"]) if ".ucode" in found else "",
     )
 
 

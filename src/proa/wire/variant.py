@@ -53,6 +53,21 @@ def split(name: str) -> tuple[str, str]:
     return (variant, file) if NAME.fullmatch(variant) and "." in file else ("", name)
 
 
+def path(version: str, variant: str, file: str) -> str:
+    """Return the path of a variant's file in the signed metadata."""
+    return f"{version}/{file_name(variant, file)}"
+
+
+def file_of(path: str) -> str:
+    """Return the file in a path of the signed metadata, without version and variant."""
+    return split(path.partition("/")[2])[1]
+
+
+def predecessor(name: str, old: Collection[str], new: Collection[str]) -> str:
+    """Return the variant among ``old`` whose machines update to the variant ``name``, or ""."""
+    return name if name in old else next((one for one in old if choose(one, new) == name), "")
+
+
 def others(targets: Iterable[str], version: str) -> list[str]:
     """Return the variants of a version besides the default one, from the paths of all targets."""
     start = f"{version}/"

@@ -18,6 +18,7 @@ from proa.wire.errors import UserError
 SUITE = "trixie"
 SUITES = (SUITE, f"{SUITE}-updates", f"{SUITE}-security")
 ARCHITECTURE = "amd64"
+FIRMWARE = "non-free-firmware"
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
 # Suites that only Debian mirrors have.
@@ -37,10 +38,14 @@ _INHERITED = (
 
 @dataclass(frozen=True)
 class Mirrors:
-    """Base URLs of the archive and of its security part; no trailing slash."""
+    """Base URLs of the archive and of its security part; no trailing slash.
+
+    The component with ``firmware`` is read only if it is needed, because mirrors can lack it.
+    """
 
     archive: str
     security: str
+    firmware: bool = False
 
     def suites(self) -> tuple[tuple[str, str], ...]:
         """Return the (base URL, suite) pairs that builds use packages from."""
@@ -49,7 +54,8 @@ class Mirrors:
 
     def sources_list(self) -> str:
         """Return the one-line-style sources.list of :meth:`suites`."""
-        return "".join(f"deb {url} {suite} main\n" for url, suite in self.suites())
+        components = f"main {FIRMWARE}" if self.firmware else "main"
+        return "".join(f"deb {url} {suite} {components}\n" for url, suite in self.suites())
 
 
 def find_mirrors(environ: Mapping[str, str] = os.environ) -> Mirrors:

@@ -23,6 +23,7 @@ class Details:
     maintainer: str
     homepage: str
     description: str
+    licences: tuple[str, ...] = ()
 
 
 def packages(tree: Path) -> tuple[Details, ...]:
@@ -31,15 +32,19 @@ def packages(tree: Path) -> tuple[Details, ...]:
     for fields in _paragraphs((tree / _STATUS).read_text()):
         if not fields.get("Status", "").endswith(" installed"):
             continue
-        result.append(
-            Details(
-                package_of(fields),
-                fields.get("Maintainer", ""),
-                fields.get("Homepage", ""),
-                fields.get("Description", ""),
-            )
-        )
+        result.append(_details(fields))
     return tuple(sorted(result, key=lambda details: details.package.name))
+
+
+def details(text: str) -> Details:
+    """Return the package that a control file describes, with its details."""
+    return _details(next(_paragraphs(text), {}))
+
+
+def _details(fields: Mapping[str, str]) -> Details:
+    texts = (fields.get(name, "") for name in ("Maintainer", "Homepage", "Description"))
+    maintainer, homepage, description = texts
+    return Details(package_of(fields), maintainer, homepage, description)
 
 
 def control(text: str) -> Package:

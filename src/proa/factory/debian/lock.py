@@ -37,6 +37,7 @@ _FIELDS = {
     "filename": re.compile(r"(?!.*\.\./)([A-Za-z0-9.][A-Za-z0-9._+~:%/-]{0,511})?"),
 }
 _LISTS = ("packages", "extensions", "tools")
+_OPTIONAL_LISTS = ("kernels", "firmware")
 
 
 @dataclass(frozen=True)
@@ -78,11 +79,29 @@ class Lock:
     """The packages of the system that are installed in a second step, after Proa's own."""
     replaced: tuple[str, ...] = ()
     """The packages of the system that conflict with those of the extensions."""
+    kernels: tuple[Locked, ...] = ()
+    """The additional packages of other flavours than the recipe's."""
+    flavours: Mapping[str, tuple[str, ...]] = field(default_factory=dict)
+    """The packages in which each of these flavours differs: it adds some, and lacks the others."""
+    firmware: tuple[Locked, ...] = ()
+    """The packages with microcode and firmware. They are not installed, but files are copied."""
+
+    def system(self, flavour: str) -> list[Locked]:
+        """Return the packages to install for the recipe's flavour or one of ``flavours``."""
+        differing = self.flavours.get(flavour, ())
+        common = (one for one in self.packages if one.name not in differing)
+        own = (one for one in self.kernels if one.name in differing)
+        return sorted((*common, *own), key=lambda one: one.name)
+
+    @property
+    def shipped(self) -> tuple[Locked, ...]:
+        """The packages that reach machines."""
+        return (*self.packages, *self.extensions, *self.kernels, *self.firmware)
 
     @property
     def everything(self) -> tuple[Locked, ...]:
         """All package files, each once."""
-        return tuple(dict.fromkeys((*self.packages, *self.extensions, *self.tools)))
+        return tuple(dict.fromkeys((*self.shipped, *self.tools)))
 
 
 def dump(lock: Lock) -> bytes:
@@ -97,7 +116,9 @@ def dump(lock: Lock) -> bytes:
         "added": _block("[]", map(json.dumps, lock.added)),
         "replaced": _block("[]", map(json.dumps, lock.replaced)),
     }
-    for name in _LISTS:
+    if lock.flavours:
+        members["flavours"] = _mapping(lock.flavours)
+    for name in (*_LISTS, *(name for name in _OPTIONAL_LISTS if getattr(lock, name))):
         members[name] = _block("[]", (json.dumps(asdict(one)) for one in getattr(lock, name)))
     body = ",\n".join(f' "{name}": {text}' for name, text in members.items())
     return f"{{\n{body}\n}}\n".encode()
@@ -140,6 +161,8 @@ def _lock(document: Any) -> Lock:
         raise ValueError(f"its format is not {FORMAT}")
     packages, extensions, tools = (_packages(document.get(name), name) for name in _LISTS)
     chosen = _table(document, "requested_extensions", _WORD)
+    kernels, firmware = (_packages(document.get(name, []), name) for name in _OPTIONAL_LISTS)
+    flavours = _table(document, "flavours", _WORD) if "flavours" in document else {}
     return Lock(
         packages,
         extensions,
@@ -151,6 +174,9 @@ def _lock(document: Any) -> Lock:
         requested_extensions={name: _names(chosen[name], name) for name in chosen},
         added=_names(document.get("added"), "added"),
         replaced=_names(document.get("replaced"), "replaced"),
+        kernels=kernels,
+        flavours={name: _names(flavours[name], name) for name in flavours},
+        firmware=firmware,
     )
 
 

@@ -39,6 +39,7 @@ class Locker:
 
     def __init__(self, caches: Path, directory: Path, report: Report) -> None:
         self._caches, self._store, self._report = caches, directory, report
+        self._needs_firmware = False
         self._index = functools.cache(lambda directory: Index(snapshot.load(directory)))
 
     def make(self, request: Request, *, refresh: bool = False) -> Result:
@@ -47,7 +48,8 @@ class Locker:
         A cached snapshot can name packages that the mirror no longer has. Then the archive's
         current state is used instead.
         """
-        mirrors = archive.find_mirrors()
+        self._needs_firmware = bool(request.firmware)
+        mirrors = self._mirrors()
         self._report("reading the package lists")
         state = snapshot.current(mirrors, self._caches, refresh=refresh)
         try:
@@ -64,7 +66,8 @@ class Locker:
 
         Later builds use this state only if all its packages were downloaded.
         """
-        mirrors = archive.find_mirrors()
+        self._needs_firmware = bool(request.firmware)
+        mirrors = self._mirrors()
         self._report("reading the package lists")
         known = snapshot.cached(mirrors, self._caches)
         state = snapshot.fetch(mirrors, self._caches)
@@ -83,6 +86,7 @@ class Locker:
 
     def provide(self, content: Lock) -> None:
         """Put the packages of a lock into the store. This reads the mirror only to download."""
+        self._needs_firmware = bool(content.firmware)
         with store.opened(self._store):
             self._fill(content.everything, None)
             store.keep(self._store, content)
@@ -97,13 +101,16 @@ class Locker:
         """Return a package of the newest version of each held source that the last lists exceed."""
         state = None
         with contextlib.suppress(UserError):  # a build from a lock needs no mirror
-            state = snapshot.cached(archive.find_mirrors(), self._caches) if holds else None
+            state = snapshot.cached(self._mirrors(), self._caches) if holds else None
         found = {}
         for source, held in holds.items():
             offered = self._index(state.directory).built_from(source) if state else []
             if higher := [one for one in offered if order(one.source_version) > order(held)]:
                 found[source] = max(higher, key=lambda one: (order(one.source_version), one.suite))
         return found
+
+    def _mirrors(self) -> archive.Mirrors:
+        return dataclasses.replace(archive.find_mirrors(), firmware=self._needs_firmware)
 
     def _make(self, request: Request, state: Snapshot) -> Result:
         if state.warning:
@@ -147,7 +154,7 @@ class Locker:
 
     def _fill(self, packages: Iterable[Locked], state: Snapshot | None) -> None:
         def index() -> Index:
-            found = state or snapshot.current(archive.find_mirrors(), self._caches, refresh=True)
+            found = state or snapshot.current(self._mirrors(), self._caches, refresh=True)
             return self._index(found.directory)
 
         download.fill(packages, self._store, self._caches, index, self._report)

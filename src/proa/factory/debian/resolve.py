@@ -15,6 +15,7 @@ from dataclasses import dataclass, field
 
 from proa.factory.debian.index import Index
 from proa.factory.debian.lock import Lock, Locked
+from proa.factory.debian.snapshot import NO_FIRMWARE_HINT
 from proa.factory.debian.solver import Choice, Conflict, Solver
 from proa.wire.debian import order
 from proa.wire.errors import UserError
@@ -23,13 +24,16 @@ HOLD_EXIT = 4
 
 Frozen = frozenset[str]
 
+_KERNEL = re.compile(r"linux-(image|binary|modules|base)-.+")
+
 
 @dataclass(frozen=True)
 class Request:
     """The names of the packages to lock, and the rules for their versions.
 
     Those of ``packages`` that are also in ``base`` are installed first. With ``only``, all other
-    source packages stay at their versions in ``old``.
+    source packages stay at their versions in ``old``. ``flavours`` has the kernel package of each
+    other flavour. ``firmware`` is locked without its dependencies.
     """
 
     packages: tuple[str, ...]
@@ -39,6 +43,8 @@ class Request:
     holds: Mapping[str, str] = field(default_factory=dict)
     old: Lock | None = None
     only: tuple[str, ...] | None = None
+    flavours: Mapping[str, str] = field(default_factory=dict)
+    firmware: tuple[str, ...] = ()
 
     @property
     def before(self) -> tuple[Locked, ...]:
@@ -82,6 +88,9 @@ class Resolver:
         request = self._request
         for source, version in request.holds.items():
             self._check_hold(source, version)
+        if unknown := [name for name in request.firmware if not self._named(name)]:
+            message = f"the Debian mirror has no package {', '.join(unknown)}"
+            raise UserError(message, hint=f"check the name; {NO_FIRMWARE_HINT}")
         for source in request.only or ():
             if not self._built_from(source) and all(one.source != source for one in request.before):
                 message = f"cannot update {source!r}: there is no such source package"
@@ -151,11 +160,18 @@ class Resolver:
             except Conflict:
                 return solve([*named, *more])
 
+        def flavour(kernel: str) -> set[Choice]:
+            # Extensions work on all flavours only if apt picks the same alternatives for them.
+            common = (name for name, _ in system if not _KERNEL.fullmatch(name))
+            return solve([*common, kernel])
+
         first = [name for name in request.packages if name in request.base] or request.packages
         base = solve(first)
         system = extend(base, first, [name for name in request.packages if name not in first])
         more = [name for names in request.extensions.values() for name in names]
         everything = extend(system, request.packages, more)
+        others = {name: flavour(kernel) for name, kernel in request.flavours.items()}
+        firmware = solve(request.firmware) if request.firmware else set()
         return Lock(
             self._describe(system),
             self._describe(everything - system),
@@ -165,6 +181,12 @@ class Resolver:
             requested_extensions=request.extensions,
             added=tuple(sorted(name for name, _ in system - base)) if base <= system else (),
             replaced=tuple(sorted(name for name, _ in system - everything)),
+            kernels=self._describe({one for other in others.values() for one in other - system}),
+            flavours={
+                name: tuple(sorted({package for package, _ in other ^ system}))
+                for name, other in others.items()
+            },
+            firmware=self._describe(one for one in firmware if one[0] in request.firmware),
         )
 
     def _describe(self, choices: Iterable[Choice]) -> tuple[Locked, ...]:

@@ -25,6 +25,7 @@ from proa.wire.errors import UserError
 FRESH_FOR = 24 * 3600
 
 _INDEX = f"main/binary-{archive.ARCHITECTURE}/Packages"
+_FIRMWARE_INDEX = f"{archive.FIRMWARE}/binary-{archive.ARCHITECTURE}/Packages"
 
 # apt does not download empty indices. A new suite of updates has one.
 _EMPTY = hashlib.sha256().hexdigest()
@@ -46,6 +47,11 @@ _IMPATIENT = {
 
 FETCH_HINT = "check the network, and that `apt-get update` works on this machine"
 
+NO_FIRMWARE_HINT = (
+    f"use a PROA_MIRROR with {archive.FIRMWARE}, or set microcode = false and network = false "
+    "below [firmware] in the recipe"
+)
+
 
 class MirrorError(UserError):
     """The mirror cannot be used now. It may work later."""
@@ -63,8 +69,9 @@ class Unreachable(MirrorError):
 class Snapshot:
     """The state of the archive in ``directory``.
 
-    ``indices`` maps each suite to the sha256 of its package index. ``date`` is when the newest
-    suite was released, in seconds since 1970, and the time stamp of all files in a build.
+    ``indices`` maps each suite to the sha256 of its package index, and SUITE-firmware to that of
+    its firmware, if it was read. ``date`` is when the newest suite was released, in seconds since
+    1970, and the time stamp of all files in a build.
     ``warning`` says why it may lack security fixes. ``dates`` has the date of each suite.
     """
 
@@ -81,10 +88,12 @@ class Snapshot:
         return _short(f"{text}{self.date}\n")
 
     def index(self, suite: str) -> str:
-        """Return the package index of a suite."""
-        if self.indices[suite] == _EMPTY:
-            return ""
-        return _index(self.directory, suite).read_text("utf-8", "replace")
+        """Return the package index of a suite, with its firmware."""
+        return "\n".join(
+            _index(self.directory, suite, path).read_text("utf-8", "replace")
+            for name, path in _indices(suite).items()
+            if self.indices.get(name, _EMPTY) != _EMPTY
+        )
 
 
 def current(
@@ -186,24 +195,34 @@ def load(directory: Path) -> Snapshot:
     indices: dict[str, str] = {}
     dates: dict[str, int] = {}
     warning = ""
+    has_firmware = f" {archive.FIRMWARE}\n" in (directory / "sources.list").read_text()
     for suite in archive.SUITES:
         release = _list(directory, f"_dists_{suite}_InRelease").read_text("utf-8", "replace")
-        expected, dates[suite] = parse_release(release, _INDEX)
         # The host's apt can be set to accept expired lists.
         until = re.search(r"^Valid-Until: (.+)$", release, re.MULTILINE)
         if until and (end := parsedate_to_datetime(until[1]).timestamp()) < time.time():
             warning = f"the package lists of {suite} expired on {day(end)}"
-        if expected != _EMPTY:
-            index = _index(directory, suite)
-            with index.open("rb") as file:
-                if hashlib.file_digest(file, "sha256").hexdigest() != expected:
-                    raise ValueError(f"{index} does not match its Release file")
-        indices[suite] = expected
+        for name, path in _indices(suite).items():
+            if path == _INDEX or (has_firmware and f" {path}\n" in release):
+                indices[name], dates[suite] = parse_release(release, path)
+                _verify(directory, suite, path, indices[name])
     return Snapshot(indices, max(dates.values()), directory, warning, dates)
 
 
-def _index(directory: Path, suite: str) -> Path:
-    return _list(directory, f"_dists_{suite}_{_INDEX.replace('/', '_')}")
+def _indices(suite: str) -> dict[str, str]:
+    return {suite: _INDEX, f"{suite}-firmware": _FIRMWARE_INDEX}
+
+
+def _verify(directory: Path, suite: str, path: str, expected: str) -> None:
+    if expected != _EMPTY:
+        index = _index(directory, suite, path)
+        with index.open("rb") as file:
+            if hashlib.file_digest(file, "sha256").hexdigest() != expected:
+                raise ValueError(f"{index} does not match its Release file")
+
+
+def _index(directory: Path, suite: str, path: str) -> Path:
+    return _list(directory, f"_dists_{suite}_{path.replace('/', '_')}")
 
 
 def _list(directory: Path, ending: str) -> Path:
@@ -269,6 +288,11 @@ def _update(work: Path, keyring: str, settings: Mapping[str, str]) -> None:
         problems = re.findall(r"^[EW]: .*", result.stderr, re.MULTILINE)
         if problems and all(map(_UNREACHABLE.search, problems)):
             raise Unreachable(f"cannot read the Debian mirror:\n{tail}", hint=FETCH_HINT)
+        if problems and f"/{archive.FIRMWARE}/" in result.stderr and " 404 " in result.stderr:
+            raise MirrorError(
+                f"the Debian mirror lacks the component {archive.FIRMWARE}:\n{tail}",
+                hint=NO_FIRMWARE_HINT,
+            )
         if re.search("Hash Sum mismatch|unexpected size", result.stderr):
             raise MirrorError(
                 "cannot verify the package lists of the Debian mirror: they differ from the signed "

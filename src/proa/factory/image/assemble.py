@@ -14,10 +14,10 @@ from proa.factory import digest
 from proa.factory.signing.errors import RELEASE_EXIT
 from proa.wire import pe
 from proa.wire.errors import UserError
-from proa.wire.manifest import BOOT, UKI, USR, USR_VERITY, Manifest
+from proa.wire.manifest import BOOT, MICROCODE, UKI, USR, USR_VERITY, Manifest
 
 DISK = "disk.raw"
-_SECTIONS = {"vmlinuz": ".linux", "initrd": ".initrd"}
+_SECTIONS = {"vmlinuz": ".linux", "initrd": ".initrd", MICROCODE: ".ucode"}
 _SECTOR = 512
 _MIB = 1 << 20
 

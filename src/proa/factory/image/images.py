@@ -21,6 +21,7 @@ from proa.factory.debian.sdk import Sdk
 from proa.factory.image import zstd_cache
 from proa.factory.signing.secureboot import SecureBoot
 from proa.wire.errors import UserError
+from proa.wire.manifest import MICROCODE
 from proa.wire.version import Version
 
 # The namespace of all UUIDs in images, which depend only on their names.
@@ -113,14 +114,16 @@ def make_usr(
 def make_uki(
     work: Path, out: Path, tools: Sdk, release: str, command_line: str, epoch: int
 ) -> Path:
-    """Make the unified kernel image ``out/proa.efi`` from kernel, initrd and command line."""
+    """Make the unified kernel image ``out/proa.efi`` from the files in ``out``."""
     (work / "cmdline").write_text(command_line)
+    microcode = [f"--microcode=/out/{MICROCODE}"] if (out / MICROCODE).exists() else []
     tools.run(
         [
             "ukify",
             "build",
             "--linux=/out/vmlinuz",
             "--initrd=/out/initrd",
+            *microcode,
             "--cmdline=@/work/cmdline",
             "--os-release=@/work/tree/usr/lib/os-release",
             f"--uname={release}",
@@ -240,7 +243,8 @@ def _esp_tree(
     shutil.copyfile(out / "proa.efi", esp / "EFI/Linux/proa-a.efi")
     # For GRUB, which cannot boot unified kernel images.
     shutil.copyfile(out / "vmlinuz", esp / "proa/a/vmlinuz")
-    shutil.copyfile(out / "initrd", esp / "proa/a/initrd")
+    parts = (out / name for name in (MICROCODE, "initrd") if (out / name).exists())
+    (esp / "proa/a/initrd").write_bytes(b"".join(part.read_bytes() for part in parts))
     (esp / "proa/a/cmdline.cfg").write_text(grub_command_line(command_line))
     shutil.copyfile(boot / "grub.cfg", esp / "grub/grub.cfg")
     (esp / "grub/grubenv").write_bytes(grub_environment({"good": "a", "next": "a", "tries": "0"}))

@@ -13,6 +13,7 @@ from cyclonedx.model import Property, XsUri
 from cyclonedx.model.bom import Bom, BomMetaData
 from cyclonedx.model.component import Component, ComponentType
 from cyclonedx.model.contact import OrganizationalEntity
+from cyclonedx.model.license import DisjunctiveLicense
 from cyclonedx.output.json import JsonV1Dot6
 from packageurl import PackageURL
 
@@ -90,6 +91,7 @@ def _component(details: Details) -> Component:
             name=details.maintainer or "Debian",
             urls=[XsUri(details.homepage)] if details.homepage else None,
         ),
+        licenses=[DisjunctiveLicense(name=name) for name in details.licences],
         purl=purl,
         bom_ref=purl.to_string(),
         properties=[

@@ -6,18 +6,15 @@ import io
 import shutil
 from collections.abc import Mapping
 from pathlib import Path
-from typing import BinaryIO
 
 from proa.factory.debian.sdk import Sdk
-from proa.factory.image import images
+from proa.factory.image import cpio, images
 from proa.factory.payload.boot_recipe import section
-from proa.wire import manifest
+from proa.wire import manifest, pe
 from proa.wire.errors import UserError
 
 # The kernel cannot mount /usr from a file in a tmpfs. The machine keeps its ID if it starts again.
 _OPTIONS = ("rootfstype=ramfs", "systemd.machine_id=firmware")
-
-_DIRECTORY, _FILE = 0o040700, 0o100400
 
 CONFIG = "memory/cloud-config.yml"
 MAX_CONFIG = 256 << 10
@@ -33,28 +30,24 @@ def write_initrd(
     ``source`` says on which file system it is.
     """
     with target.open("wb") as out:
+        # The kernel looks for microcode at the start of the initrd.
+        if (release / manifest.MICROCODE).exists():
+            out.write((release / manifest.MICROCODE).read_bytes())
         with (release / "initrd").open("rb") as file:
             shutil.copyfileobj(file, out)
         out.write(bytes(-out.tell() % 4))
         for directory in sorted({f"memory/{name}".rpartition("/")[0] for name in ("", *files)}):
-            _write_head(out, directory, _DIRECTORY)
+            out.write(cpio.head(directory, cpio.DIRECTORY))
         for name, data in files.items():
-            _write_head(out, f"memory/{name}", _FILE, len(data))
-            out.write(data + bytes(-len(data) % 4))
+            out.write(cpio.head(f"memory/{name}", cpio.FILE, len(data)))
+            out.write(cpio.padded(data))
         if with_usr:
             usr = release / manifest.USR
-            _write_head(out, f"memory/{manifest.USR}", _FILE, usr.stat().st_size)
+            out.write(cpio.head(f"memory/{manifest.USR}", cpio.FILE, usr.stat().st_size))
             with usr.open("rb") as file:
                 shutil.copyfileobj(file, out)
             out.write(bytes(-out.tell() % 4))
-        _write_head(out, "TRAILER!!!", 0)
-
-
-def _write_head(out: BinaryIO, name: str, mode: int, size: int = 0) -> None:
-    """Write the header of a file in a cpio archive (``cpio -H newc``)."""
-    fields = (0, mode, 0, 0, 0, 0, size, 0, 0, 0, 0, len(name) + 1, 0)
-    entry = b"070701" + b"".join(b"%08X" % field for field in fields) + name.encode() + b"\0"
-    out.write(entry + bytes(-len(entry) % 4))
+        out.write(cpio.head("TRAILER!!!", 0))
 
 
 def config_archive(config: bytes) -> bytes:
@@ -65,14 +58,16 @@ def config_archive(config: bytes) -> bytes:
     if len(config) > MAX_CONFIG:
         raise UserError(f"the cloud-config is larger than {MAX_CONFIG >> 10} KiB")
     out = io.BytesIO()
-    _write_head(out, CONFIG, _FILE, MAX_CONFIG)
+    out.write(cpio.head(CONFIG, cpio.FILE, MAX_CONFIG))
     out.write(config.ljust(MAX_CONFIG, b"\n"))
-    _write_head(out, "TRAILER!!!", 0)
+    out.write(cpio.head("TRAILER!!!", 0))
     return out.getvalue()
 
 
 def unpack_boot_image(release: Path) -> None:
-    """Add the kernel and the initrd to the files of a published release."""
+    """Add the kernel, the initrd and the microcode to the files of a published release."""
+    if ".ucode" in pe.sections(release / manifest.UKI):
+        (release / manifest.MICROCODE).write_bytes(_section(release, ".ucode"))
     (release / "vmlinuz").write_bytes(_section(release, ".linux"))
     (release / "initrd").write_bytes(_section(release, ".initrd"))
 

@@ -22,11 +22,12 @@ from proa.factory import atomic, cache, digest
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import images
 from proa.factory.platforms import iso, live, ova, stable, table, vagrant
-from proa.factory.platforms.table import PLATFORMS
+from proa.factory.platforms.table import PLATFORMS, Platform
 from proa.factory.progress import Report
 from proa.factory.signing import ssh
 from proa.factory.signing.secureboot import SecureBoot
-from proa.wire import manifest
+from proa.factory.signing.targets import variant_directory
+from proa.wire import manifest, variant
 from proa.wire.errors import UserError
 from proa.wire.manifest import File, Manifest
 
@@ -103,28 +104,32 @@ def make(
     key: CryptoSigner,
     config: bytes = b"",
     secure_boot: SecureBoot | None = None,
+    flavour: str = "",
 ) -> Mapping[str, Any]:
     """Make the images for ``platforms`` in the new directory ``out``, and return their index.
 
     ``key`` signs the index, and ``secure_boot`` boot images that are not in the release. All images
-    contain the cloud-config ``config``.
+    contain the cloud-config ``config``. ``flavour`` replaces the one that suits each platform.
     """
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise UserError(f"{out} exists and is not empty", hint="choose another directory")
-    names = dict.fromkeys(name for each in platforms for name in PLATFORMS[each].files)
+    chosen = {each: choose(release, PLATFORMS[each], flavour) for each in platforms}
+    names = {name: chosen[each] for each in platforms for name in PLATFORMS[each].files}
     with cache.scratch(caches) as work:
         report("checking the release")
-        source = dataclasses.replace(_open(release, work, tools), secure_boot=secure_boot)
-        if config:
-            source = source.configured(config, work / "configured")
+        sources = {}
+        for number, directory in enumerate(dict.fromkeys(chosen.values())):
+            (own := work / str(number)).mkdir()
+            source = dataclasses.replace(_open(directory, own, tools), secure_boot=secure_boot)
+            sources[directory] = source.configured(config, own / "configured") if config else source
         done = work / "images"
         done.mkdir()
-        for name in names:
-            target = done / name.replace("VERSION", source.version)
+        for name, directory in names.items():
+            target = done / name.replace("VERSION", sources[directory].version)
             report(f"making {target.name}")
-            _MAKERS[name](source, target)
+            _MAKERS[name](sources[directory], target)
         report("writing the index")
-        index = _index(platforms, source, done)
+        index = _index({each: sources[chosen[each]].manifest for each in platforms}, done)
         text = json.dumps(index, indent=1) + "\n"
         (done / INDEX).write_text(text)
         (done / f"{INDEX}.sig").write_text(ssh.sign(text.encode(), key, "proa-images"))
@@ -133,13 +138,29 @@ def make(
     return index
 
 
-def _open(release: Path, work: Path, tools: Sdk) -> Source:
+def choose(release: Path, platform: Platform, flavour: str = "") -> Path:
+    """Return the directory of the variant with ``flavour``, or of the best for a platform."""
+    default = _manifest(release)
+    found = {variant.flavour(name): variant_directory(release, name) for name in default.variants}
+    found[variant.flavour(default.variant)] = release
+    if flavour and flavour not in found:
+        hint = f"build a new version with `proa build --flavours {flavour}`"
+        raise UserError(f"{default.version} has no {flavour} kernel", hint=hint)
+    return found.get(flavour or (variant.GENERIC if platform.generic else ""), release)
+
+
+def _manifest(release: Path) -> Manifest:
     try:
-        contents = manifest.load((release / manifest.MANIFEST).read_bytes())
+        return manifest.load((release / manifest.MANIFEST).read_bytes())
     except (OSError, manifest.ManifestError):
         hint = "name a directory that `proa build` has created"
         raise UserError(f"{release} is not a release", hint=hint) from None
-    for name in ("disk.raw", "initrd", "vmlinuz", manifest.UKI, manifest.USR):
+
+
+def _open(release: Path, work: Path, tools: Sdk) -> Source:
+    contents = _manifest(release)
+    microcode = contents.files.keys() & {manifest.MICROCODE}
+    for name in ("disk.raw", "initrd", "vmlinuz", manifest.UKI, manifest.USR, *microcode):
         path, expected = release / name, contents.files.get(name)
         if not expected or not path.exists() or digest.of_file(path) != expected.sha256:
             raise UserError(f"{path} is missing or damaged", hint="build the release again")
@@ -153,23 +174,25 @@ def _copy(source: Path, target: Path) -> None:
     subprocess.run(["cp", "--sparse=always", "--reflink=auto", source, target], check=True)
 
 
-def _index(platforms: Sequence[str], source: Source, directory: Path) -> Mapping[str, Any]:
+def _index(platforms: Mapping[str, Manifest], directory: Path) -> Mapping[str, Any]:
     files = {
         path.name: File(path.stat().st_size, digest.of_file(path)) for path in directory.iterdir()
     }
-    version, described = source.version, {}
-    for key in platforms:
+    first = next(iter(platforms.values()))
+    version, described = str(first.version), {}
+    for key, contents in platforms.items():
         platform = PLATFORMS[key]
         described[key] = {
             "title": platform.title,
             "files": [name.replace("VERSION", version) for name in platform.files],
+            "variant": contents.variant,
             "memory": platform.memory,
             "configuration": platform.configuration,
             "start": [command.replace("VERSION", version) for command in platform.start],
         }
     return {
         "version": version,
-        "kernel": source.manifest.kernel,
+        "kernel": first.kernel,
         "files": {name: vars(file) for name, file in sorted(files.items())},
         "platforms": described,
     }

@@ -17,8 +17,8 @@ from proa.factory.remote.transfer import Transport
 from proa.factory.signing import builder, keys, retention
 from proa.factory.signing.errors import REPOSITORY_EXIT, UNKNOWN_EXIT, PublishError
 from proa.factory.signing.storage import load_state
-from proa.factory.signing.targets import OPTIONAL_FILES, withdrawn_versions
-from proa.wire import manifest, removed
+from proa.factory.signing.targets import OPTIONAL_FILES, variant_directory, withdrawn_versions
+from proa.wire import manifest, removed, variant
 from proa.wire.errors import UserError
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, Manifest
 
@@ -41,16 +41,18 @@ class Fetched:
     withdrawn: bool
     files: dict[str, int]
     extensions: tuple[str, ...]
+    variants: tuple[str, ...]
 
 
 @dataclass(frozen=True)
 class _Part:
-    """The system or an extension. ``data`` is its verified manifest."""
+    """The system, an ``other`` variant of it, or an extension. ``data`` is its verified manifest."""
 
     extension: str
     data: bytes
     manifest: Manifest
     withdrawn: bool
+    other: str = ""
 
 
 def fetch(source: Source, version: str, out: Path, cache_dir: Path, report: Report) -> Fetched:
@@ -61,20 +63,25 @@ def fetch(source: Source, version: str, out: Path, cache_dir: Path, report: Repo
         raise PublishError(message, hint="`proa repo list` shows the versions.", code=UNKNOWN_EXIT)
     found = (_find(source, name, version, cache_dir) for name in source.extensions)
     extensions = [part for part in found if part]
+    variants = [system, *(_other(source, system, name) for name in system.manifest.variants)]
     # The next attempt continues in this directory. Builds remove it after a day.
     work = cache_dir / f"work-fetch-{hashlib.sha256(system.data).hexdigest()[:16]}"
     with cache.locked(cache_dir / "fetch.lock"):
-        for part in (system, *extensions):
-            _download(source, part, publish.part(work, part.extension), report)
+        for part in (*variants, *extensions):
+            directory = variant_directory(publish.part(work, part.extension), part.other)
+            _download(source, part, directory, report)
         report("making the disk image")
-        assemble.complete(work, system.manifest)
+        for part in variants:
+            assemble.complete(variant_directory(work, part.other), part.manifest)
         atomic.sweep(work)
         files = {
             file.name: file.stat().st_size for file in sorted(work.iterdir()) if file.is_file()
         }
         atomic.move_directory(work, out)
         cache.remove(work)
-    return Fetched(version, system.withdrawn, files, tuple(part.extension for part in extensions))
+    names = tuple(part.extension for part in extensions)
+    built = tuple(part.manifest.variant for part in variants)
+    return Fetched(version, system.withdrawn, files, names, built)
 
 
 def read(link: Transport, extension: str, version: str, sha256: str, name: str) -> bytes | None:
@@ -93,6 +100,15 @@ def _find(source: Source, extension: str, version: str, cache_dir: Path) -> _Par
     if (data := read(source.link, extension, version, sha256, MANIFEST)) is None:
         raise _lost(source, extension, version, MANIFEST, version in withdrawn_versions(targets))
     return _Part(extension, data, manifest.load(data), version in withdrawn_versions(targets))
+
+
+def _other(source: Source, system: _Part, name: str) -> _Part:
+    version, file = str(system.manifest.version), variant.file_name(name, MANIFEST)
+    if (
+        data := read(source.link, "", version, system.manifest.variants[name].sha256, file)
+    ) is None:
+        raise _lost(source, "", version, file, system.withdrawn)
+    return _Part("", data, manifest.load(data), system.withdrawn, name)
 
 
 def _targets(source: Source, extension: str, cache_dir: Path) -> Targets:
@@ -119,13 +135,14 @@ def _download(source: Source, part: _Part, directory: Path, report: Report) -> N
     (directory / MANIFEST).write_bytes(part.data)
     version, files = str(part.manifest.version), part.manifest.files
     total = sum(files[name].size for name in _names(part.manifest))
-    counter = Counter(f"downloading {part.extension or version}", total, report)
+    counter = Counter(f"downloading {part.extension or part.other or version}", total, report)
     for name in _names(part.manifest):
         size, sha256 = files[name].size, files[name].sha256
         if not matches(directory / name, size, sha256):
-            path = _path(part.extension, version, sha256, name)
+            published = variant.file_name(part.other, name)
+            path = _path(part.extension, version, sha256, published)
             if not source.link.has(path):
-                raise _lost(source, part.extension, version, name, part.withdrawn)
+                raise _lost(source, part.extension, version, published, part.withdrawn)
             source.link.download(path, directory / name, size, sha256, counter.show)
         counter.finished += size
 

@@ -24,7 +24,7 @@ from proa.factory.signing import builder, keys, sweep
 from proa.factory.signing.errors import LOCKED_EXIT, RELEASE_EXIT, REPOSITORY_EXIT, PublishError
 from proa.factory.signing.storage import State, load_state, target_path
 from proa.factory.signing.targets import version_of
-from proa.wire import publication, version
+from proa.wire import publication, variant, version
 from proa.wire.errors import UserError
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES
 from proa.wire.publication import Destination, Draft, Receipt, Upload
@@ -162,12 +162,12 @@ class Mirror:
 
     def provide_manifests(self, extension: str) -> None:
         """Download the manifests of all published releases."""
-        paths = [path for path in self.targets(extension).targets if path.endswith(f"/{MANIFEST}")]
+        paths = [one for one in self.targets(extension).targets if variant.file_of(one) == MANIFEST]
         self._provide(extension, paths, lambda _: None)
 
-    def provide_release(self, extension: str, name: str, report: Report) -> None:
-        """Download the files of a published release that a delta needs."""
-        paths = {f"{name}/{file}" for file in (MANIFEST, *PAYLOAD_FILES)}
+    def provide_release(self, extension: str, name: str, report: Report, other: str = "") -> None:
+        """Download what a delta needs of a published release, or of its ``other`` variant."""
+        paths = {variant.path(name, other, file) for file in (MANIFEST, *PAYLOAD_FILES)}
         self._provide(extension, sorted(paths & self.targets(extension).targets.keys()), report)
 
     def payload_file(self, release: Path, origin: str) -> Path:
@@ -328,8 +328,12 @@ def _find(receipt: Receipt, part: Path, sources: Sequence[Path]) -> Iterator[tup
 def _prune(part: Path, targets: Targets) -> None:
     """Remove the large files, except those that the next deltas start from."""
     names = sorted({version_of(path) for path in targets.targets}, key=version.parse)
-    kept = {f"{name}/{file}" for name in names[-_KEPT_RELEASES:] for file in PAYLOAD_FILES}
-    kept |= {f"{name}/{MANIFEST}" for name in names}
+    kept = (
+        path
+        for path in targets.targets
+        if variant.file_of(path) == MANIFEST
+        or (variant.file_of(path) in PAYLOAD_FILES and version_of(path) in names[-_KEPT_RELEASES:])
+    )
     wanted = {target_path(part, targets.targets[path]) for path in kept}
     for file in set(part.glob("targets/*/*")) - wanted:
         cache.remove(file)

@@ -15,6 +15,7 @@ from proa.factory.signing.storage import load_state, write_metadata
 from proa.factory.signing.targets import (
     Report,
     allow_back,
+    file_in,
     unpublished_payloads,
     verify_payloads,
     verify_release,
@@ -38,7 +39,7 @@ def describe(
     contents, files = verify_release(release)
     name, targets = str(contents.version), next_metadata(Targets, load_state(repository, None))
     verified = verify_payloads(payloads, name, files, report)
-    found = {release / file: target for file, target in files.items()}
+    found = {file_in(release, file): target for file, target in files.items()}
     found |= unpublished_payloads(verified, name, targets.targets, repository)
     return {_file(extension, target): path for path, target in found.items()}
 

@@ -15,7 +15,7 @@ from proa.factory.signing.errors import RELEASE_EXIT, TAKEN_EXIT, PublishError
 from proa.factory.signing.keys import KeysError
 from proa.factory.signing.storage import signers_of
 from proa.factory.signing.targets import WITHDRAWN, payload_of, version_of, withdrawn_versions
-from proa.wire import back, removed, version
+from proa.wire import back, removed, variant, version
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES
 from proa.wire.publication import MAX_METADATA_VERSION, SHA256
 
@@ -88,8 +88,10 @@ def _check_content(targets: Targets) -> None:
         raise ValueError(f"its version exceeds {MAX_METADATA_VERSION}")
     for path, target in targets.targets.items():
         _check_target(path, target)
-    for name in {version_of(path) for path in targets.targets}:
-        for file in (MANIFEST, *PAYLOAD_FILES):
+    paths = (path.partition("/") for path in targets.targets)
+    found = {(name, variant.split(file)[0]) for name, _, file in paths}
+    for name, other in found | {(name, "") for name, _ in found}:
+        for file in (variant.file_name(other, one) for one in (MANIFEST, *PAYLOAD_FILES)):
             if f"{name}/{file}" not in targets.targets:
                 raise ValueError(f"{name} has no {file}")
     fields = targets.unrecognized_fields

@@ -6,8 +6,9 @@
     targets/<version>/<sha256>.<file>
 
 A release has the targets ``<version>/manifest.json`` and ``<version>/<file>`` for each file that
-machines install. A published version never changes. The targets metadata lists withdrawn versions
-(``x-proa-withdrawn``), so that they cannot be reused for other content.
+machines install. Those of other variants start with ``<version>/<variant>.``. A published version
+never changes. The targets metadata lists withdrawn versions (``x-proa-withdrawn``), so that they
+cannot be reused for other content.
 
 Payloads are the targets ``<version>/full.payload`` and ``<version>/from-<first 16 digits of the
 source's verity root hash>.payload``. They can be added or replaced after the release, because they
@@ -23,7 +24,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter, defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 from pathlib import Path
@@ -57,6 +58,7 @@ from proa.factory.signing.targets import (
     Payload,
     Report,
     allow_back,
+    file_in,
     payload_of,
     set_withdrawn,
     unpublished_payloads,
@@ -65,7 +67,7 @@ from proa.factory.signing.targets import (
     version_of,
     withdrawn_versions,
 )
-from proa.wire import back, manifest, version
+from proa.wire import back, manifest, variant, version
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES
 
 
@@ -147,11 +149,12 @@ def publish(
                 code=TAKEN_EXIT,
             )
         new_payloads = unpublished_payloads(verified, name, targets.targets, repository)
-        additions = dict(new_payloads)
-        if existing is None:
-            additions = {
-                release / file: target for file, target in release_targets.items()
-            } | additions
+        # An older Proa publishes only the default variant.
+        additions = {
+            file_in(release, file): target
+            for file, target in release_targets.items()
+            if existing is None or (variant.split(file)[0] and target.path not in targets.targets)
+        } | new_payloads
         if additions or back_until:
             targets.targets |= {target.path: target for target in additions.values()}
             if back_until:
@@ -303,8 +306,8 @@ def signatures(repository: Path) -> Signatures:
     )
 
 
-def find_release(repository: Path, name: str, directory: Path) -> Path:
-    """Fill ``directory`` with links to the files of the published release ``name``.
+def find_release(repository: Path, name: str, directory: Path, other: str = "") -> Path:
+    """Fill ``directory`` with links to the published release ``name``, or its ``other`` variant.
 
     It then has the manifest and the files that machines install, like a directory of
     ``proa build``. Raises :class:`PublishError` if a file is missing or damaged.
@@ -312,7 +315,7 @@ def find_release(repository: Path, name: str, directory: Path) -> Path:
     targets = current_state(repository).targets
     directory.mkdir(parents=True, exist_ok=True)
     for file in (MANIFEST, *PAYLOAD_FILES):
-        target = targets.targets.get(f"{name}/{file}")
+        target = targets.targets.get(variant.path(name, other, file))
         if target is None:
             raise _unknown_version(name, targets, repository)
         path = target_path(repository, target).absolute()
@@ -326,14 +329,26 @@ def find_release(repository: Path, name: str, directory: Path) -> Path:
     return directory
 
 
-def root_hash(repository: Path, name: str) -> str:
-    """Return the verity root hash of the published release ``name``."""
+def root_hash(repository: Path, name: str, other: str = "") -> str:
+    """Return the verity root hash of the published release ``name``, or its ``other`` variant."""
+    return _manifest(repository, current_state(repository).targets, name, other).root_hash
+
+
+def variants(repository: Path, names: Iterable[str]) -> dict[str, list[str]]:
+    """Return the variants of published releases, the default first."""
     targets = current_state(repository).targets
-    if (target := targets.targets.get(f"{name}/{MANIFEST}")) is None:
+    return {
+        name: [_manifest(repository, targets, name).variant, *variant.others(targets.targets, name)]
+        for name in names
+    }
+
+
+def _manifest(repository: Path, targets: Targets, name: str, other: str = "") -> manifest.Manifest:
+    if (target := targets.targets.get(variant.path(name, other, MANIFEST))) is None:
         raise _unknown_version(name, targets, repository)
     path = target_path(repository, target)
     try:
-        return manifest.load(path.read_bytes()).root_hash
+        return manifest.load(path.read_bytes())
     except (OSError, manifest.ManifestError) as error:
         raise damaged(path, str(error)) from None
 

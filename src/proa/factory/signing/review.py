@@ -14,7 +14,7 @@ from tuf.api.metadata import Root, Targets
 
 from proa.factory.signing import keys, retention
 from proa.factory.signing.targets import set_withdrawn, version_of, withdrawn_versions
-from proa.wire import back, removed
+from proa.wire import back, removed, variant
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES
 
 
@@ -66,7 +66,7 @@ def undo(targets: Targets, changes: Sequence[Change], withdraw: Collection[str] 
         for path, target in change.new.targets.items()
         if change.old.targets.get(path) != target
     }
-    essential = {path for path in paths if path.partition("/")[2] in (MANIFEST, *PAYLOAD_FILES)}
+    essential = {path for path in paths if variant.file_of(path) in (MANIFEST, *PAYLOAD_FILES)}
     _restore_records(targets, changes)
     _withdraw(targets, {*map(version_of, essential), *withdraw})
     targets.targets = {path: one for path, one in targets.targets.items() if path not in paths}

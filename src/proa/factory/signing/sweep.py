@@ -12,7 +12,7 @@ from pathlib import Path
 
 from proa.factory.signing import retention
 from proa.factory.signing.storage import State, current_state, locked, target_path
-from proa.wire import removed
+from proa.wire import removed, variant
 from proa.wire.manifest import BOOT, EXTENSIONS, PAYLOAD_FILES
 from proa.wire.publication import Revision
 
@@ -118,4 +118,4 @@ def _listed_recently(part: Path, state: State, now: datetime) -> set[Path]:
 
 
 def _is_large(name: str) -> bool:
-    return name in (*PAYLOAD_FILES, BOOT) or name.endswith(".payload")
+    return variant.split(name)[1] in (*PAYLOAD_FILES, BOOT) or name.endswith(".payload")

@@ -24,8 +24,16 @@ from proa.factory.signing.errors import (
     damaged,
 )
 from proa.factory.signing.storage import target_path
-from proa.wire import back, manifest, version
-from proa.wire.manifest import BOOT, CHANGELOGS, MANIFEST, PAYLOAD_FILES, Manifest, ManifestError
+from proa.wire import back, manifest, variant, version
+from proa.wire.manifest import (
+    BOOT,
+    CHANGELOGS,
+    MANIFEST,
+    PAYLOAD_FILES,
+    VARIANTS,
+    Manifest,
+    ManifestError,
+)
 
 WITHDRAWN = "x-proa-withdrawn"
 OPTIONAL_FILES = (BOOT, CHANGELOGS, lock.FILE)  # published if the manifest lists them
@@ -49,8 +57,43 @@ class Payload:
     encoder: str
 
 
+@dataclass(frozen=True)
+class Verified:
+    """An intact payload, with its published ``name``."""
+
+    name: str
+    payload: PayloadFile
+    digest: atomic.Digest
+
+
+def variant_directory(release: Path, name: str) -> Path:
+    """Return the directory of a variant in a release directory. The default variant is ""."""
+    return release / VARIANTS / name if name else release
+
+
+def file_in(release: Path, name: str) -> Path:
+    """Return the file with a published name in a release directory."""
+    other, file = variant.split(name)
+    return variant_directory(release, other) / file
+
+
 def verify_release(release: Path) -> tuple[Manifest, dict[str, TargetFile]]:
-    """Check a release directory against its manifest, and return the targets to publish."""
+    """Check a release directory against its manifests. Return the targets by published name."""
+    contents, targets = _verify_variant(release, "")
+    for name, listed in contents.variants.items():
+        other, more = _verify_variant(variant_directory(release, name), name)
+        sha256 = more[variant.file_name(name, MANIFEST)].hashes["sha256"]
+        if sha256 != listed.sha256 or not contents.has_variant(name, other):
+            raise PublishError(
+                f"{variant_directory(release, name)} does not belong to {release}",
+                hint="Build all variants with one command: `proa build --flavours`.",
+                code=RELEASE_EXIT,
+            )
+        targets |= more
+    return contents, targets
+
+
+def _verify_variant(release: Path, other: str) -> tuple[Manifest, dict[str, TargetFile]]:
     path = release / MANIFEST
     try:
         data = path.read_bytes()
@@ -63,7 +106,7 @@ def verify_release(release: Path) -> tuple[Manifest, dict[str, TargetFile]]:
         ) from None
     except ManifestError as error:
         raise PublishError(f"{path}: {error}", code=RELEASE_EXIT) from None
-    targets = {MANIFEST: _target(contents.version, MANIFEST, atomic.digest(path))}
+    digests = {variant.file_name(other, MANIFEST): atomic.digest(path)}
     optional = [name for name in OPTIONAL_FILES if name in contents.files]
     for name in (*PAYLOAD_FILES, *optional):
         if (expected := contents.files.get(name)) is None:
@@ -84,8 +127,8 @@ def verify_release(release: Path) -> tuple[Manifest, dict[str, TargetFile]]:
                 hint="The file was modified after the build. Build the release again.",
                 code=RELEASE_EXIT,
             )
-        targets[name] = _target(contents.version, name, digest)
-    return contents, targets
+        digests[variant.file_name(other, name)] = digest
+    return contents, {name: _target(contents.version, name, one) for name, one in digests.items()}
 
 
 def version_of(path: str) -> str:
@@ -169,26 +212,32 @@ def payload_of(target: TargetFile) -> Payload:
 
 def verify_payloads(
     payloads: Sequence[Path], name: str, release: Mapping[str, TargetFile], report: Report
-) -> list[tuple[PayloadFile, atomic.Digest]]:
-    """Verify that payloads are intact and produce the files of ``release``, version ``name``."""
+) -> list[Verified]:
+    """Verify that payloads are intact and produce a variant of ``release``, version ``name``."""
     verified = []
     for path in payloads:
         report(f"verifying {path.name}")
         payload = payload_file.open_payload(path)
+        image = payload.head.usr.sha256.hex()
+        owners = (file for file, target in release.items() if target.hashes["sha256"] == image)
+        other = variant.split(next(owners, ""))[0]
         for file, size, sha256 in payload_file.list_files(payload.head):
-            if (size, sha256) != (release[file].length, release[file].hashes["sha256"]):
+            target = release[variant.file_name(other, file)]
+            if (size, sha256) != (target.length, target.hashes["sha256"]):
                 raise PublishError(
                     f"{path} does not belong to {name}: it produces a different {file}",
                     hint="Publish it with the release that it was made for.",
                     code=PAYLOAD_EXIT,
                 )
         payload_file.check_blobs(payload)
-        verified.append((payload, atomic.digest(path)))
+        verified.append(
+            Verified(variant.file_name(other, payload.name), payload, atomic.digest(path))
+        )
     return verified
 
 
 def unpublished_payloads(
-    offered: Sequence[tuple[PayloadFile, atomic.Digest]],
+    offered: Sequence[Verified],
     name: str,
     targets: Mapping[str, TargetFile],
     repository: Path,
@@ -196,8 +245,8 @@ def unpublished_payloads(
     """Return the payloads that the repository does not have yet, with their new targets."""
     versions = _root_hashes(repository, targets) if offered else {}
     new_targets = {}
-    for payload, digest in offered:
-        path = f"{name}/{payload.name}"
+    for one in offered:
+        path, payload, digest = f"{name}/{one.name}", one.payload, one.digest
         existing = targets.get(path)
         if existing and existing.hashes["sha256"] == digest.sha256:
             continue
@@ -212,7 +261,7 @@ def _root_hashes(repository: Path, targets: Mapping[str, TargetFile]) -> dict[st
     """Return the published versions by verity root hash."""
     versions = {}
     for path, target in targets.items():
-        if path.endswith(f"/{MANIFEST}"):
+        if variant.file_of(path) == MANIFEST:
             file = target_path(repository, target)
             try:
                 versions[manifest.load(file.read_bytes()).root_hash] = version_of(path)

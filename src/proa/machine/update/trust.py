@@ -25,7 +25,7 @@ from proa.machine.system.machine import System
 from proa.machine.update.payload import Signed
 from proa.machine.update.server import Offer
 from proa.machine.update.stage import Release
-from proa.wire import back, manifest
+from proa.wire import back, manifest, variant
 
 _ANCHOR = "/usr/share/proa/root.json"
 # The largest metadata file, targets.json, has about 100 kB.
@@ -49,7 +49,7 @@ def find_release(
     report: Callable[[str], None],
     metadata: str = "tuf",
 ) -> Release:
-    """Return the offered release from the first repository whose signatures are right.
+    """Return this machine's variant of a release, from the first repository that verifies.
 
     Its payloads are those that this machine may use: ``running`` is the root hash of its /usr.
     ``metadata`` is the directory that remembers the repository.
@@ -58,7 +58,7 @@ def find_release(
     for number, base in enumerate(offer.bases, start=1):
         try:
             repository = Repository(system, base, patience, metadata)
-            return _look(system, offer, running, repository)
+            return _look(system, offer, running, repository, report)
         except MachineError as error:
             if error.code not in _FAULT_OF_MIRROR:
                 raise
@@ -69,20 +69,19 @@ def find_release(
     raise next((e for e in errors if e.code != Code.DOWNLOAD_FAILED), errors[-1])
 
 
-def _look(system: System, offer: Offer, running: str, repository: Repository) -> Release:
-    version = str(offer.version)
-    signed = repository.find(f"{version}/{manifest.MANIFEST}")
-    url = f"{repository.name}{_path(signed)}"
-    try:
-        content = manifest.load(repository.read(signed, manifest.MAX_BYTES))
-    except manifest.ManifestError as error:
-        raise MachineError(Code.BAD_ANSWER, f"{url}: {error}") from None
-    if content.version != offer.version:
-        raise MachineError(
-            Code.METADATA_UNTRUSTED,
-            f"{url} is the manifest of {content.version}, not of {version}",
-            "publish the release again",
-        )
+def _look(
+    system: System,
+    offer: Offer,
+    running: str,
+    repository: Repository,
+    report: Callable[[str], None],
+) -> Release:
+    version, own = str(offer.version), _own_variant(system)
+    content = _manifest(repository, version, repository.find(f"{version}/{manifest.MANIFEST}"))
+    chosen = variant.choose(own, [content.variant, *content.variants]) if own else content.variant
+    other = chosen if chosen in content.variants else ""
+    if other:
+        content = _other_manifest(repository, content, other)
     if content.architecture != system.architecture:
         raise MachineError(
             Code.WRONG_ARCHITECTURE,
@@ -90,18 +89,18 @@ def _look(system: System, offer: Offer, running: str, repository: Repository) ->
             f"{system.architecture}",
             "put this machine in a group whose channel has releases for its architecture",
         )
-    if running and _is_cloud_kernel(content.kernel) and not _has_cloud_kernel(system):
-        raise MachineError(
-            Code.WRONG_ARCHITECTURE,
-            f"{version} has the cloud kernel, which lacks drivers that this machine may need",
-            'build a new version with flavour = "generic" below [kernel] in its recipe',
-        )
+    if not chosen:
+        problem = f"{version} has only the cloud kernel, which lacks drivers this machine may need"
+        if running:
+            hint = 'build a new version with flavours = ["generic"] below [kernel] in its recipe'
+            raise MachineError(Code.WRONG_ARCHITECTURE, problem, hint)
+        report(f"warning: {problem}")  # a generic image can install a virtual machine
     # This repository first, then the other mirrors of the same files.
     bases = list(dict.fromkeys([repository.base, *offer.bases]))
     urls = {}
     installer = (manifest.BOOT,) if manifest.BOOT in content.files else ()
     for name in (*manifest.PAYLOAD_FILES, *installer):
-        target = repository.find(f"{version}/{name}")
+        target = repository.find(variant.path(version, other, name))
         if content.files.get(name) != manifest.File(target.length, target.hashes["sha256"]):
             raise MachineError(
                 Code.METADATA_UNTRUSTED,
@@ -110,19 +109,47 @@ def _look(system: System, offer: Offer, running: str, repository: Repository) ->
             )
         urls[name] = [f"{base}{_path(target)}" for base in bases]
     names = (f"from-{running[:16]}.payload", "full.payload")
-    payloads = (repository.payload(version, name, bases) for name in names)
+    payloads = (repository.payload(version, variant.file_name(other, n), bases) for n in names)
     usable = [payload for payload in payloads if payload is not None]
     return Release(content, urls, usable, ways_back=repository.ways_back())
 
 
-def _is_cloud_kernel(release: str) -> bool:
-    return "-cloud-" in release
+def _own_variant(system: System) -> str:
+    """Return the variant of the running /usr, or "" if it has no kernel."""
+    # In a container, `uname` would show the host's kernel.
+    kernels = " ".join(path.name for path in system.path("/usr/lib/modules").glob("*"))
+    return variant.of(system.architecture, kernels) if kernels else ""
 
 
-def _has_cloud_kernel(system: System) -> bool:
-    """Return whether the running version has the cloud kernel. Without a kernel, it may."""
-    kernels = [path.name for path in system.path("/usr/lib/modules").glob("*")]
-    return not kernels or any(map(_is_cloud_kernel, kernels))
+def _manifest(repository: Repository, version: str, signed: TargetFile) -> manifest.Manifest:
+    url = f"{repository.name}{_path(signed)}"
+    try:
+        content = manifest.load(repository.read(signed, manifest.MAX_BYTES))
+    except manifest.ManifestError as error:
+        raise MachineError(Code.BAD_ANSWER, f"{url}: {error}") from None
+    if str(content.version) != version:
+        raise MachineError(
+            Code.METADATA_UNTRUSTED,
+            f"{url} is the manifest of {content.version}, not of {version}",
+            "publish the release again",
+        )
+    return content
+
+
+def _other_manifest(
+    repository: Repository, default: manifest.Manifest, name: str
+) -> manifest.Manifest:
+    """Return the manifest of a variant that the ``default`` one lists."""
+    version = str(default.version)
+    signed = repository.find(variant.path(version, name, manifest.MANIFEST))
+    content = _manifest(repository, version, signed)
+    if signed.hashes["sha256"] != default.variants[name].sha256 or content.variant != name:
+        raise MachineError(
+            Code.METADATA_UNTRUSTED,
+            f"{repository.name}{_path(signed)} is not the manifest of {name} in {version}",
+            "build and publish a new version",
+        )
+    return content
 
 
 class Repository:

@@ -14,6 +14,7 @@ from proa.server import metadata
 from proa.server.backup import archive
 from proa.server.backup.archive import ONLINE, REPOSITORY, Archive
 from proa.server.metadata import REPOSITORY_EXIT, TIMESTAMP, Current
+from proa.wire import variant
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANGELOGS, EXTENSIONS, MANIFEST
 
@@ -30,10 +31,11 @@ def of_repository(repository: Path, releases: bool) -> Iterator[tuple[str, Path 
     for part in metadata.parts(repository).values():
         prefix = REPOSITORY / part.directory.relative_to(repository)
         yield from ((f"{prefix}/metadata/{name}", data) for name, data in part.files.items())
-        paths = [path for path in part.targets if releases or path.endswith(f"/{MANIFEST}")]
+        paths = [path for path in part.targets if releases or variant.file_of(path) == MANIFEST]
         files = [part.file(path) for path in paths]
         files += [part.file(f"{name}/{MANIFEST}", sha) for name, sha in part.retired.items()]
-        for name, pattern in itertools.product(part.retired, ("*.lock", f"*.{CHANGELOGS}")):
+        records = ("*.lock", f"*.{CHANGELOGS}", f"*.*.{MANIFEST}")  # the last are of variants
+        for name, pattern in itertools.product(part.retired, records):
             files += part.directory.glob(f"targets/{name}/{pattern}")
         for file in filter(Path.is_file, files):
             yield f"{REPOSITORY}/{file.relative_to(repository)}", file

@@ -1,0 +1,27 @@
+"""Write archives for the kernel, in the format of ``cpio -H newc``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from pathlib import PurePosixPath
+
+DIRECTORY, FILE = 0o040700, 0o100400
+
+
+def head(name: str, mode: int, size: int = 0) -> bytes:
+    """Return the header of an entry."""
+    fields = (0, mode, 0, 0, 0, 0, size, 0, 0, 0, 0, len(name) + 1, 0)
+    return padded(b"070701" + b"".join(b"%08X" % field for field in fields) + name.encode() + b"\0")
+
+
+def padded(data: bytes) -> bytes:
+    """Return a header or a file's content with the padding that follows it."""
+    return data + bytes(-len(data) % 4)
+
+
+def archive(files: Mapping[str, bytes]) -> bytes:
+    """Return an archive with files and their directories."""
+    directories = {str(parent) for name in files for parent in PurePosixPath(name).parents[:-1]}
+    entries = [head(name, DIRECTORY) for name in sorted(directories)]
+    entries += [head(name, FILE, len(data)) + padded(data) for name, data in sorted(files.items())]
+    return b"".join(entries) + head("TRAILER!!!", 0)
