@@ -74,11 +74,11 @@ def image(name: str) -> bytes:
     return lzma.decompress((DATA / f"usr-{name}.erofs.xz").read_bytes())
 
 
-def make_release(directory: Path, name: str) -> Path:
+def make_release(directory: Path, name: str, salt: bytes = _SALT) -> Path:
     """Write the release ``name``, one of :data:`TREES`, in the format of ``proa build``."""
     directory.mkdir(parents=True, exist_ok=True)
     usr = image(name)
-    tree = verity.Tree(_SALT)
+    tree = verity.Tree(salt)
     tree.update(usr)
     root_hash = tree.finish()
     contents = {

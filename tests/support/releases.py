@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import hashlib
 from pathlib import Path
 
@@ -39,6 +40,26 @@ def make_release(
     )
     (directory / manifest.MANIFEST).write_bytes(manifest.dump(contents))
     return directory
+
+
+def edit(release: Path, **changes) -> Path:
+    """Replace fields in the manifest of a release."""
+    file = release / manifest.MANIFEST
+    file.write_bytes(
+        manifest.dump(dataclasses.replace(manifest.load(file.read_bytes()), **changes))
+    )
+    return release
+
+
+def combine(cloud: Path, generic: Path, *, default: str = "cloud") -> Path:
+    """Turn two releases of one version into its variants, and return the release."""
+    edit(cloud, kernel="6.12.0-1-cloud-amd64")
+    release, other = (cloud, generic) if default == "cloud" else (generic, cloud)
+    data = (other / manifest.MANIFEST).read_bytes()
+    name = manifest.load(data).variant
+    (release / manifest.VARIANTS).mkdir()
+    other.rename(release / manifest.VARIANTS / name)
+    return edit(release, variants={name: File(len(data), hashlib.sha256(data).hexdigest())})
 
 
 def _windows(file: Path) -> tuple[bytes, ...]:

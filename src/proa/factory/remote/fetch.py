@@ -46,7 +46,7 @@ class Fetched:
 
 @dataclass(frozen=True)
 class _Part:
-    """The system, an ``other`` variant of it, or an extension. ``data`` is its verified manifest."""
+    """The system, its ``other`` variant or an extension. ``data`` is its verified manifest."""
 
     extension: str
     data: bytes

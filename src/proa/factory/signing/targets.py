@@ -218,7 +218,7 @@ def verify_payloads(
     for path in payloads:
         report(f"verifying {path.name}")
         payload = payload_file.open_payload(path)
-        image = payload.head.usr.sha256.hex()
+        image = payload.head.uki.sha256.hex()  # it contains the root hash of /usr
         owners = (file for file, target in release.items() if target.hashes["sha256"] == image)
         other = variant.split(next(owners, ""))[0]
         for file, size, sha256 in payload_file.list_files(payload.head):

@@ -66,10 +66,12 @@ class Exposure:
 
 
 def inventory(release: Contents) -> Inventory:
-    """Return the code in a release and its extensions."""
+    """Return the code in all variants of a release, and in its extensions."""
     code: dict[Place, list[Code]] = {}
-    for extension, part in {"": release.system, **release.extensions}.items():
-        for one in findings.code_of(part.packages):
+    system = dict.fromkeys(p for one in release.variants.values() for p in one.system.packages)
+    parts = {"": tuple(system), **{name: one.packages for name, one in release.extensions.items()}}
+    for extension, packages in parts.items():
+        for one in findings.code_of(packages):
             code.setdefault(Place(one.origin, one.origin != one.owner, extension), []).append(one)
     sources = {place.source: place.source for place in code}
     for package in release.packages:
