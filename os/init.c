@@ -443,9 +443,11 @@ static void switch_root(void) {
                   "index=off,metacopy=off,redirect_dir=off,xino=off");
 }
 
-/* Free the memory of the modules that no device needed. */
+/* Free the memory of the microcode, and of the modules that no device needed. */
 static void remove_modules(void) {
     glob_t names;
+    unlink("/kernel/x86/microcode/AuthenticAMD.bin");
+    unlink("/kernel/x86/microcode/GenuineIntel.bin");
     if (glob(MODULES "/*", 0, NULL, &names)) return;
     for (size_t i = 0; i < names.gl_pathc; i++) unlink(names.gl_pathv[i]);
     globfree(&names);

@@ -17,7 +17,7 @@ from proa.factory.takeover.remote import Remote, Unreachable
 from proa.factory.takeover.run import Rebooting, Release
 from proa.machine.cloudconfig import seed
 from proa.machine.system.machine import size_words
-from proa.wire import manifest
+from proa.wire import manifest, variant
 from proa.wire.errors import UserError
 
 EPILOG = """\
@@ -105,6 +105,15 @@ def _release(repo: Path, version: str | None, directory: Path) -> Release:
     return Release(chosen, files, repo)
 
 
+def _for_hardware(release: Release, directory: Path) -> Release:
+    """Return the variant with the generic kernel, if the release has one besides its default."""
+    repo, version = release.repository, release.version
+    for name in repository.variants(repo, [version])[version][1:]:
+        if variant.flavour(name) == variant.GENERIC:
+            return Release(version, repository.find_release(repo, version, directory, name), repo)
+    return release
+
+
 def _install(
     args: argparse.Namespace,
     old: Remote,
@@ -118,6 +127,8 @@ def _install(
     old.become_root()
     with progress.step(f"Looking at {args.server}") as step:
         server = look.parse(old.run("sh -s", stdin=look.SCRIPT.encode()))
+        if server.answers["hypervisor"] in ("", "none"):
+            release = _for_hardware(release, work / "generic")
         kept = takeover.keep(server, keys, network_too="network-config" not in given)
         files = {**kept, **given}
         _check(files)
