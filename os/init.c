@@ -2,7 +2,7 @@
  *
  * It finds /usr by the root hash on the kernel's command line, mounts the root file system,
  * overlays /etc on the release's defaults, and starts systemd. Only a new, enlarged or damaged disk
- * needs further programs. They are in /usr, which is verified by then.
+ * needs further programs, or a mirrored or encrypted one. They are in /usr, which is verified by then.
  *
  * If the boot loader has loaded /usr with the initrd, the system runs in memory and needs no disk.
  *
@@ -41,6 +41,8 @@
 #define USR "/dev/mapper/usr"
 #define IN_MEMORY "/memory"            /* in the initrd of a machine that starts without a disk */
 #define STATE_LABEL "proa-state"       /* of a file system on which such a machine keeps its files */
+#define OPENED_ROOT "/run/proa-root"   /* /usr/lib/proa/disks writes the name of the device here */
+#define WANTS_REBOOT 3                 /* its exit status */
 #define QUIET 100                      /* times 20 ms without a new device: all disks are here */
 
 /* The system's disk, with partition numbers. 0 means that there is no such partition. */
@@ -108,8 +110,8 @@ static const char *node(const struct disk *disk, int partition) {
     return path;
 }
 
-/* Run a program from /usr and return its exit status. Its output goes to the kernel log. */
-static int run(const char *const command[]) {
+/* Start a program from /usr. Its output goes to the kernel log. */
+static pid_t start(const char *const command[]) {
     pid_t child = fork();
     if (child == 0) {
         int log = open("/dev/kmsg", O_WRONLY);
@@ -120,6 +122,12 @@ static int run(const char *const command[]) {
         execve(command[0], (char *const *)command, environment);
         _exit(127);
     }
+    return child;
+}
+
+/* Run a program from /usr and return its exit status. */
+static int run(const char *const command[]) {
+    pid_t child = start(command);
     int status = -1;
     while (waitpid(child, &status, 0) < 0 && errno == EINTR) continue;
     return WIFEXITED(status) ? WEXITSTATUS(status) : 128;
@@ -405,6 +413,37 @@ static void mount_root(const char *device) {
     reset_root();
 }
 
+/* Return the device with the root file system: the partition, or what is mirrored or encrypted on it. */
+static const char *open_root(const struct disk *disk) {
+    static char device[64];
+    uint8_t magic[2] = {0};
+    strcpy(device, node(disk, disk->root));
+    int file = open(device, O_RDONLY | O_CLOEXEC);
+    pread(file, magic, sizeof magic, 1024 + 56); /* s_magic */
+    close(file);
+    if (magic[0] == 0x53 && magic[1] == 0xef) return device;
+
+    const char *const command[] = {"/usr/lib/proa/disks", "start", device, NULL};
+    pid_t child = start(command);
+    int status = -1;
+    /* The other disk, or the keyboard for a recovery key, may need another driver. */
+    for (char seen[32] = ""; waitpid(child, &status, WNOHANG) == 0; usleep(100000)) {
+        const char *events = text_of("/sys/kernel/uevent_seqnum");
+        if (strncmp(seen, events, sizeof seen)) {
+            snprintf(seen, sizeof seen, "%s", events);
+            load_drivers("/sys/bus/*/devices/*/modalias");
+        }
+    }
+    if (WIFEXITED(status) && WEXITSTATUS(status) == WANTS_REBOOT) {
+        sync();
+        reboot(RB_AUTOBOOT);
+    }
+    if (status) FAIL("cannot open the root file system on %s", device);
+    snprintf(device, sizeof device, "%s", text_of(OPENED_ROOT));
+    unlink(OPENED_ROOT);
+    return device;
+}
+
 /* Repair the EFI system partition if a power cut came while it was mounted. */
 static void repair_esp(const struct disk *disk) {
     char device[64];
@@ -480,7 +519,7 @@ static void mount_disk(void) {
     open_usr(&disk, root_hash);
     make_device_nodes();
     complete_partitions(root_hash, &disk);
-    mount_root(node(&disk, disk.root));
+    mount_root(open_root(&disk));
     repair_esp(&disk);
 }
 

@@ -39,6 +39,7 @@ _BOOT_MANAGER = "usr/lib/systemd/boot/efi/systemd-bootx64.efi"
 _GRUB_MODULES = (
     *("biosdisk", "part_gpt", "fat", "search", "search_label", "normal", "configfile", "linux"),
     *("loadenv", "test", "echo", "serial", "terminal", "sleep", "reboot", "minicmd", "true"),
+    "probe",
 )
 
 

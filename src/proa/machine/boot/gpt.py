@@ -73,6 +73,16 @@ class Table:
             array[offset : offset + 16] = uuid.bytes_le
         return replace(self, array=bytes(array))
 
+    def with_id(self, uuid: UUID) -> Table:
+        """Return the table with another ID for the disk."""
+        return replace(self, header=self.header[:56] + uuid.bytes_le + self.header[72:])
+
+    def ending(self, index: int, end: int) -> Table:
+        """Return the table in which a partition ends before the byte ``end``."""
+        array = bytearray(self.array)
+        struct.pack_into("<Q", array, (index - 1) * self.entry_size + 40, end // self.sector - 1)
+        return replace(self, array=bytes(array))
+
     def entry(self, index: int) -> bytes:
         """Return a partition's entry as it is on the disk."""
         start = (index - 1) * self.entry_size

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID, uuid5
 
-from proa.machine.boot import gpt
+from proa.machine.boot import gpt, mirror
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
@@ -48,6 +48,12 @@ class Partition:
     size: int
     uuid: UUID
     busy: bool
+
+    @property
+    def number(self) -> str:
+        """Return the device number, such as ``8:3``."""
+        device = self.node.stat().st_rdev
+        return f"{os.major(device)}:{os.minor(device)}"
 
 
 @dataclass(frozen=True)
@@ -98,35 +104,51 @@ class Disk:
 
 
 def find(system: System) -> Disk:
-    """Return the disk that the machine booted from, with its slots."""
+    """Return the disk that the machine booted from, or the source of a mirror, with its slots."""
     if system.in_memory:
         return Disk(Path(), "", {})
-    below = system.path(f"/sys/dev/block/{usr_device(system)}/slaves")
-    names = {uevent(partition).get("PARTNAME", ""): partition for partition in below.glob("*")}
+    below = partitions_below(system, usr_device(system))
+    names = {uevent(partition).get("PARTNAME", ""): partition for partition in below}
     running = next((slot for slot in SLOTS if f"usr-{slot}" in names), None)
     if running is None:
         raise _broken("/usr is on no partition with the name usr-a or usr-b")
-    disk_dir = names[f"usr-{running}"].resolve().parent
-    disk = system.path("/dev") / disk_dir.name
-    ids = {entry.index: entry.uuid for entry in _table(disk).table.entries()}
-    partitions: dict[str, Partition] = {}
-    for number in disk_dir.glob("*/partition"):
+    disk, source = names[f"usr-{running}"].parent, mirror.source(system)
+    if source and system.path(f"/sys/block/{source}").exists():
+        disk = system.path(f"/sys/block/{source}")
+    try:
+        return Disk(system.path("/dev") / disk.name, running, slots_in(partitions(system, disk)))
+    except KeyError as error:
+        raise _broken(f"the disk {disk.name} has no partition named {error}") from None
+
+
+def partitions(system: System, disk: Path) -> dict[str, Partition]:
+    """Return the partitions of a disk by name. ``disk`` is its directory in /sys."""
+    ids = {entry.index: entry.uuid for entry in table(system.path("/dev") / disk.name).entries()}
+    found = {}
+    for number in disk.glob("*/partition"):
         directory, values, index = number.parent, uevent(number.parent), int(number.read_text())
-        partitions[values.get("PARTNAME", "")] = Partition(
+        found[values.get("PARTNAME", "")] = Partition(
             index=index,
             node=system.path("/dev") / values["DEVNAME"],
             size=512 * int((directory / "size").read_text()),
             uuid=ids.get(index, UUID(int=0)),
             busy=any((directory / "holders").glob("*")),
         )
-    try:
-        slots = {
-            slot: Slot(slot, partitions[f"usr-{slot}"], partitions[f"usr-{slot}-verity"])
-            for slot in SLOTS
-        }
-    except KeyError as error:
-        raise _broken(f"the disk {disk.name} has no partition named {error}") from None
-    return Disk(disk, running, slots)
+    return found
+
+
+def slots_in(named: Mapping[str, Partition]) -> dict[str, Slot]:
+    return {slot: Slot(slot, named[f"usr-{slot}"], named[f"usr-{slot}-verity"]) for slot in SLOTS}
+
+
+def partitions_below(system: System, number: str) -> list[Path]:
+    """Return the directories in /sys of the attached partitions that a device reads from."""
+    found, waiting = [], [system.path(f"/sys/dev/block/{number}")]
+    while waiting:
+        device = waiting.pop().resolve()
+        found += [device] if (device / "partition").exists() else []
+        waiting += device.glob("slaves/*")
+    return found
 
 
 def usr_device(system: System) -> str:
@@ -163,21 +185,31 @@ def set_uuids(system: System, disk: Disk, slot: Slot, uuids: tuple[UUID, UUID]) 
     """
     if slot.name == disk.running:
         raise AssertionError("the running slot must not be written")
-    with _locked(disk.node), system.files.target(disk.node) as target:
-        loaded = _table(disk.node)
+    write_uuids(system, disk.node, slot, uuids)
+
+
+def write_uuids(system: System, disk: Path, slot: Slot, uuids: tuple[UUID, UUID]) -> None:
+    """Like :func:`set_uuids`, for any slot of any disk."""
+    with _locked(disk), system.files.target(disk) as target:
+        loaded = _load(disk)
         tables = [loaded.table.with_uuids({slot.usr.index: uuids[0], slot.verity.index: uuids[1]})]
         if not loaded.intact:
             # A power cut interrupted an earlier change. Repair the damaged copy before the next
             # change, which could otherwise start with the good one.
             tables.insert(0, loaded.table)
-        for table in tables:
-            for writes in table.copies():
+        for each in tables:
+            for writes in each.copies():
                 for offset, data in writes:
                     target.write(offset, data)
                 target.sync()
 
 
-def _table(disk: Path) -> gpt.Found:
+def table(disk: Path) -> gpt.Table:
+    """Return the partition table of a disk."""
+    return _load(disk).table
+
+
+def _load(disk: Path) -> gpt.Found:
     try:
         with disk.open("rb", buffering=0) as device:
             size = device.seek(0, os.SEEK_END)

@@ -6,12 +6,11 @@ file, so that its slot can receive the next update.
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.machine.boot.slot import Partition, Slot
+from proa.machine.boot.slot import Slot, partitions_below
 from proa.machine.system.disk import CHUNK
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -59,7 +58,7 @@ def devices(system: System) -> Iterator[Device]:
 def open_slot(system: System, slot: Slot) -> str:
     """Open the ``/usr`` of a slot, and return the name of its device."""
     for device in devices(system):
-        if (device.data, device.root_hash) == (_number(slot.usr), slot.root_hash):
+        if device.root_hash == slot.root_hash and _is_on(system, device, slot):
             return device.name  # still open, from before the last quiet update
     name = f"usr-{slot.root_hash[:8]}-{system.monotonic():.0f}"  # no name that was used before
     nodes = (str(slot.usr.node), name, str(slot.verity.node))
@@ -70,7 +69,7 @@ def open_slot(system: System, slot: Slot) -> str:
 def free(system: System, slot: Slot) -> None:
     """Close the device of a slot that does not run, or move it to a file if it is in use."""
     for device in devices(system):
-        if device.data == _number(slot.usr):
+        if _is_on(system, device, slot):
             info = ("dmsetup", "info", "--columns", "--noheadings", "-o", "open", device.name)
             if system.output(*info).strip() == "0":
                 system.output("dmsetup", "remove", device.name)
@@ -117,6 +116,6 @@ def _copy(source: Path, target: Path, size: int) -> None:
             size -= len(data)
 
 
-def _number(partition: Partition) -> str:
-    device = partition.node.stat().st_rdev
-    return f"{os.major(device)}:{os.minor(device)}"
+def _is_on(system: System, device: Device, slot: Slot) -> bool:
+    """Return whether a device reads from a slot, also through a mirror."""
+    return slot.usr.node.name in (path.name for path in partitions_below(system, device.data))

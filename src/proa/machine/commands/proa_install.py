@@ -14,7 +14,8 @@ from proa.machine.cloudconfig.document import MAX_BYTES
 from proa.machine.cloudconfig.sources import facts
 from proa.machine.commands import sudo
 from proa.machine.commands.progress import ProgressLine, log
-from proa.machine.install import disk, write
+from proa.machine.disks import crypt, status
+from proa.machine.install import disk, root, write
 from proa.machine.system import downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running, system_from_environment
@@ -22,7 +23,7 @@ from proa.machine.update import run, settings
 from proa.machine.update.server import Offer, Server
 from proa.machine.update.stage import Release
 from proa.machine.update.state import Store
-from proa.wire import manifest
+from proa.wire import manifest, recovery
 from proa.wire.version import VersionError, parse
 
 _EPILOG = """\
@@ -32,6 +33,7 @@ update server chooses the version, unless you use --version.
 examples:
   sudo proa-install /dev/sda --config user-data
   sudo proa-install /dev/sda --config user-data --yes --reboot
+  sudo proa-install /dev/sda --mirror /dev/sdb --encrypt --config user-data
   sudo proa-install /dev/sda --dry-run
 
 exit status: 0 installed; 2 the disk or the configuration cannot be used; 10 to 23 as for proactl
@@ -42,9 +44,9 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
     """Install Proa; return the exit status."""
     system = system or system_from_environment()
     arguments = sys.argv[1:] if arguments is None else arguments
-    if list(arguments) == ["--unattended"]:  # proa-install.service
-        arguments = kernel_options(system)
-    options = _parser().parse_args(arguments)
+    unattended = list(arguments) == ["--unattended"]  # proa-install.service
+    options = _parser().parse_args(kernel_options(system) if unattended else arguments)
+    options.unattended = unattended
     try:
         return _install(system, options)
     except MachineError as error:
@@ -62,9 +64,11 @@ def kernel_options(system: System) -> list[str]:
     """Return the arguments that the kernel command line has: ``proa.install=DISK`` and others."""
     given = facts.words(system.text("/proc/cmdline"))
     arguments = [facts.value_of(given, "proa.install") or "", "--yes", "--reboot"]
-    for name in ("config", "server", "group", "version"):
+    for name in ("config", "server", "group", "version", "mirror", "recovery-key"):
         if value := facts.value_of(given, f"proa.install.{name}"):
             arguments += [f"--{name}", value]
+    if any(word.startswith("proa.install.encrypt") for word in given):
+        arguments.append("--encrypt")
     return arguments
 
 
@@ -80,6 +84,15 @@ def _parser() -> argparse.ArgumentParser:
         "--config",
         metavar="PATH",
         help="its cloud-config: a file, a URL, or a directory like a cidata disk",
+    )
+    parser.add_argument("--mirror", metavar="DISK", help="mirror everything to this second disk")
+    parser.add_argument(
+        "--encrypt", action="store_true", help="encrypt the data; the TPM unlocks it at each boot"
+    )
+    parser.add_argument(
+        "--recovery-key",
+        metavar="PATH",
+        help="with --encrypt: use the key in this file or URL (default: print a new one)",
     )
     parser.add_argument(
         "--server", metavar="URL", help="the update server (default: this system's)"
@@ -108,6 +121,7 @@ def _install(system: System, options: argparse.Namespace) -> int:
     if unknown := [name for name in options.keep if name not in chosen.partitions]:
         hint = f"it has: {', '.join(chosen.partitions) or 'no partitions'}"
         raise MachineError(Code.USAGE, f"{chosen.node} has no partition {unknown[0]}", hint)
+    layout = _layout(system, options, chosen)
     given = _read_config(options.config) if options.config else {}
     files = {f"{seed.DIRECTORY}/{name}": data for name, data in given.items()}
     if "ROOT" in options.keep:  # what it says about the slots is no longer true
@@ -116,32 +130,92 @@ def _install(system: System, options: argparse.Namespace) -> int:
         log(f"warning: {options.config} has no SSH key, so nobody can log in over SSH")
     release = _find(system, options)
     version = release.manifest.version
-    names = ", ".join(chosen.partitions) or "no partitions"
-    print(f"{chosen} has {names}", file=sys.stderr)
+    if not layout.is_plain and not status.can_open(release.manifest):
+        message = f"{version} cannot start from mirrored or encrypted disks"
+        raise MachineError(Code.USAGE, message, "build a release with this version of Proa")
+    disks = [chosen, *filter(None, [layout.mirror])]
+    for one in disks:
+        log(f"{one} has {', '.join(one.partitions) or 'no partitions'}")
+    where = " and ".join(str(one.node) for one in disks)
     if options.dry_run:
-        print(f"would install {version} on {chosen.node}")
+        print(f"would install {version} on {where}")
         return 0
+    if options.encrypt and not options.recovery_key:
+        _show_key(layout.key, ask=not options.yes)
     if not options.yes:
-        _ask(chosen, str(version), options.keep)
-    write.install(system, chosen, release, files, log, ProgressLine(), keep=options.keep)
+        kept = f" except {', '.join(options.keep)}" if options.keep else ""
+        name = chosen.node.name
+        _ask(f"Erase {where}{kept} and install {version}? Type {name}: ", name)
+    progress = ProgressLine()
+    write.install(system, chosen, release, files, log, progress, keep=options.keep, layout=layout)
     if options.server or options.group:
         log("for updates, set the server and the group in the machine's cloud-config, too")
-    print(f"installed {version} on {chosen.node}")
+    print(f"installed {version} on {where}")
     if options.reboot:
         system.output("systemctl", "reboot")
     return 0
 
 
+def _layout(system: System, options: argparse.Namespace, first: disk.Disk) -> root.Layout:
+    """Return how the data is to be stored, if that is possible on this machine."""
+    if options.recovery_key and not options.encrypt:
+        raise MachineError(Code.USAGE, "--recovery-key needs --encrypt")
+    if options.mirror and options.keep:
+        raise MachineError(Code.USAGE, "a mirror needs both disks entirely: leave out --keep")
+    if "ROOT" in options.keep and (options.encrypt or not root.is_plain(first)):
+        message = "--keep ROOT does not work with a mirror or with encryption"
+        raise MachineError(Code.USAGE, message, "copy your data elsewhere, and restore it later")
+    second = disk.choose(system, options.mirror, first) if options.mirror else None
+    if not options.encrypt:
+        return root.Layout(second)
+    if not crypt.has_tpm(system):
+        hint = "enable it in the firmware's settings, or leave out --encrypt"
+        raise MachineError(Code.USAGE, "--encrypt needs a TPM 2.0, and this machine has none", hint)
+    if options.recovery_key:
+        return root.Layout(second, _read_key(options.recovery_key))
+    if options.unattended:
+        message = "nobody would see a new recovery key"
+        raise MachineError(Code.USAGE, message, "add proa.install.recovery-key=URL")
+    return root.Layout(second, recovery.new())
+
+
+def _read_key(place: str) -> str:
+    try:
+        if place.startswith(("http://", "https://")):
+            data = _download(place)
+        else:
+            with Path(place).open("rb") as file:
+                data = file.read(4096)
+    except OSError as error:
+        raise MachineError(Code.USAGE, f"cannot read {place}: {error.strerror}") from None
+    key = recovery.parse(data.decode(errors="replace"))
+    if key is None:
+        hint = "a key has 64 random letters from cbdefghijklnrtuv; proa-install can make one"
+        raise MachineError(Code.USAGE, "the file of --recovery-key contains no recovery key", hint)
+    return key
+
+
+def _show_key(key: str, *, ask: bool) -> None:
+    print(f"recovery key: {key}", flush=True)
+    log("Store this key away from the machine. If the TPM fails, nothing else unlocks the data.")
+    if ask:
+        _ask("To confirm that you have stored it, type its last 8 letters: ", key[-8:])
+
+
 def _read_config(place: str) -> Mapping[str, bytes]:
     if not place.startswith(("http://", "https://")):
         return seed.read(Path(place), log)
-    try:
-        with http.request("GET", place, seconds=300) as response:
-            files = {"user-data": response.read(MAX_BYTES)}
-    except http.FetchError as error:
-        raise MachineError(Code.DOWNLOAD_FAILED, str(error), error.hint) from None
+    files = {"user-data": _download(place)}
     seed.check(http.shown(place), files, log)
     return files
+
+
+def _download(url: str) -> bytes:
+    try:
+        with http.request("GET", url, seconds=300) as response:
+            return response.read(MAX_BYTES)
+    except http.FetchError as error:
+        raise MachineError(Code.DOWNLOAD_FAILED, str(error), error.hint) from None
 
 
 def _find(system: System, options: argparse.Namespace) -> Release:
@@ -186,13 +260,12 @@ def _offer(system: System, config: settings.Config, version: str | None) -> Offe
     raise MachineError(Code.BAD_ANSWER, message, "choose one with --version, or another --group")
 
 
-def _ask(chosen: disk.Disk, version: str, keep: Sequence[str]) -> None:
+def _ask(question: str, expected: str) -> None:
     if not sys.stdin.isatty():
         raise MachineError(Code.USAGE, "cannot ask without a terminal", "add --yes")
     try:
-        target = f"{chosen.node} except {', '.join(keep)}" if keep else chosen.node
-        answer = input(f"Erase {target} and install {version}? Type {chosen.node.name}: ")
+        answer = input(question)
     except EOFError:
         answer = ""
-    if answer.strip() != chosen.node.name:
+    if answer.strip() != expected:
         raise MachineError(Code.USAGE, "nothing was changed")

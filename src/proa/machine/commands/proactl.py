@@ -17,6 +17,7 @@ from proa.machine.commands import (
     cluster,
     config,
     containers,
+    disk,
     extension,
     group,
     identity,
@@ -42,6 +43,7 @@ examples:
   proactl config status       show what the cloud-config changed; see also: proactl config -h
   proactl cluster status      show the members of this machine's cluster
   proactl group status web    show how far a group's new configuration is
+  proactl disk add /dev/sdb   replace a disk that the mirror has lost
   proactl identity            show whether this machine is a copy of another one
 
 exit status: 0 success, or nothing to do; 2 wrong usage; 10 update server unreachable; 12 metadata
@@ -67,6 +69,7 @@ _READ_ONLY = (
 _FOR_ALL_USERS = (
     "config status",
     "config validate",
+    "disk status",
     "extension list",
     "cluster ",
     "group ",
@@ -99,6 +102,7 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
         "config": config.run,
         "containers": containers.show,
         "container": containers.run,
+        "disk": disk.run,
         "extension": extension.run,
         "cluster": cluster.run,
         "group": group.run,
@@ -179,6 +183,7 @@ def _parser() -> argparse.ArgumentParser:
     )
     config.add(commands)
     containers.add(commands)
+    disk.add(commands)
     extension.add(commands)
     cluster.add(commands)
     group.add(commands)

@@ -10,6 +10,9 @@ from dataclasses import asdict, dataclass, replace
 
 from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES, Entry
+from proa.machine.commands.disk import describe
+from proa.machine.disks import status as disk_status
+from proa.machine.disks.status import Disks
 from proa.machine.health import observe
 from proa.machine.identity import doubt
 from proa.machine.reboot import gates, manager, windows
@@ -68,6 +71,7 @@ class Status:
     staged: Candidate | None
     reboot: str | None
     slots: tuple[SlotView, ...]
+    disks: Disks
     updater: progress.Progress
     health: Health | None
     verdict: Outcome | None
@@ -111,6 +115,7 @@ def gather(system: System) -> Status:
         staged=state.candidate if staged else None,
         reboot=manager.pending(system, config) if staged or manager.is_active(system) else None,
         slots=slots,
+        disks=disk_status.gather(system),
         updater=progress.read(system),
         health=state.health and _health(system, state.health),
         verdict=state.outcome,
@@ -224,6 +229,8 @@ def as_text(status: Status) -> str:
         if not view.running:
             what = f"{view.version}, {view.condition}" if view.version else view.condition
             lines.append((f"Slot {view.name}", what))
+    if disks := describe(status.disks):
+        lines.append(("Disks", disks))
     if status.kernel_from != status.version:
         lines.append(("Kernel", f"started by {status.kernel_from}"))
     if containers := ", ".join(status.outdated_containers):

@@ -1,11 +1,79 @@
-"""Describe the mirror and the encryption of the system's disks."""
+"""Describe the mirror and the encryption of the system's disks. This needs no rights."""
 
 from __future__ import annotations
 
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+
 from proa.machine.boot import mirror
+from proa.machine.disks import raid
 from proa.machine.system.machine import System
+from proa.wire.manifest import Manifest
+
+ENCRYPTED = "/run/proa-encrypted"
+"""Exists if the root file system is encrypted. It says if the TPM does not unlock it."""
+NOTES = f"{mirror.STATE}/notes"
+"""What is wrong with each disk, apart from what md knows."""
+
+OWN_DATA = "has run alone and has other data"
+LOST = "the mirror has lost a disk"
+REBUILDING = "the mirror is being rebuilt"
+
+
+@dataclass(frozen=True)
+class DiskView:
+    device: str
+    state: str
+
+
+@dataclass(frozen=True)
+class Disks:
+    """The system's disks. ``members`` are those of a mirror."""
+
+    mirrored: bool
+    encrypted: bool
+    problem: str
+    members: tuple[DiskView, ...]
+    rebuilt_percent: int | None = None
+
+
+def gather(system: System) -> Disks:
+    is_mirrored, problems = mirror.is_mirrored(system), [system.text(ENCRYPTED)]
+    states: dict[str, str] = {}
+    if is_mirrored:
+        used, noted = raid.states(system), notes(system)
+        problems.insert(0, mirror_problem(used, noted))
+        states |= used
+        states |= {name: "diverged" if n == OWN_DATA else "outdated" for name, n in noted.items()}
+    members = tuple(DiskView(f"/dev/{name}", state) for name, state in sorted(states.items()))
+    text = "; ".join(filter(None, problems))
+    percent = raid.percent_rebuilt(system) if raid.State.REBUILDING in states.values() else None
+    return Disks(is_mirrored, system.path(ENCRYPTED).exists(), text, members, percent)
 
 
 def problem(system: System) -> str:
     """Return what is wrong with the system's disks, or ""."""
-    return system.text(f"{mirror.STATE}/problem")
+    return gather(system).problem
+
+
+def mirror_problem(states: Mapping[str, raid.State], noted: Mapping[str, str]) -> str:
+    """Return what is wrong with a mirror whose disks have these states and notes."""
+    working = [state for state in states.values() if state is not raid.State.FAILED]
+    # A third disk does not matter.
+    relevant = [f"/dev/{d} {note}" for d, note in noted.items() if d in states or len(working) < 2]
+    if len(working) < 2:
+        return ": ".join([LOST, *relevant[:1]])
+    return next(iter(relevant), REBUILDING if raid.State.REBUILDING in working else "")
+
+
+def notes(system: System) -> dict[str, str]:
+    """Return the notes about the disks that are still attached."""
+    found: dict[str, str] = json.loads(system.text(NOTES, "{}"))
+    return {d: note for d, note in found.items() if system.path(f"/sys/block/{d}").exists()}
+
+
+def can_open(release: Manifest) -> bool:
+    """Return whether a release can start from mirrored or encrypted disks."""
+    names = [package.name for package in release.packages]
+    return "mdadm" in names and any(name.startswith("libtss2-rc") for name in names)

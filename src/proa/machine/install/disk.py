@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import errno
+import json
 import os
+from collections.abc import Collection
 from pathlib import Path
 
 from proa.machine.boot import slot
@@ -34,10 +36,15 @@ class Disk:
         return f"{self.node} ({', '.join(details)})"
 
 
-def choose(system: System, name: str) -> Disk:
-    """Return the disk with this device node, or the "smallest" or "largest" one that is usable."""
+def choose(system: System, name: str, taken: Disk | None = None) -> Disk:
+    """Return the disk with this device node, or the "smallest" or "largest" one that is usable.
+
+    It must be another disk than ``taken``.
+    """
     if name not in RULES:
         chosen = describe(system, Path(name))
+        if taken and chosen.node == taken.node:
+            raise _unusable(chosen.node, "is named twice", "a mirror needs two disks")
         check(system, chosen)
         return chosen
     found: list[Disk] = []
@@ -46,6 +53,8 @@ def choose(system: System, name: str) -> Disk:
         if system.text(f"/sys/block/{entry.parent.name}/removable") == "1":
             continue  # a USB stick or a memory card
         candidate = describe(system, Path("/dev", entry.parent.name))
+        if taken and candidate.node == taken.node:
+            continue
         try:
             check(system, candidate)
         except MachineError as error:
@@ -53,7 +62,7 @@ def choose(system: System, name: str) -> Disk:
         else:
             found.append(candidate)
     if not found:
-        reasons = "; ".join(problems) or "this machine has no disk"
+        reasons = "; ".join(problems) or f"this machine has no {'other ' if taken else ''}disk"
         raise MachineError(Code.USAGE, f"no disk can be used: {reasons}")
     found.sort(key=lambda disk: disk.size)
     return found[0 if name == "smallest" else -1]
@@ -78,31 +87,84 @@ def describe(system: System, path: Path) -> Disk:
     return Disk(system.path("/dev") / node.name, size, model, partitions)
 
 
-def check(system: System, disk: Disk) -> None:
+def check(system: System, disk: Disk, least: int = MINIMUM) -> None:
     """Raise :class:`MachineError` unless the disk is large enough and unused."""
-    if disk.size < MINIMUM:
-        least = size_words(MINIMUM)
-        raise _unusable(disk.node, f"has {size_words(disk.size)}; Proa needs {least}")
+    if disk.size < least:
+        has, needs = size_words(disk.size), size_words(least)
+        if has == needs:
+            has, needs = f"{disk.size} bytes", f"{least}"
+        raise _unusable(disk.node, f"has {has}; Proa needs {needs}")
     if system.text(f"/sys/class/block/{disk.node.name}/queue/logical_block_size", "512") != "512":
         raise _unusable(disk.node, "has sectors of 4096 bytes, which Proa does not support")
-    check_unused(disk)
+    check_unused(system, disk)
 
 
-def check_unused(disk: Disk) -> None:
+def check_unused(system: System, disk: Disk) -> None:
     """Raise :class:`MachineError` if the disk is in use, or if Proa has been started from it."""
+    nodes = [disk.node]
+    if arrays := _arrays(system, disk):  # udev has assembled them, which is no use yet
+        nodes = [arrays.get(node.name, node) for node in _parts(system, disk) or nodes]
     try:
-        device = os.open(disk.node, os.O_RDWR | os.O_EXCL | os.O_CLOEXEC)
+        for node in nodes:
+            os.close(os.open(node, os.O_RDONLY | os.O_EXCL | os.O_CLOEXEC))
+        is_read_only = system.text(f"/sys/class/block/{disk.node.name}/ro") == "1"
+        with disk.node.open("rb") as device:
+            volume = os.pread(device.fileno(), len(_MEDIUM), _VOLUME_ID)
     except OSError as error:
         if error.errno == errno.EBUSY:
             hint = "unmount its file systems, or choose another disk"
             raise _unusable(disk.node, "is in use", hint) from None
         raise _unusable(disk.node, f"cannot be written: {error.strerror}") from None
-    try:
-        if os.pread(device, len(_MEDIUM), _VOLUME_ID) == _MEDIUM:
-            hint = f"to use it anyway, run `sudo wipefs --all {disk.node}` first"
-            raise _unusable(disk.node, "has Proa's CD image", hint)
-    finally:
-        os.close(device)
+    if is_read_only:
+        raise _unusable(disk.node, "cannot be written: it is read-only")
+    if volume == _MEDIUM:
+        hint = f"to use it anyway, run `sudo wipefs --all {disk.node}` first"
+        raise _unusable(disk.node, "has Proa's CD image", hint)
+
+
+def content(system: System, disk: Disk) -> str:
+    """Say what is on a disk, or return "" if it looks empty."""
+    if disk.partitions:
+        return f"the partitions {', '.join(disk.partitions)}"
+    found = json.loads(system.output("wipefs", "--json", str(disk.node)) or "{}")
+    if kinds := sorted({signature["type"] for signature in found.get("signatures", ())}):
+        return f"data ({', '.join(kinds)})"
+    with disk.node.open("rb") as device:
+        return "data" if device.read(1 << 20).strip(b"\0") else ""
+
+
+def erase(system: System, disk: Disk, keep: Collection[str] = ()) -> None:
+    """Stop the arrays on a disk, and make its content unrecognizable, but not that of ``keep``."""
+    system.run(["udevadm", "settle"], 60)
+    for array in sorted({*_arrays(system, disk).values()}):
+        system.output("mdadm", "--stop", str(array))
+    kept = [disk.partitions[name] for name in keep]
+    for node in (*_parts(system, disk), *([] if keep else [disk.node])):
+        if node not in kept:
+            system.run(["wipefs", "--all", "--force", str(node)], 60)
+
+
+def reread(system: System, disk: Disk) -> Disk:
+    """Let the kernel read a new partition table, and return the disk with its partitions."""
+    system.output("udevadm", "settle")
+    # udev must not probe the disk at the same time.
+    node = str(disk.node)
+    system.output("udevadm", "lock", f"--device={node}", "blockdev", "--rereadpt", node)
+    system.output("udevadm", "settle")
+    return describe(system, Path("/dev", disk.node.name))
+
+
+def _parts(system: System, disk: Disk) -> list[Path]:
+    """Return the nodes of all partitions. Several can have the same name."""
+    numbers = system.path(f"/sys/class/block/{disk.node.name}").glob("*/partition")
+    return sorted(system.path("/dev") / number.parent.name for number in numbers)
+
+
+def _arrays(system: System, disk: Disk) -> dict[str, Path]:
+    """Return the nodes of md arrays by the name of the disk or the partition that they use."""
+    directory = system.path(f"/sys/class/block/{disk.node.name}")
+    holders = (*directory.glob("holders/md*"), *directory.glob("*/holders/md*"))
+    return {path.parent.parent.name: system.path("/dev") / path.name for path in holders}
 
 
 def _unusable(path: Path, problem: str, hint: str | None = None) -> MachineError:

@@ -18,7 +18,8 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.boot import gpt, secure
-from proa.machine.install.disk import Disk, check_unused, describe
+from proa.machine.install import root
+from proa.machine.install.disk import Disk, check_unused, erase, reread
 from proa.machine.system import downloads, http
 from proa.machine.system.disk import Target
 from proa.machine.system.errors import Code, MachineError
@@ -31,6 +32,8 @@ _MIB = 1 << 20
 _BOOT_START = _MIB  # of the boot partition, which is the first one
 # The system in memory has the same /usr as a release that was loaded from elsewhere.
 _USR_IN_MEMORY = f"/run/proa/memory/{manifest.USR}"
+
+_PLAIN = root.Layout()
 
 Report = Callable[[str], None]
 
@@ -68,6 +71,7 @@ def install(
     progress: Progress,
     patience: downloads.Patience = downloads.PATIENCE,
     keep: Sequence[str] = (),
+    layout: root.Layout = _PLAIN,
 ) -> None:
     """Write a release to a disk that :func:`proa.machine.install.disk.check` has accepted.
 
@@ -85,20 +89,25 @@ def install(
         hint = "turn Secure Boot off, or build the release with the key of `proa keys secure-boot`"
         raise MachineError(Code.PAYLOAD_MISMATCH, f"{message}; {disk.node} was not changed", hint)
     starts, pieces = _starts(pieces), _with_table(disk, pieces, keep)
-    check_unused(disk)  # again: the download and a question have taken time
+    for one in filter(None, (disk, layout.mirror)):
+        check_unused(system, one)  # again: the download and a question have taken time
     # `proa install` lets a server return to its old system until now.
     system.run(["systemctl", "stop", "proa-return.timer"], 60)
     try:
+        if layout.mirror:  # it must not start the old system
+            erase(system, layout.mirror)
+        erase(system, disk, keep)
         with system.files.target(disk.node) as target:
             _write(system, target, release, starts, pieces, mirrors, report, progress)
-            partitions = _complete(system, disk)
-            if files:
-                _write_files(system, partitions["ROOT"], files)
+            disk = _complete(system, disk)
             report("verifying the disk")
-            if not _is_right(system, partitions, release, target, pieces):
+            if not _is_right(system, disk.partitions, release, target, pieces):
                 raise OSError(errno.EIO, "it does not contain what was written to it")
-            target.write(_BOOT_START, pieces[_BOOT_START])
-            target.sync()
+            with root.made(system, disk, layout, report) as device:
+                if files:
+                    _write_files(system, device, files)
+                target.write(_BOOT_START, pieces[_BOOT_START])
+                target.sync()
     except (http.FetchError, Unusable) as error:
         message, hint = f"{error}; {disk.node} does not boot now", "run proa-install again"
         raise MachineError(Code.DOWNLOAD_FAILED, message, hint) from None
@@ -220,22 +229,18 @@ def _copy_from_memory(system: System, region: _Region, usr: manifest.File) -> bo
     return is_same
 
 
-def _complete(system: System, disk: Disk) -> dict[str, Path]:
-    """Create the partition ROOT, as the first boot would; return all partitions by name."""
-    # udev must not probe the disk at the same time.
-    reread = ("udevadm", "lock", f"--device={disk.node}", "blockdev", "--rereadpt", str(disk.node))
-    system.output(*reread)
+def _complete(system: System, disk: Disk) -> Disk:
+    """Create the partition ROOT, as the first boot would; return the disk with its partitions."""
+    reread(system, disk)
     definitions = "--definitions=/usr/lib/repart.d"
     system.output("systemd-repart", "--dry-run=no", "--pretty=no", definitions, str(disk.node))
-    system.output(*reread)  # the kernel learns the names of partitions only from the table
-    system.output("udevadm", "settle")
-    return describe(system, Path("/dev", disk.node.name)).partitions
+    return reread(system, disk)  # the kernel learns the names of partitions only from the table
 
 
-def _write_files(system: System, root: Path, files: Mapping[str, bytes]) -> None:
+def _write_files(system: System, device: Path, files: Mapping[str, bytes]) -> None:
     """Write files that only root can read."""
     with tempfile.TemporaryDirectory() as directory:
-        system.output("mount", str(root), directory)
+        system.output("mount", str(device), directory)
         try:
             for name, data in files.items():
                 path = Path(directory, name)

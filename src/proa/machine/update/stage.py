@@ -24,7 +24,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from uuid import UUID
 
-from proa.machine.boot import Loaders, secure, slot
+from proa.machine.boot import Loaders, mirror, secure, slot
+from proa.machine.disks import status
 from proa.machine.system import downloads, http
 from proa.machine.system.disk import CHUNK, Target
 from proa.machine.system.errors import Code, MachineError
@@ -106,6 +107,10 @@ class Staging:
 
     def run(self) -> Transfer:
         """Write and stage the release, or raise MachineError."""
+        disks = status.gather(self._system)
+        if (disks.mirrored or disks.encrypted) and not status.can_open(self._manifest):
+            message = f"{self._manifest.version} cannot start from mirrored or encrypted disks"
+            raise MachineError(Code.SLOT_FAILED, message, "offer this machine a newer release")
         try:
             self._check_room()
             self._begin()
@@ -429,6 +434,7 @@ class Staging:
         self._store.update(candidate=candidate, download=None, before="", after="")
         self._system.files.move(self._places[manifest.UKI], self._loaders.staged(candidate.slot))
         self._store.update(candidate=dataclasses.replace(candidate, armed=True))
+        mirror.follow(self._system)
 
 
 class _Output:

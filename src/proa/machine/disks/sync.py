@@ -1,0 +1,107 @@
+"""Keep the disks of a running mirror equal, and take back those that return."""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import fcntl
+import json
+from collections.abc import Iterator
+from uuid import UUID
+
+from proa.machine.boot import mirror, slot
+from proa.machine.disks import choose, clone, member, raid, status, usr
+from proa.machine.disks.clone import Report
+from proa.machine.disks.member import Member
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import System
+
+_ID = f"{mirror.STATE}/id"
+_PREFERRED = f"{mirror.STATE}/esp"  # for 54-proa-disks.rules
+_COMPARED = f"{mirror.STATE}/compared"
+
+
+@contextlib.contextmanager
+def locked(system: System) -> Iterator[None]:
+    with system.path(_ID).open() as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        yield
+
+
+def disks(system: System) -> tuple[Member, list[Member]]:
+    """Return the source, and the other disks. If the source has failed, choose another one."""
+    found, states = member.find(system, UUID(system.text(_ID))), raid.states(system)
+    active = [disk for disk in found if states.get(disk.name) is raid.State.ACTIVE]
+    if not active:
+        raise MachineError(Code.SLOT_FAILED, "no disk of the mirror can be read")
+    known = mirror.source(system)
+    source = next((d for d in active if d.name == known), None) or choose.source(active, "")
+    if source.name != known:
+        use(system, source)
+        if " /boot vfat " in system.text("/proc/self/mounts"):
+            system.run(["umount", "--lazy", "/boot"], 60)
+        system.run(["udevadm", "trigger", "--settle", "--property-match=PARTNAME=ESP"], 60)
+    return source, [disk for disk in found if disk is not source]
+
+
+def use(system: System, source: Member) -> None:
+    """Make this disk the source."""
+    system.path(_PREFERRED).mkdir(parents=True, exist_ok=True)
+    if not system.path(_ID).exists():
+        system.path(_ID).write_text(str(source.stamp.mirror))
+    for path in system.path(_PREFERRED).iterdir():
+        path.unlink()
+    (system.path(_PREFERRED) / source.node("ESP").name).touch()
+    system.files.replace(system.path(f"{mirror.STATE}/source"), source.name)
+
+
+def run(system: System, report: Report, *, changed: bool = False, first: str = "") -> None:
+    """Bring all disks up to date. ``changed`` says that the source has new content.
+
+    The disk ``first`` may join before others. The caller holds the lock. What fails for one disk
+    is recorded for ``status``.
+    """
+    raid.forget_unplugged(system)
+    source, others = disks(system)
+    # A power cut may have come between a change and its stamp.
+    if changed or not system.path(_COMPARED).exists():
+        source = dataclasses.replace(source, stamp=source.stamp.next())
+        member.write_stamp(system, source.node("BIOS"), source.stamp)
+        system.path(_COMPARED).touch()
+    others.sort(key=lambda disk: disk.name != first)
+    notes = {disk.name: note for disk in others if (note := _update(system, source, disk, report))}
+    for name, note in notes.items():
+        if status.notes(system).get(name) != note:
+            report(f"/dev/{name} {note}")
+    system.files.replace(system.path(status.NOTES), json.dumps(notes))
+    spread_usr(system)
+
+
+def spread_usr(system: System) -> None:
+    """Let /usr use the disks that md uses."""
+    (source, others), states = disks(system), raid.states(system)
+    working = {name for name, state in states.items() if state is not raid.State.FAILED}
+    usr.read_from(system, [source, *(disk for disk in others if disk.name in working)])
+
+
+def _update(system: System, source: Member, disk: Member, report: Report) -> str:
+    """Bring a disk up to date. Return what is wrong with it, or ""."""
+    states = raid.states(system)
+    if states.get(disk.name) is raid.State.FAILED:
+        return ""
+    try:
+        # Even a disk that the mirror does not use needs this: the firmware may start it.
+        if clone.is_needed(source, disk):
+            clone.clone(system, source, disk, slot.find(system).running, report)
+        if disk.name in states:
+            return ""
+        if choose.has_own_data(disk):
+            return status.OWN_DATA
+        if sum(state is not raid.State.FAILED for state in states.values()) < 2:
+            system.output("mdadm", raid.DEVICE, "--add", str(disk.node("ROOT")))
+            report(f"{disk} has joined the mirror")
+    except MachineError as error:
+        return f"cannot be updated: {error.message}"
+    except OSError as error:
+        return f"cannot be updated: {error.strerror}"
+    return ""

@@ -1,0 +1,53 @@
+"""Let the running /usr read from both disks, so that the machine survives the loss of one."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+
+from proa.machine.boot import slot, verity
+from proa.machine.disks.member import Member
+from proa.machine.system.machine import System
+
+
+def device(system: System) -> verity.Device:
+    """Return the dm-verity device of the running /usr."""
+    name = system.text(f"/sys/dev/block/{slot.usr_device(system)}/dm/name")
+    return next(one for one in verity.devices(system) if one.name == name)
+
+
+def slot_on(disk: Member, usr: verity.Device) -> slot.Slot | None:
+    """Return the slot of a disk that has this /usr."""
+    return next((one for one in disk.slots.values() if one.root_hash == usr.root_hash), None)
+
+
+def read_from(system: System, disks: Sequence[Member]) -> None:
+    """Use these disks, as far as they have the running version. The first one is preferred."""
+    usr = device(system)
+    slots = [found for disk in disks if (found := slot_on(disk, usr))]
+    used = {path.name for path in slot.partitions_below(system, usr.data)}
+    if not slots or used == {one.usr.node.name for one in slots}:
+        return
+    mirrors: list[str] = []
+
+    def join(partitions: Sequence[slot.Partition]) -> str:
+        if len(partitions) == 1:
+            return partitions[0].number
+        name = f"usr-mirror-{os.urandom(4).hex()}"
+        legs = " ".join(f"{one.number} 0" for one in partitions)
+        table = f"0 {partitions[0].size // 512} mirror core 2 8192 nosync {len(partitions)} {legs}"
+        system.output(
+            "dmsetup", "create", "--readonly", name, "--table", f"{table} 1 handle_errors"
+        )
+        mirrors.append(name)
+        return system.output("dmsetup", "info", "-C", "--noheadings", "-o", "devno", name).strip()
+
+    try:
+        data, tree = join([one.usr for one in slots]), join([one.verity for one in slots])
+        table = " ".join((*usr.table[:4], data, tree, *usr.table[6:]))
+        system.output("dmsetup", "load", "--readonly", usr.name, "--table", table)
+        # In one call: no program can start while /usr is suspended.
+        system.output("dmsetup", "resume", "--nolockfs", usr.name)
+    finally:
+        for name in mirrors:  # the kernel removes them when /usr no longer uses them
+            system.run(["dmsetup", "remove", "--deferred", name], 60)

@@ -1,0 +1,88 @@
+"""Prepare the second disk of a mirror, at the installation or as a replacement."""
+
+from __future__ import annotations
+
+import uuid
+
+from proa.machine.boot import mirror, slot
+from proa.machine.disks import choose, clone, member, raid, status, sync
+from proa.machine.disks.member import Member
+from proa.machine.install import disk as disks
+from proa.machine.install.disk import Disk
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import System, size_words
+
+_MIB = 1 << 20
+_NEXT_DISK = b"\xcd\x18"  # int 0x18 lets a BIOS try its next disk
+
+
+def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> None:
+    """Add a disk to the running mirror. md then copies the data in the background."""
+    if not mirror.is_mirrored(system):
+        hint = "a mirror is made at the installation: `proa-install DISK --mirror DISK`"
+        raise MachineError(Code.USAGE, "this machine's system is not on a mirror", hint)
+    name = disk.node.name
+    with sync.locked(system):
+        raid.forget_unplugged(system)
+        (source, others), states = sync.disks(system), raid.states(system)
+        working = [one for one, state in states.items() if state is not raid.State.FAILED]
+        if name in working:
+            return
+        if len(working) > 1:
+            hint = f"to replace one, run `sudo mdadm {raid.DEVICE} --fail PARTITION` first"
+            raise MachineError(Code.USAGE, "the mirror already has two disks", hint)
+        own = next((one for one in others if one.name == name), None)
+        if name in states and own:  # it has failed, and the owner wants to try it again
+            system.output("mdadm", raid.DEVICE, "--remove", str(own.node("ROOT")))
+            sync.spread_usr(system)
+        if erase or own is None or choose.has_own_data(own):
+            _check(system, source, disk, erase=erase)
+            report(f"partitioning {disk.node}")
+            prepare(system, source, disk)
+        sync.run(system, report, first=name)
+    if note := status.notes(system).get(name):
+        hint = "the disk may be failing: look for I/O errors with `journalctl -k`"
+        raise MachineError(Code.SLOT_FAILED, f"{disk.node} {note}", hint)
+
+
+def _check(system: System, source: Member, disk: Disk, *, erase: bool) -> None:
+    root = next(one for one in slot.table(system.path(str(source))).entries() if one.name == "ROOT")
+    needed = 512 * root.first_lba + (source.raid.needed if source.raid else 0) + 2 * _MIB
+    disks.check(system, disk, needed)
+    if not erase and (content := disks.content(system, disk)):
+        hint = f"to delete everything on it, run `sudo proactl disk add {disk.node} --erase`"
+        size = size_words(disk.size)
+        raise MachineError(Code.USAGE, f"{disk.node} ({size}) contains {content}", hint)
+
+
+def prepare(system: System, source: Member, disk: Disk) -> Member:
+    """Erase a disk, and give it the partitions of the source. They are empty."""
+    table = slot.table(system.path(str(source))).on_disk(disk.size).with_id(uuid.uuid4())
+    entries = {entry.name: entry for entry in table.entries()}
+    ids = {entry.index: uuid.uuid4() for entry in entries.values()}
+    for name, one in source.slots.items():
+        ids[one.usr.index], ids[one.verity.index] = slot.empty_uuids(name)
+    table = table.with_uuids(ids).ending(entries["ROOT"].index, (disk.size // _MIB - 1) * _MIB)
+    with system.path(str(source)).open("rb") as file:
+        protective = file.read(512)[clone.BOOT_CODE :]
+    disks.erase(system, disk)
+    with system.files.target(disk.node) as target:
+        for start in (0, *(entry.first_lba * table.sector for entry in entries.values())):
+            target.write(start, bytes(_MIB))
+        target.write(0, _NEXT_DISK.ljust(clone.BOOT_CODE, b"\0") + protective)
+        for writes in table.copies():
+            for offset, data in writes:
+                target.write(offset, data)
+        target.sync()
+    disk = disks.reread(system, disk)
+    system.output("mkfs.fat", "-F", "32", "-n", "ESP", str(disk.partitions["ESP"]))
+    member.write_stamp(system, disk.partitions["BIOS"], member.Stamp(source.stamp.mirror))
+    return as_member(system, disk)
+
+
+def as_member(system: System, disk: Disk) -> Member:
+    """Read a disk that has just got its stamp."""
+    found = member.read(system, disk.node.name)
+    if found is None:
+        raise MachineError(Code.SLOT_FAILED, f"{disk.node} does not contain what was written to it")
+    return found
