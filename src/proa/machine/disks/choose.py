@@ -29,8 +29,10 @@ def seconds_to_wait(disks: Sequence[Member]) -> float:
     chosen = current(disks)
     if not chosen:
         return LONGEST_WAIT
-    # Only a disk that has run alone knows that no other one has newer data.
-    is_settled = len(chosen) > 1 or (chosen[0].raid is not None and chosen[0].raid.alone)
+    if len(chosen) > 1:
+        return 0.0
+    # Even a disk that has run alone may be the outdated one, so a single disk always waits.
+    is_settled = chosen[0].raid is not None and chosen[0].raid.alone and len(disks) > 1
     return 0.0 if is_settled else USUAL_WAIT
 
 

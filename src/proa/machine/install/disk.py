@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 import json
 import os
-from collections.abc import Collection
 from pathlib import Path
 
 from proa.machine.boot import slot
@@ -133,15 +132,17 @@ def content(system: System, disk: Disk) -> str:
         return "data" if device.read(1 << 20).strip(b"\0") else ""
 
 
-def erase(system: System, disk: Disk, keep: Collection[str] = ()) -> None:
-    """Stop the arrays on a disk, and make its content unrecognizable, but not that of ``keep``."""
+def stop_arrays(system: System, disk: Disk) -> None:
     system.run(["udevadm", "settle"], 60)
     for array in sorted({*_arrays(system, disk).values()}):
         system.output("mdadm", "--stop", str(array))
-    kept = [disk.partitions[name] for name in keep]
-    for node in (*_parts(system, disk), *([] if keep else [disk.node])):
-        if node not in kept:
-            system.run(["wipefs", "--all", "--force", str(node)], 60)
+
+
+def erase(system: System, disk: Disk) -> None:
+    """Make the content of a disk unrecognizable. Old arrays can have superblocks at its end."""
+    stop_arrays(system, disk)
+    for node in (*_parts(system, disk), disk.node):
+        system.run(["wipefs", "--all", "--force", str(node)], 60)
 
 
 def reread(system: System, disk: Disk) -> Disk:

@@ -19,7 +19,7 @@ from pathlib import Path
 
 from proa.machine.boot import gpt, secure
 from proa.machine.install import root
-from proa.machine.install.disk import Disk, check_unused, erase, reread
+from proa.machine.install.disk import Disk, check_unused, erase, reread, stop_arrays
 from proa.machine.system import downloads, http
 from proa.machine.system.disk import Target
 from proa.machine.system.errors import Code, MachineError
@@ -96,7 +96,7 @@ def install(
     try:
         if layout.mirror:  # it must not start the old system
             erase(system, layout.mirror)
-        erase(system, disk, keep)
+        (stop_arrays if keep else erase)(system, disk)
         with system.files.target(disk.node) as target:
             _write(system, target, release, starts, pieces, mirrors, report, progress)
             disk = _complete(system, disk)

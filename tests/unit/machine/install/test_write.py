@@ -172,7 +172,7 @@ def test_a_wrong_file_leaves_a_disk_that_does_not_boot(target: Target, network: 
 def test_a_rule_chooses_among_the_disks_that_can_be_used(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(disk, "check_unused", lambda _: None)
+    monkeypatch.setattr(disk, "check_unused", lambda *_: None)
     for name, gigabytes in {"sda": 2000, "sdb": 480, "sdc": 4}.items():
         (tmp_path / "sys/block" / name / "device").mkdir(parents=True)
         (tmp_path / "sys/class/block" / name).mkdir(parents=True)
@@ -199,4 +199,4 @@ def test_unsuitable_disks_are_rejected(target: Target) -> None:
         file.seek(16 * 2048)
         file.write(b"\1CD001\1\0" + b" " * 32 + b"PROA".ljust(32))
     with pytest.raises(MachineError, match="has Proa's CD image"):
-        disk.check_unused(small)
+        disk.check_unused(target.system, small)
