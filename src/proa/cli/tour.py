@@ -16,6 +16,7 @@ from proa.lab.tours import (
     containers,
     health,
     install,
+    metal,
     reboots,
     rollout,
     takeover,
@@ -27,8 +28,8 @@ from proa.wire.errors import UserError
 EPILOG = """\
 The tour needs root. It creates its own keys, releases and machine, and removes them at the end. The
 machine runs in systemd-nspawn on this host's kernel. With --qemu it has emulated hardware, once
-with UEFI and once with BIOS, which takes about ten times as long without KVM. The tours `install`
-and `takeover` always have emulated hardware, and take about ten minutes.
+with UEFI and once with BIOS, which takes about ten times as long without KVM. The tours `install`,
+`takeover` and `metal` always have emulated hardware, and take ten minutes or more.
 
 examples:
   proa tour
@@ -40,6 +41,7 @@ examples:
   proa tour containers        run an application in four ways, then update the system
   proa tour install           an empty machine boots from the network; Proa is installed
   proa tour takeover          a server with Debian becomes a machine with Proa, over SSH
+  proa tour metal             a server with mirrored, encrypted disks loses one, then the other
   proa tour --qemu
   proa tour --json | jq -r 'select(.ok | not) | .error'
   proa tour --keep            keep repository, releases, disks and logs
@@ -60,6 +62,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "containers": containers.STEPS,
     "install": install.STEPS,
     "takeover": takeover.STEPS,
+    "metal": metal.STEPS,
 }
 
 
