@@ -3,22 +3,26 @@
 from __future__ import annotations
 
 import argparse
+import shlex
 import tempfile
 from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
+from proa import paths
 from proa.cli import options, progress
 from proa.factory.signing import repository
-from proa.factory.takeover import look
+from proa.factory.takeover import disks, look, recovery
 from proa.factory.takeover import run as takeover
 from proa.factory.takeover.look import Server
 from proa.factory.takeover.remote import Remote, Unreachable
 from proa.factory.takeover.run import Rebooting, Release
 from proa.machine.cloudconfig import seed
+from proa.machine.disks.status import can_open
 from proa.machine.system.machine import size_words
 from proa.wire import manifest, variant
 from proa.wire.errors import UserError
+from proa.wire.recovery import new as new_recovery_key
 
 EPILOG = """\
 The server must run Debian, Ubuntu or a similar system. It keeps its name, addresses and SSH host
@@ -27,11 +31,15 @@ keys, and the SSH keys of USER work for `core`. Everything on its disk is lost.
 Proa starts in memory first. If it does not answer at the server's address, nothing is written, and
 the server reboots into its old system. With --rehearse, nothing is written, and it always does.
 
+If the old system is on software RAID 1, both disks are erased, and Proa is mirrored on them. With
+--encrypt, the recovery key is saved in recovery-keys/ in Proa's data directory (PROA_HOME) first.
+
 The release comes from your repository, through the SSH connection.
 
 examples:
   proa install root@192.0.2.10 --config user-data
   proa install root@192.0.2.10 --config user-data --rehearse
+  proa install root@192.0.2.10 --config user-data --mirror /dev/sdb --encrypt
   proa install admin@web-1 --config user-data --yes web-1 -i key
 
 exit status: 0 installed; 1 failed (the message says what runs on the server now); 2 wrong usage
@@ -55,6 +63,12 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         help="the cloud-config of the new system, or a directory like a cidata disk",
     )
     parser.add_argument("--version", metavar="V", help="a published version (default: the newest)")
+    parser.add_argument(
+        "--mirror", metavar="DISK", help="also erase this disk, and mirror Proa on both"
+    )
+    parser.add_argument(
+        "--encrypt", action="store_true", help="encrypt the server's data; its TPM unlocks it"
+    )
     parser.add_argument(
         "--rehearse", action="store_true", help="write nothing, and return to the old system"
     )
@@ -126,7 +140,8 @@ def _install(
     ).partition("\n")
     old.become_root()
     with progress.step(f"Looking at {args.server}") as step:
-        server = look.parse(old.run("sh -s", stdin=look.SCRIPT.encode()))
+        mirror = "" if args.mirror is None else _disk_name(old, args.mirror)
+        server = look.parse(old.run("sh -s", stdin=look.SCRIPT.encode()), mirror)
         if server.answers["hypervisor"] in ("", "none"):
             release = _for_hardware(release, work / "generic")
         kept = takeover.keep(server, keys, network_too="network-config" not in given)
@@ -140,27 +155,41 @@ def _install(
             raise UserError(f"cannot write to {work}: {error.strerror}") from None
         step.text = f"{server.hostname} runs {server.system}"
     size = kernel.stat().st_size + initrd.stat().st_size
-    problems = list(look.obstacles(server, size))
+    problems = list(look.obstacles(server, size, encrypt=args.encrypt))
     if connection.split()[-1:] not in ([], ["22"]):
         problems.append("its SSH server must use port 22, like Proa's; let it use both ports")
+    published = manifest.load((release.directory / manifest.MANIFEST).read_bytes())
+    if (args.encrypt or len(server.layout.targets) > 1) and not can_open(published):
+        problems.append(f"{release.version} is too old for mirrors and encryption; build a new one")
     if not seed.allows_login(files):
         problems.append(f"nobody could log in to the new system; add an SSH key to {args.config}")
     if problems:
         reasons = "".join(f"\n  - {problem}" for problem in problems)
         raise UserError(f"cannot install Proa on {server.hostname}:{reasons}")
-    print(_describe(server, accepted, rehearse=args.rehearse))
+    print(_describe(server, accepted, rehearse=args.rehearse, encrypt=args.encrypt))
     _confirm(args, server, release.version)
+    key = new_recovery_key() if args.encrypt else ""
+    if key and not args.rehearse:
+        file = recovery.save(key, paths.data_dir(), server.hostname, datetime.now(UTC))
+        print(f"The recovery key is in {file}. Keep a copy in a safe place.", flush=True)
     with progress.step(f"Loading Proa into the memory of {server.hostname}") as step:
         takeover.start(old, server, release, kernel, initrd, step.report)
     rebooting = takeover.Rebooting(server, old, work)
     try:
-        _continue(args, rebooting, server, release, files)
+        _continue(args, rebooting, server, release, files, key)
     except (KeyboardInterrupt, Unreachable) as error:
         message = f"lost {server.hostname}: {error}" if str(error) else "stopped"
         hint = f"the server completes the installation, or soon reboots into {server.system}"
         raise UserError(message, hint=hint, code=1 if str(error) else 130) from None
     finally:
         rebooting.close()
+
+
+def _disk_name(old: Remote, given: str) -> str:
+    """Return the kernel's name for a disk such as ``sdb`` or ``/dev/disk/by-id/…``."""
+    if not given:
+        raise UserError("--mirror needs a disk, such as /dev/sdb", code=2)
+    return old.run(f"cd /dev && readlink -m -- {shlex.quote(given)}").removeprefix("/dev/")
 
 
 def _check(files: Mapping[str, bytes]) -> None:
@@ -179,6 +208,7 @@ def _continue(
     server: Server,
     release: Release,
     files: Mapping[str, bytes],
+    key: str,
 ) -> None:
     """Wait for Proa in memory, and install it or return to the old system."""
     with progress.step("Starting Proa in memory") as step:
@@ -188,7 +218,15 @@ def _continue(
             raise UserError(message, hint=hint)
     text = "Checking the installation" if args.rehearse else f"Installing {release.version}"
     with progress.step(text) as step:
-        takeover.install(rebooting.new, server, release, files, step.report, rehearse=args.rehearse)
+        takeover.install(
+            rebooting.new,
+            server,
+            release,
+            files,
+            step.report,
+            rehearse=args.rehearse,
+            recovery_key=key,
+        )
     expected = rebooting.is_old if args.rehearse else rebooting.is_installed
     name = server.system if args.rehearse else "Proa"
     with progress.step(f"Starting {name}") as step:
@@ -200,11 +238,17 @@ def _continue(
         print(f"{server.hostname} runs Proa {release.version}. Log in: ssh {rebooting.new.target}")
 
 
-def _describe(server: Server, keys: Sequence[str], *, rehearse: bool) -> str:
+def _describe(server: Server, keys: Sequence[str], *, rehearse: bool, encrypt: bool) -> str:
     """Return what the user must know before the server's disk is erased."""
     fate = "not changed" if rehearse else "everything on it will be lost"
-    rows = [("disk", f"{_disk(server.disk)}: {fate}")]
-    rows += [("other disk", f"{_disk(other)}: not changed") for other in server.others]
+    layout = server.layout
+    rows = [("disk", f"{_disk(disk)}: {fate}") for disk in layout.targets]
+    rows += [("other disk", f"{_disk(other)}: not changed") for other in layout.others]
+    if len(layout.targets) == 2:
+        reason = ", like the old system" if len(layout.system) == 2 else ""
+        rows.append(("mirror", f"Proa is installed on both disks, with RAID 1{reason}"))
+    if encrypt:
+        rows.append(("encryption", "the server's TPM unlocks its data; you get a recovery key"))
     rows.append(("services", ", ".join(server.services) or "none"))
     rows.append(("SSH keys", ", ".join(map(_key, keys)) or "those that your cloud-config imports"))
     return "\n".join(f"  {name:<12}{text}" for name, text in rows)
@@ -216,14 +260,15 @@ def _key(key: str) -> str:
     return comment[0] if comment else f"{kind} …{encoded[-8:]}"
 
 
-def _disk(disk: look.Disk) -> str:
-    details = ", ".join(filter(None, (size_words(disk.size), disk.model)))
+def _disk(disk: disks.Disk) -> str:
+    details = ", ".join(filter(None, (size_words(disk.size), disk.model, disk.serial)))
     return f"/dev/{disk.name} ({details})"
 
 
 def _confirm(args: argparse.Namespace, server: Server, version: str) -> None:
     if args.yes is None:
-        action = "Reboot" if args.rehearse else f"Erase the disk and install {version} on"
+        erased = "both disks" if len(server.layout.targets) == 2 else "the disk"
+        action = "Reboot" if args.rehearse else f"Erase {erased} and install {version} on"
         try:
             args.yes = input(f"{action} {server.hostname}? Type its hostname: ").strip()
         except EOFError:

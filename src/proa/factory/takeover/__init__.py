@@ -5,6 +5,8 @@ The installer writes it to the disk only if it answers. Otherwise, the server re
 system.
 
     look     collect facts about the server, and check whether Proa can replace its system
+    disks    choose its disks, and find them again
+    recovery save the key of encrypted disks
     network  describe its addresses and routes
     remote   run commands on it
     run      the steps in order

@@ -8,15 +8,14 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from proa.factory.takeover import disks
 from proa.wire.errors import UserError
 
 # Each answer follows a line with its name. A missing program or file gives an empty answer.
-SCRIPT = r"""
+_QUESTIONS = r"""
 exec 2>/dev/null
 show() { printf '\n@@ %s\n' "$1"; shift; "$@"; }
 root=$(findmnt --noheadings --output SOURCE /)
-disk=$(lsblk --inverse --noheadings --list --output NAME,TYPE "${root%%[*}" |
-  sed -n 's/ *disk$//p')
 show hostname uname -n
 show boot cat /proc/sys/kernel/random/boot_id
 show system sed -n 's/^PRETTY_NAME="*\([^"]*\)"*$/\1/p' /etc/os-release
@@ -32,9 +31,9 @@ show shutdown sh -c 'test -x /sbin/kexec && echo kexec-tools
   echo systemd'
 show perl perl -e 'print "yes"'
 show memory cat /proc/meminfo
-show disk echo "$disk"
-show start sh -c 'dd if="/dev/$1" bs=512 count=34 | sha256sum' sh "$disk"
-show disks lsblk --json --bytes --output NAME,TYPE,SIZE,LOG-SEC,MOUNTPOINT,PARTLABEL,MODEL
+show stack lsblk --inverse --noheadings --list --output NAME,TYPE "${root%%[*}"
+show disks disks
+show tpm ls /sys/class/tpmrm
 show root findmnt --noheadings --output UUID,FSTYPE /
 show upload findmnt --noheadings --output TARGET --target /var/tmp
 show free df --block-size=1 --output=avail /var/tmp
@@ -50,44 +49,24 @@ for kind in ed25519 ecdsa rsa; do
 done
 show end
 """
+SCRIPT = f"disks() {{{disks.SCRIPT}}}{_QUESTIONS}"
 
 _MIB = 1 << 20
 # A machine has a little less than 512 MiB or 1 GiB, because its firmware and kernel need some.
 _MINIMUM_MEMORY, _ENOUGH_MEMORY = 440 * _MIB, 900 * _MIB
 
-_MINIMUM_DISK = 6_500_000_000
 _USR = 256 * _MIB  # more than the size of /usr
 # kexec is reported to fail or to hang on these platforms (use docs/guides/platforms.md).
 _NO_KEXEC = {"xen": "Xen", "microsoft": "Hyper-V or Azure", "google": "Google Cloud"}
-_PARTITIONS = {"ESP", "ROOT", "usr-a", "usr-b"}
-_BOOT = {"/boot", "/boot/efi", "/efi"}
 _USUAL = re.compile(r"(systemd-|user@|getty@|serial-getty@|ssh|dbus|cron|polkit|rsyslog|cloud-)")
-
-
-@dataclass(frozen=True)
-class Disk:
-    """A disk. ``partitions`` are the names of its partitions in the table.
-
-    ``devices`` are its partitions, and the RAID sets and volumes on them. ``mounts`` are their
-    mount points.
-    """
-
-    name: str
-    size: int
-    sector: int
-    model: str = ""
-    partitions: frozenset[str] = frozenset()
-    devices: frozenset[str] = frozenset()
-    mounts: frozenset[str] = frozenset()
 
 
 @dataclass(frozen=True)
 class Server:
     """A server before its system is replaced.
 
-    ``disk`` has the old system. It has no name if there is not exactly one. ``start`` is the sha256
-    of its partition table. ``host_keys`` are the private and public SSH keys by type, and
-    ``network`` is the output of ``ip``. Sizes are in bytes.
+    ``host_keys`` are the private and public SSH keys by type, and ``network`` is the output of
+    ``ip``. Sizes are in bytes.
     """
 
     hostname: str
@@ -95,9 +74,7 @@ class Server:
     memory: int
     available: int
     free: int
-    disk: Disk
-    start: str
-    others: tuple[Disk, ...]
+    layout: disks.Layout
     services: tuple[str, ...]
     host_keys: Mapping[str, tuple[str, str]] = field(repr=False)
     network: Mapping[str, Any]
@@ -114,14 +91,17 @@ class Server:
         return self.answers["root"].partition(" ")[0]
 
 
-def parse(output: str) -> Server:
-    """Parse the output of :data:`SCRIPT`, or raise :class:`UserError`."""
+def parse(output: str, mirror: str = "") -> Server:
+    """Parse the output of :data:`SCRIPT`, or raise :class:`UserError`.
+
+    ``mirror`` is the name of a second disk for Proa.
+    """
     parts = re.split(r"(?m)^@@ (\S+)$", output)
     answers = {name: text.strip() for name, text in zip(parts[1::2], parts[2::2], strict=True)}
     if "end" not in answers:
         raise UserError("the server did not answer all questions", hint="is it a Linux server?")
     try:
-        disks = [_disk(entry) for entry in json.loads(answers["disks"])["blockdevices"]]
+        layout = disks.layout(disks.parse(answers["disks"]), answers["stack"], mirror)
         network = {
             name: json.loads(answers[name] or "[]")
             for name in ("addresses", "routes4", "routes6", "rules")
@@ -129,7 +109,6 @@ def parse(output: str) -> Server:
     except (ValueError, KeyError, TypeError):
         hint = "it needs lsblk and ip, which Debian and Ubuntu have"
         raise UserError("cannot read the server's disks and addresses", hint=hint) from None
-    found = [disk for disk in disks if disk and disk.name == answers["disk"]]
     keys = {kind: (answers[kind], answers[f"{kind}.pub"]) for kind in ("ed25519", "ecdsa", "rsa")}
     units = [line.split()[0].removesuffix(".service") for line in answers["services"].splitlines()]
     return Server(
@@ -138,9 +117,7 @@ def parse(output: str) -> Server:
         memory=_kib(answers["memory"], "MemTotal"),
         available=_kib(answers["memory"], "MemAvailable"),
         free=int((re.findall(r"[0-9]+", answers["free"]) or ["0"])[0]),
-        disk=found[0] if found else Disk("", 0, 0),
-        start=answers["start"].partition(" ")[0],
-        others=tuple(disk for disk in disks if disk and disk not in found),
+        layout=layout,
         services=tuple(unit for unit in units if not _USUAL.match(unit)),
         host_keys={kind: pair for kind, pair in keys.items() if all(pair)},
         network={**network, "resolv.conf": answers["resolv.conf"]},
@@ -148,37 +125,12 @@ def parse(output: str) -> Server:
     )
 
 
-def _disk(entry: Mapping[str, Any]) -> Disk | None:
-    if entry["type"] != "disk" or not int(entry["size"]):
-        return None
-    below = list(_below(entry))
-
-    def all_of(key: str) -> frozenset[str]:
-        return frozenset(device[key] for device in below if device.get(key))
-
-    return Disk(
-        entry["name"],
-        int(entry["size"]),
-        int(entry["log-sec"]),
-        (entry.get("model") or "").strip(),
-        partitions=all_of("partlabel"),
-        devices=all_of("name"),
-        mounts=all_of("mountpoint"),
-    )
-
-
-def _below(entry: Mapping[str, Any]) -> Iterator[Mapping[str, Any]]:
-    for child in entry.get("children", ()):
-        yield child
-        yield from _below(child)
-
-
 def _kib(memory: str, name: str) -> int:
     match = re.search(rf"(?m)^{name}: *([0-9]+) kB", memory)
     return 1024 * int(match[1]) if match else 0
 
 
-def obstacles(server: Server, size: int) -> Iterator[str]:
+def obstacles(server: Server, size: int, *, encrypt: bool = False) -> Iterator[str]:
     """Yield the reasons why Proa cannot replace this system. ``size`` bytes have to be sent."""
     answers = server.answers
     if answers["container"] not in ("", "none"):
@@ -201,12 +153,18 @@ def obstacles(server: Server, size: int) -> Iterator[str]:
         yield "it has no perl; install the package perl-base first"
     if not server.host_keys:
         yield "it has no SSH host keys in /etc/ssh"
+    if encrypt and not answers["tpm"]:
+        yield "it has no TPM 2.0, which --encrypt needs; its firmware may have a setting for one"
     yield from _sizes(server, size)
+    yield from disks.obstacles(server.layout)
 
 
 def _sizes(server: Server, size: int) -> Iterator[str]:
     if server.memory < _MINIMUM_MEMORY:
         yield f"it has {server.memory // _MIB} MiB of memory; the installation needs 512 MiB"
+    elif server.is_small and server.layout.layers:
+        # The initrd would have to read /usr from there.
+        yield "its system is on RAID, LVM or an encrypted volume, so it needs 1 GiB of memory"
     elif server.is_small and (
         not server.answers["root"].endswith("ext4") or server.answers["upload"] != "/"
     ):
@@ -217,19 +175,3 @@ def _sizes(server: Server, size: int) -> Iterator[str]:
     size += _USR if server.is_small else 0
     if server.free < size + 16 * _MIB:
         yield f"/var/tmp has {server.free // _MIB} MiB free; {size // _MIB + 16} MiB are needed"  # noqa: S108
-    disk = server.disk
-    if not disk.name:
-        yield "its system must be on exactly one disk, without RAID"
-    elif not disk.devices:
-        yield "its disk has no partitions, so it could not be found again after the reboot"
-    elif disk.size < _MINIMUM_DISK:
-        yield f"its disk has {disk.size / 1e9:.1f} GB; Proa needs 6.5 GB"
-    elif disk.sector != 512:
-        yield f"its disk has sectors of {disk.sector} bytes, which Proa does not support"
-    for other in server.others:
-        if names := sorted(other.partitions & _PARTITIONS):
-            yield f"{other.name} has a partition with the name {names[0]}, which Proa uses"
-        if shared := sorted(other.devices & disk.devices):
-            yield f"{shared[0]} is on {disk.name} and {other.name}, so its data would be lost"
-        if boot := sorted(other.mounts & _BOOT):
-            yield f"{boot[0]} is on {other.name}, so the old boot loader would remain"

@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 
 from proa.factory.platforms import live
 from proa.factory.progress import Report
-from proa.factory.takeover import network
+from proa.factory.takeover import disks, network
 from proa.factory.takeover.look import Server
 from proa.factory.takeover.remote import Remote, Unreachable
 from proa.wire import manifest
@@ -31,6 +31,7 @@ from proa.wire.errors import UserError
 
 # Not /tmp, which is in memory on Debian 13.
 _UPLOAD = "/var/tmp/proa-install"  # noqa: S108
+_RECOVERY_KEY = "/run/recovery-key"
 _RETURN_MINUTES = 15
 _PORT = 8000  # on the server's loopback interface, for the repository
 # proa-install stops the timer that returns to the old system before its first write. From then on,
@@ -61,16 +62,6 @@ syscall(320, fileno($k), fileno($i), length($c), $c, 0) == 0 or die "kexec: $!\n
 # The same system call, without a kernel: otherwise, the next reboot would start the loaded one. It
 # fails as long as another program loads one.
 _UNLOAD = "perl -e 'for (1..60) { last if syscall(320, -1, -1, 0, 0, 1) == 0; sleep 1 }'"
-
-# Prints the disk with a size in sectors, and with a sha256 of its partition table.
-_FIND_DISK = r"""
-for disk in /sys/block/*; do
-  name=${disk##*/}
-  [ "$(cat "$disk/size")" = "$1" ] || continue
-  [ "$(dd if="/dev/$name" bs=512 count=34 2>/dev/null | sha256sum)" = "$2  -" ] && echo "$name"
-done
-true
-"""
 
 
 @dataclass(frozen=True)
@@ -279,12 +270,16 @@ def install(
     report: Report,
     *,
     rehearse: bool,
+    recovery_key: str = "",
 ) -> None:
-    """Install the release on the server's disk, or only check that this would work."""
-    arguments = f"{server.disk.size // 512} {server.start}"
-    name = new.run(f"sh -s {arguments}", stdin=_FIND_DISK.encode())
-    if len(name.split()) != 1:
-        _give_up(new, server, f"cannot identify the disk of {server.hostname}")
+    """Install the release on the server's disks, or only check that this would work.
+
+    With a ``recovery_key``, the disks are encrypted.
+    """
+    found = disks.parse(new.run("udevadm settle; sh -s", stdin=disks.SCRIPT.encode(), seconds=300))
+    names = disks.identify(server.layout, found)
+    if not names:
+        _give_up(new, server, f"cannot identify the disks of {server.hostname}")
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for file, data in seed.items():
@@ -292,7 +287,11 @@ def install(
             entry.size, entry.mode = len(data), 0o600
             tar.addfile(entry, io.BytesIO(data))
     new.run("mkdir -m 700 /run/seed && tar -C /run/seed -x", stdin=archive.getvalue())
-    command = f"proa-install /dev/{name} --config /run/seed --version {release.version}"
+    targets = " --mirror ".join(f"/dev/{name}" for name in names)
+    command = f"proa-install {targets} --config /run/seed --version {release.version}"
+    if recovery_key:
+        new.run(f"umask 077 && cat > {_RECOVERY_KEY}", stdin=f"{recovery_key}\n".encode())
+        command += f" --encrypt --recovery-key {_RECOVERY_KEY}"
     with _served(new, release.repository):
         report("checking the disk and the signatures")
         try:

@@ -28,11 +28,11 @@ uuid-runtime vim vim-tiny whiptail xz-utils zstd
 
 # The kernel options of Proa's images, without those that only Proa uses.
 COMMAND_LINE = (
-    "root=PARTLABEL=debian-root ro audit=0 no_timer_check loglevel=4"
+    "root=LABEL=debian-root ro audit=0 no_timer_check loglevel=4"
     " console=tty0 console=ttyS0,115200n8"
 )
 FILES = {
-    "etc/fstab": "PARTLABEL=debian-root / ext4 rw,discard,errors=remount-ro,x-systemd.growfs 0 1\n"
+    "etc/fstab": "LABEL=debian-root / ext4 rw,discard,errors=remount-ro,x-systemd.growfs 0 1\n"
     "PARTLABEL=debian-esp /boot/efi vfat defaults 0 2\n",
     "etc/hostname": "",
     "etc/machine-id": "",
@@ -55,14 +55,16 @@ _GRUB = (
 _GRUB_MODULES = ("part_gpt", "ext2", "search", "search_fs_file", "linux", "boot")
 
 
-def ensure(caches: Path, report: Report, loader: Loader = "systemd-boot") -> Path:
+def ensure(
+    caches: Path, report: Report, loader: Loader = "systemd-boot", *, mdadm: bool = False
+) -> Path:
     """Return a directory with ``disk.raw`` and ``vmlinuz``, like a release of Proa.
 
-    It is cached until Debian's packages or this file change.
+    It is cached until Debian's packages or this file change. With ``mdadm``, it can boot from RAID.
     """
-    _, tools, packages = build.prepare(PACKAGES.split(), caches, report)
+    _, tools, packages = build.prepare(PACKAGES.split() + ["mdadm"] * mdadm, caches, report)
     key = hashlib.sha256(packages.name.encode() + Path(__file__).read_bytes()).hexdigest()[:16]
-    target = caches / "debian" / loader / key
+    target = caches / "debian" / (f"{loader}-mdadm" if mdadm else loader) / key
     if not target.exists():
         report("making a disk with plain Debian")
         with cache.scratch(caches) as work:

@@ -6,6 +6,7 @@ import dataclasses
 import json
 import time
 from collections.abc import Sequence
+from pathlib import Path
 
 from proa.lab import releases, up
 from proa.lab.machines import accelerator, configdrive, debian, machine, qemu, shell
@@ -68,6 +69,21 @@ def start_debian(tour: Tour) -> list[str]:
     machine.create(
         directory, record, emulator, disk=image / "disk.raw", ssh_keys=[key], user_data=""
     )
+    write_provider_disk(directory, key)
+    tour.machine = _Server(directory, record)
+    tour.shell = tour.machine.shell(tour.site.ssh_key, "root")
+    tour.machine.start(emulator, die_with_parent=True)
+    wait_for_debian(tour)
+    return _described(tour)
+
+
+def wait_for_debian(tour: Tour) -> None:
+    up.wait_for_boot(*tour.current(), tour.report)
+    tour.run("systemctl is-system-running --wait", timeout=600, check=False)
+
+
+def write_provider_disk(directory: Path, key: str) -> None:
+    """Replace the config drive with one that lets root log in with ``key``."""
     files = {
         "meta-data": json.dumps({"instance-id": "i-1", "local-hostname": NAME}),
         "network-config": json.dumps(_NETWORK),
@@ -75,26 +91,20 @@ def start_debian(tour: Tour) -> list[str]:
         + json.dumps({"disable_root": False, "ssh_authorized_keys": [key]}),
     }
     configdrive.write_iso(directory / qemu.CONFIG_DRIVE, "cidata", files)
-    tour.machine = _Server(directory, record)
-    tour.shell = tour.machine.shell(tour.site.ssh_key, "root")
-    tour.machine.start(emulator, die_with_parent=True)
-    up.wait_for_boot(tour.machine, tour.shell, tour.report)
-    tour.run("systemctl is-system-running --wait", timeout=600, check=False)
-    return _described(tour)
 
 
-def rehearse(tour: Tour) -> list[str]:
+def rehearse(tour: Tour, *options: str) -> list[str]:
     before = machine.boot_id(tour.current()[1])
-    output = _install(tour, "--rehearse")
+    output = _install(tour, "--rehearse", *options)
     if machine.boot_id(tour.current()[1]) == before or "Debian" not in _system(tour):
         raise StepFailed("the server did not return to Debian")
     return [*output, *_described(tour)]
 
 
-def replace(tour: Tour) -> list[str]:
+def replace(tour: Tour, *options: str) -> list[str]:
     guest, remote = tour.current()
     network = tour.run(_ADDRESSES)
-    output = _install(tour)
+    output = _install(tour, *options)
     remote.close()
     # It rejects the server if its host key has changed.
     tour.shell = guest.shell(tour.site.ssh_key)

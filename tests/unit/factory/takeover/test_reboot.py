@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from proa.factory.takeover import run
-from proa.factory.takeover.look import Disk, Server
+from proa.factory.takeover import disks, run
+from proa.factory.takeover.look import Server
 from proa.factory.takeover.remote import Remote, Unreachable
 from proa.wire.errors import UserError
 
@@ -17,9 +17,7 @@ SERVER = Server(
     memory=0,
     available=0,
     free=0,
-    disk=Disk("vda", 0, 512),
-    start="",
-    others=(),
+    layout=disks.Layout(),
     services=(),
     host_keys={},
     network={},

@@ -20,6 +20,7 @@ ROOT: dict[str, Any] = {
     "partlabel": "debian",
 }
 CONFIG_DRIVE = {**DISK, "name": "vdb", "size": 65536}
+START = "vda 5f70bf18  -\n"
 SMALL = "MemTotal: 480000 kB\nMemAvailable: 400000 kB"
 ANSWERS = {
     "hostname": "web-1",
@@ -34,9 +35,9 @@ ANSWERS = {
     "shutdown": "systemd",
     "perl": "yes",
     "memory": "MemTotal:  1980000 kB\nMemAvailable:  1600000 kB",
-    "disk": "vda",
-    "start": "5f70bf18  -",
-    "disks": json.dumps({"blockdevices": [{**DISK, "children": [ROOT]}, CONFIG_DRIVE]}),
+    "stack": "vda1 part\nvda disk",
+    "tpm": "",
+    "disks": START + json.dumps({"blockdevices": [{**DISK, "children": [ROOT]}, CONFIG_DRIVE]}),
     "root": "0d4f0f1e-7a51-4c0f-9d7c-000000000000 ext4",
     "upload": "/",
     "free": "     Avail\n15000000000",
@@ -64,8 +65,9 @@ def server(**changes: str) -> look.Server:
 def test_a_common_server() -> None:
     found = server()
     assert not list(look.obstacles(found, SIZE))
-    assert (found.hostname, found.disk.name, found.start) == ("web-1", "vda", "5f70bf18")
-    assert [other.name for other in found.others] == ["vdb"]
+    (disk,) = found.layout.targets
+    assert (found.hostname, disk.name, disk.start) == ("web-1", "vda", "5f70bf18")
+    assert [other.name for other in found.layout.others] == ["vdb"]
     assert found.services == ("nginx",)
     assert list(found.host_keys) == ["ed25519"]
     assert "PRIVATE" not in repr(found)
@@ -74,7 +76,10 @@ def test_a_common_server() -> None:
 def disks(second: dict[str, str], first: dict[str, Any] = ROOT, **more: object) -> dict[str, str]:
     """Return a change: a server with two disks, which have these devices."""
     other = {**DISK, "name": "vdc", "children": [second]}
-    return {"disks": json.dumps({"blockdevices": [{**DISK, "children": [first], **more}, other]})}
+    return {
+        "disks": START
+        + json.dumps({"blockdevices": [{**DISK, "children": [first], **more}, other]})
+    }
 
 
 @pytest.mark.parametrize(
@@ -94,7 +99,8 @@ def disks(second: dict[str, str], first: dict[str, Any] = ROOT, **more: object) 
         ({"memory": SMALL, "upload": "/var"}, "less than 1 GiB"),
         ({"memory": "MemTotal: 990000 kB\nMemAvailable: 300000 kB"}, "stop some services"),
         ({"free": "Avail\n1000000"}, "/var/tmp"),
-        ({"disk": "sda\nsdb"}, "exactly one disk"),
+        ({"stack": ""}, "cannot find the disk"),
+        ({"memory": SMALL, "stack": "md0 raid1\nvda1 part\nvda disk"}, "needs 1 GiB"),
         (disks({}, size=5 << 30), "needs 6.5 GB"),
         ({"disks": disks({})["disks"].replace("512", "4096")}, "4096 bytes"),
         (disks({}, children=[]), "no partitions"),
@@ -103,7 +109,10 @@ def disks(second: dict[str, str], first: dict[str, Any] = ROOT, **more: object) 
             "vdc has a partition with the name ROOT",
         ),
         (disks({"name": "vdc1", "mountpoint": "/boot/efi"}), "the old boot loader"),
-        ({**disks({"name": "data"}, {"name": "data"})}, "data is on vda and vdc"),
+        (
+            {**disks({"name": "data"}, {**ROOT, "children": [{"name": "data"}]})},
+            "data is on vda and vdc",
+        ),
         ({"ed25519": ""}, "no SSH host keys"),
     ],
     ids=lambda value: value if isinstance(value, str) else None,
@@ -111,6 +120,12 @@ def disks(second: dict[str, str], first: dict[str, Any] = ROOT, **more: object) 
 def test_a_server_that_cannot_run_proa(changes: dict[str, str], reason: str) -> None:
     (found,) = look.obstacles(server(**changes), SIZE)
     assert reason in found
+
+
+def test_encryption_needs_a_tpm() -> None:
+    (found,) = look.obstacles(server(), SIZE, encrypt=True)
+    assert "no TPM 2.0" in found
+    assert not list(look.obstacles(server(tpm="tpmrm0"), SIZE, encrypt=True))
 
 
 def test_a_small_server() -> None:
