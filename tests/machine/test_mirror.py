@@ -86,13 +86,14 @@ def test_the_installer_mirrors_two_disks(stage):
 def test_the_machine_keeps_running_and_updates_when_its_boot_disk_is_pulled(stage):
     before = machine.boot_id(stage.shell)
     stage.machine.unplug("disk2")
-    stage.run("sync; echo 3 | sudo tee /proc/sys/vm/drop_caches; cat /usr/bin/* | wc -c")
+    stage.run("sync; echo 3 | sudo tee /proc/sys/vm/drop_caches; cat /usr/bin/[a-b]* | wc -c")
     wait_for(stage, "the mirror has lost a disk")
     assert "proactl disk add" in stage.run("sudo proactl status")
     assert machine.boot_id(stage.shell) == before
     stage.site.proa("channel", "set", up.CHANNEL, "1.1.0")
     actions.run_update(stage)
     actions.reboot_into(stage, "1.1.0")
+    assert "timed out" not in stage.machine.console()
     stage.run("echo second > file")
 
 
@@ -135,7 +136,7 @@ def test_a_disk_rejoins_while_the_machine_runs_and_quiet_updates_use_both(stage)
     actions.wait_for_commit(stage, "1.1.0", "")
     wait_for(stage, "")
     stage.machine.unplug("disk1")
-    stage.run("sync; echo 3 | sudo tee /proc/sys/vm/drop_caches; cat /usr/bin/* | wc -c")
+    stage.run("sync; echo 3 | sudo tee /proc/sys/vm/drop_caches; cat /usr/bin/[a-b]* | wc -c")
     assert machine.boot_id(stage.shell) == before
     boot(stage, "1.1.0", "disk2")
     assert stage.run("cat file") == "third"

@@ -26,7 +26,8 @@ def read_from(system: System, disks: Sequence[Member]) -> None:
     usr = device(system)
     slots = [found for disk in disks if (found := slot_on(disk, usr))]
     used = {path.name for path in slot.partitions_below(system, usr.data)}
-    if not slots or used == {one.usr.node.name for one in slots}:
+    has_lost_one = len(slots) == 1 and usr.data != slots[0].usr.number
+    if not slots or (used == {one.usr.node.name for one in slots} and not has_lost_one):
         return
     mirrors: list[str] = []
 
@@ -36,9 +37,8 @@ def read_from(system: System, disks: Sequence[Member]) -> None:
         name = f"usr-mirror-{os.urandom(4).hex()}"
         legs = " ".join(f"{one.number} 0" for one in partitions)
         table = f"0 {partitions[0].size // 512} mirror core 2 8192 nosync {len(partitions)} {legs}"
-        system.output(
-            "dmsetup", "create", "--readonly", name, "--table", f"{table} 1 handle_errors"
-        )
+        # No handle_errors: reads need none, and it would block flushes after a disk has failed.
+        system.output("dmsetup", "create", "--readonly", name, "--table", table)
         mirrors.append(name)
         return system.output("dmsetup", "info", "-C", "--noheadings", "-o", "devno", name).strip()
 
