@@ -38,6 +38,12 @@ groups:
         annotations:
           summary: "Machines of {{ $labels.group }} that lack the release of their channel: {{ $value }}. Run `proa why MACHINE`."
 
+      - alert: ProaDiskProblem
+        expr: sum by (group) (max by (group, trust) (proa_machines_disk_problem{trust!="pending"})) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "Machines of {{ $labels.group }} with a degraded mirror or a TPM that does not unlock their disk: {{ $value }}. Run `proa machines --disk-problem`."
+
       - alert: ProaRolloutStopped
         expr: max by (channel, version) (proa_rollout_state{state="stopped"}) == 1
         labels: {severity: critical}

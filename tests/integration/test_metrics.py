@@ -89,7 +89,7 @@ def test_machines_are_behind_unless_they_are_pinned_missing_or_of_another_kind(n
 def test_invented_groups_and_versions_add_no_series(node):
     def invent(number: int) -> None:
         node.check(f"x{number}", track=f'g"{number}\n', version=f"7.{number}.0")
-        node.check(f"y{number}", track="stable", version=f"8.{number}.0")
+        node.check(f"y{number}", track="stable", version=f"8.{number}.0", variant=f"a{number}-b")
 
     invent(0)
     before = len(samples(node))
@@ -186,6 +186,11 @@ ALERTS = {
     "ProaMachinesBehind": [
         ('proa_machines_behind{group="web",trust="unsigned"}', 2, 24 * 60),
         ('proa_machines_behind{group="web",trust="pending"}', 2, None),
+    ],
+    "ProaDiskProblem": [
+        ('proa_machines_disk_problem{group="web",trust="signed"}', 1, 0),
+        ('proa_machines_disk_problem{group="web",trust="signed"}', 0, None),
+        ('proa_machines_disk_problem{group="web",trust="pending"}', 1, None),
     ],
     "ProaRolloutStopped": [
         ('proa_rollout_state{state="stopped"}', 1, 0),

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from proa.machine.commands import status
+from proa.machine.disks import status as disks
 from proa.machine.update import ENROL_TOKEN, REPORT_KEY
 from proa.server.fleet import context, machines, rollouts, tokens
 from proa.server.model import Stage
@@ -45,6 +46,14 @@ def test_the_status_names_the_command_that_approves_the_machine(world: World) ->
     assert trust(world) == "signed"
     world.system.path(REPORT_KEY).unlink()
     assert trust(world) == "rejected"
+
+
+def test_a_machine_reports_its_variant_and_its_disks(world: World, monkeypatch) -> None:
+    world.system.path("/usr/lib/modules/6.12.9-cloud-amd64").mkdir(parents=True)
+    monkeypatch.setattr(disks, "problem", lambda _: "the mirror has lost a disk")
+    trust(world)
+    (listed,) = world.listed()
+    assert (listed.variant, listed.disk_problem) == ("amd64-cloud", "the mirror has lost a disk")
 
 
 def test_a_machine_enrols_again_at_once_if_the_server_loses_its_key(world: World) -> None:

@@ -32,6 +32,8 @@ def _machines(fleet: FleetStatus) -> Iterator[tuple[str, str]]:
     yield "machines", f"{fleet.machines:,}{behind}"
     if fleet.versions:
         yield "versions", ", ".join(f"{name} on {n:,}" for name, n in fleet.versions.items())
+    if fleet.variants:
+        yield "variants", ", ".join(f"{name} on {n:,}" for name, n in fleet.variants.items())
 
 
 def _autopilot(one: Autopilot) -> Iterator[tuple[str, str]]:

@@ -25,6 +25,7 @@ examples:
   proa machines
   proa machines --group web --status rolled-back
   proa machines --search 10.0.3.          by name, ID, address, version, label or error
+  proa machines --disk-problem            those with a degraded mirror
   proa machines --log web-1               show the log of the last failed update of web-1
   proa machines approve --all             let the reports of all known machines count
   proa machines pin db-1                  keep db-1 at its version
@@ -82,6 +83,7 @@ def _filter_arguments(group: argparse._ArgumentGroup) -> None:
     group.add_argument("--search", default="", metavar="TEXT", help="see the examples")
     group.add_argument("--group", default="", help="in this group")
     group.add_argument("--version", default="", help="that run this version")
+    group.add_argument("--variant", default="", help="that run this variant, like amd64-generic")
     for flag, kind in (("--status", Status), ("--trust", Trust), ("--stage", Stage)):
         values = [one.value for one in kind if one]
         group.add_argument(flag, choices=values, metavar=flag[2:].upper(), help=", ".join(values))
@@ -92,6 +94,7 @@ def _filter_arguments(group: argparse._ArgumentGroup) -> None:
     either = argparse.BooleanOptionalAction
     group.add_argument("--missing", action=either, help="that have stopped reporting")
     group.add_argument("--pinned", action=either, help="that are pinned")
+    group.add_argument("--disk-problem", action=either, help="whose system disks need attention")
     group.add_argument("--limit", type=int, metavar="N", help="show at most N machines")
     group.add_argument("--after", default="", metavar="POSITION", help="continue after a page")
 
@@ -103,9 +106,11 @@ def check(args: argparse.Namespace) -> None:
         args.parser.error("--limit must be at least 1")
     # `proa machines --trust unsigned approve --all` must not look as if it used the filter.
     filters = (args.search, args.status, args.trust, args.stage, args.label, args.after, args.log)
-    flags = (args.wave, args.missing, args.pinned, args.limit)
+    flags = (args.wave, args.missing, args.pinned, args.disk_problem, args.limit)
     foreign = (args.group and args.action != "approve", args.version and args.action != "pin")
-    if args.action and (any((*filters, *foreign)) or any(one is not None for one in flags)):
+    if args.action and (
+        any((*filters, args.variant, *foreign)) or any(one is not None for one in flags)
+    ):
         args.parser.error(f"filters are only for listing, not for {args.action}")
 
 
@@ -199,6 +204,8 @@ def _pages(
             missing=args.missing,
             pinned=args.pinned,
             wave=args.wave,
+            variant=args.variant,
+            disk_problem=args.disk_problem,
             label=args.label,
             after=after,
             limit=min(left, inventory.MAX_PAGE),
@@ -208,11 +215,11 @@ def _pages(
 
 
 def _show(listed: Sequence[ListedMachine], *, headings: bool) -> None:
-    columns = ("MACHINE", "VERSION", "GROUP", "STATUS", "LAST SEEN", "TRUST")
+    columns = ("MACHINE", "VERSION", "GROUP", "STATUS", "LAST SEEN", "TRUST", "VARIANT")
     table = options.table(columns, [_row(one) for one in listed])
     print(table if headings else table.partition("\n")[2])
     for one in listed:
-        if note := _note(one):
+        for note in filter(None, (one.disk_problem, _note(one))):
             print(printable(f"{_name(one)}: {note}"))
     waiting = (one for one in listed if one.status is Status.OFFERED)
     blocked = (one for one in waiting if one.waits_for not in ("", WRONG_CLOCK))
@@ -239,5 +246,6 @@ def _name(machine: ListedMachine) -> str:
 
 def _row(one: ListedMachine) -> tuple[str, ...]:
     status = f"missing; {one.status_text}" if one.missing else one.status_text
-    cells = (_name(one), one.version, one.group, status, one.last_seen, one.trust)
+    status = f"disk problem; {status}" if one.disk_problem else status
+    cells = (_name(one), one.version, one.group, status, one.last_seen, one.trust, one.variant)
     return tuple(map(printable, cells))

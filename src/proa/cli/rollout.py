@@ -9,15 +9,15 @@ from datetime import timedelta
 from proa.cli import options, target
 from proa.server.fleet import rollouts
 from proa.server.fleet.context import UNKNOWN_EXIT
-from proa.server.fleet.overview import Overview, Wave
+from proa.server.fleet.overview import Overview, Variant, Wave
 from proa.server.fleet.words import count
 from proa.server.model import Rules, State
 from proa.wire.errors import UserError
 
 EPILOG = """\
-The first wave has one machine, the next ones 10, 100, 1,000 and so on. A wave opens when the one
-before it has been healthy for a while. Only approved or enrolled machines count: see `proa
-machines approve`. If only one channel has a rollout, you can leave out its name.
+The first wave has one machine of each variant, the next ones 10, 100, 1,000 and so on. A wave opens
+when the one before it has been healthy for a while. Only approved or enrolled machines count: see
+`proa machines approve`. If only one channel has a rollout, you can leave out its name.
 
 examples:
   proa rollout start stable 1.2.0
@@ -177,6 +177,7 @@ def _text(rollout: Overview) -> str:
         (one.stage.capitalize(), f"{_who(one.example, one.machines)}: {one.reason}")
         for one in rollout.problems
     ]
+    facts += [("Variant", _variant(one)) for one in rollout.variants if one.machines]
     facts += [("Next", rollout.waits_for)] if rollout.waits_for else []
     facts += [("Ends", options.estimate(rollout.ends_at))] if rollout.ends_at else []
     facts += [("Note", note) for note in rollout.notes]
@@ -192,6 +193,13 @@ def _row(wave: Wave, rollout: Overview) -> tuple[str, ...]:
     elif state == "waiting" and rollout.state in (State.TAKEN_BACK, State.REPLACED):
         state = "cancelled"
     return *(f"{n:,}" for n in numbers), state
+
+
+def _variant(one: Variant) -> str:
+    problems = (
+        f", {n:,} {text}" for n, text in ((one.failed, "failed"), (one.silent, "silent")) if n
+    )
+    return f"{one.name}: committed on {one.committed:,} of {count(one.machines)}{''.join(problems)}"
 
 
 def _who(example: str, machines: int) -> str:

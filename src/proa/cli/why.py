@@ -35,6 +35,7 @@ def run(args: argparse.Namespace) -> int:
         return 0
     machine = found.machine
     headline = f"{machine.alias or machine.id} runs {machine.version}"
+    headline += f" ({machine.variant})" if machine.variant else ""
     facts = [
         ("Now", f"{headline}. It was last seen {options.relative(machine.last_seen)}."),
         *(("" if number else "Why", line) for number, line in enumerate(found.why)),

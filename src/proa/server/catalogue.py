@@ -6,6 +6,7 @@ Signatures are not checked here. Machines check them, and reject anything forged
 from __future__ import annotations
 
 import base64
+import contextlib
 import functools
 import json
 from collections.abc import Mapping
@@ -58,11 +59,20 @@ class Catalogue:
     """When the signature of each role expires."""
     removed: frozenset[str] = frozenset()
     """Old versions whose files were deleted to free disk space."""
+    retired: Mapping[str, str] = field(default_factory=dict)
+    """The default variants of the withdrawn and removed versions. Machines may still run them."""
 
     @property
     def versions(self) -> frozenset[str]:
         """Return the published, withdrawn and removed versions."""
         return self.withdrawn.union(self.releases, self.removed)
+
+    def default_variant(self, version: str) -> str:
+        """Return the default variant of a version, or "" if it is unknown."""
+        release = self.releases.get(version)
+        return (
+            release.variants[0] if release and release.variants else self.retired.get(version, "")
+        )
 
     def absence(self, version: str) -> str:
         """Say why a version is not among the releases."""
@@ -109,7 +119,8 @@ def load(repository: Path) -> Catalogue:
             roles["root"] = _signed(folder / f"{max(roots)}.root.json")
         expiry = {role: datetime.fromisoformat(one["expires"]) for role, one in roles.items()}
         gone = frozenset(removed.load(targets))
-        return Catalogue(releases, withdrawn, back.load(targets), expiry, gone)
+        retired = _retired(repository, removed.load(targets) | targets.get("x-proa-withdrawn", {}))
+        return Catalogue(releases, withdrawn, back.load(targets), expiry, gone, retired)
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         why = f"{error.filename}: {error.strerror}" if isinstance(error, OSError) else repr(error)
         raise UserError(
@@ -137,6 +148,15 @@ def _release(repository: Path, name: str, targets: Mapping[str, Any]) -> Release
     files = tuple(_file(file, targets[f"{name}/{file}"]) for file in (*PAYLOAD_FILES, MANIFEST))
     architecture, channels, default = _manifest(repository / "targets" / name / files[-1].name)
     return Release(name, architecture, files, channels, (default, *variant.others(targets, name)))
+
+
+def _retired(repository: Path, hashes: Mapping[str, str]) -> dict[str, str]:
+    """Return the default variants of those retired versions whose manifests can be read."""
+    found = {}
+    for name, sha256 in hashes.items():
+        with contextlib.suppress(OSError, ValueError):
+            found[name] = _manifest(repository / "targets" / name / f"{sha256}.{MANIFEST}")[2]
+    return found
 
 
 def _file(name: str, target: Mapping[str, Any]) -> File:

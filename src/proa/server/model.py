@@ -71,6 +71,9 @@ class Cell(NamedTuple):
     rollout: int
     wave: int
     stage: Stage
+    variant: str
+    reports_variant: int
+    degraded: int
 
 
 class Machine(NamedTuple):
@@ -88,6 +91,12 @@ class Machine(NamedTuple):
     rollout: int = 0
     wave: int = 0
     stage: Stage = Stage.NONE
+    variant: str = ""
+    """The variant that it runs, or "" if that is unknown."""
+    reports_variant: int = 0
+    """0 if the variant is that of its release. It then downloads only default variants."""
+    degraded: int = 0
+    """1 if it has a ``disk_problem``."""
     machine_id: str = ""
     alias: str = ""
     next_version: str = ""
@@ -107,6 +116,7 @@ class Machine(NamedTuple):
     public_key: str = ""
     rejected_at: str = ""
     """When somebody last reported for it without its key."""
+    disk_problem: str = ""
     # Most update checks change only these three.
     last_seen: str = ""
     due: int = 0
@@ -204,7 +214,8 @@ class Rollout:
     the wave has ``opened``, and ``reached`` its share of healthy machines. ``durations`` has the
     seconds that the earlier ones took. Those in ``forced`` have not passed, and ``approved`` is the
     last one that was approved. Of the rollouts of a channel, at most one is ``current``. The others
-    keep their last counts by wave in ``final``.
+    keep their last counts by wave in ``final``. Of the release's ``variants``, those in
+    ``untried`` have no healthy machine yet.
     """
 
     id: int
@@ -229,6 +240,8 @@ class Rollout:
     has_failed: bool = False
     """Whether its rules have stopped it, and not a person."""
     final: tuple[dict[str, int], ...] = ()
+    variants: tuple[str, ...] = ()
+    untried: tuple[str, ...] = ()
 
     @property
     def last_wave(self) -> int:

@@ -42,6 +42,7 @@ CONTENT_TYPE = "text/xml; charset=utf-8"
 # Typical requests have 1 kB, and responses 2 kB.
 MAX_BYTES = 1 << 20
 MAX_REASON = 500
+MAX_DISK_PROBLEM = 200
 MAX_LOG = 32 << 10
 _MAX_TEXT = 512
 _MAX_DEPTH = 16
@@ -183,6 +184,10 @@ class AppRequest:
     """Why the machine does not reboot yet."""
     worse: str = ""
     """What has become worse since the running version was committed, if the server watches it."""
+    variant: str = ""
+    """The variant that it runs. A machine that sends none downloads only default variants."""
+    disk_problem: str = ""
+    """What is wrong with its system disks, such as a degraded mirror."""
 
 
 @dataclass(frozen=True)
@@ -305,6 +310,8 @@ def _dump_app_request(app: AppRequest) -> str:
         nextversion=app.next_version or None,
         waitsfor=app.waits_for[:MAX_REASON] or None,
         worse=app.worse[:MAX_REASON] or None,
+        variant=app.variant or None,
+        diskproblem=app.disk_problem[:MAX_DISK_PROBLEM] or None,
     )
 
 
@@ -347,6 +354,8 @@ def _load_app_request(app: _Element) -> AppRequest:
         next_version=app.text("nextversion"),
         waits_for=app.text("waitsfor")[:MAX_REASON],
         worse=app.text("worse")[:MAX_REASON],
+        variant=app.text("variant"),
+        disk_problem=printable(app.attributes.get("diskproblem", "")[:MAX_DISK_PROBLEM]),
     )
 
 

@@ -58,6 +58,8 @@ class Behaviour:
     check_seconds: float = 2700.0
     legacy: bool = False
     seed: int = 0
+    variant: str = ""
+    disk_problem: str = ""
 
 
 class Phase(enum.Enum):
@@ -160,6 +162,8 @@ class Machine:
             next_version=self.target if self.phase is Phase.STAGED else "",
             waits_for=omaha.ON_TRIAL if on_trial else "",
             worse=WORSE if unhealthy else "",
+            variant=self.behaviour.variant,
+            disk_problem=self.behaviour.disk_problem,
         )
 
     def receive(self, answer: AppResponse, now: float) -> None:

@@ -9,6 +9,7 @@ import contextlib
 import dataclasses
 from dataclasses import dataclass
 
+from proa.machine.disks import status as disks
 from proa.machine.system import downloads, http
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import Code, MachineError
@@ -16,7 +17,7 @@ from proa.machine.system.machine import Running, System
 from proa.machine.update import progress, signing
 from proa.machine.update.settings import Config
 from proa.machine.update.state import State, Store
-from proa.wire import health, omaha, report
+from proa.wire import health, omaha, report, variant
 from proa.wire.version import Version, VersionError, parse
 
 _OUR_APP = omaha.bare_app_id(omaha.DEFAULT_APP_ID)
@@ -189,12 +190,21 @@ class Server:
             next_version=staged,
             waits_for=waits_for,
             worse=worse,
+            variant=own_variant(system),
+            disk_problem=disks.problem(system),
         )
         return omaha.Request(
             apps=(app,),
             os_sp=f"{version}_{system.hardware}",
             install_source="scheduler" if self.scheduled else "ondemandupdate",
         )
+
+
+def own_variant(system: System) -> str:
+    """Return the variant of the running /usr, or "" if it has no kernel."""
+    # In a container, `uname` would show the host's kernel.
+    kernels = " ".join(path.name for path in system.path("/usr/lib/modules").glob("*"))
+    return variant.of(system.architecture, kernels) if kernels else ""
 
 
 def _answered(state: State, sent: tuple[omaha.Event, ...], answer: omaha.AppResponse) -> State:

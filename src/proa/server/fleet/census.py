@@ -13,16 +13,20 @@ from proa.server.store import channels, machines
 from proa.server.store.database import Store
 
 OTHER = "(other)"
-"""Stands for unknown groups and versions. Anybody can invent any number of those."""
+"""Stands for unknown groups, versions and variants. Anybody can invent any number of those."""
 
 
 @dataclass(frozen=True)
 class Census:
-    """``machines`` are by group, version, status and trust; the other counts by group and trust."""
+    """``machines`` are by group, version, status and trust; ``variants`` by group, variant and
+    trust; and the other counts by group and trust.
+    """
 
     machines: Counter[tuple[str, ...]] = field(default_factory=Counter)
     missing: Counter[tuple[str, ...]] = field(default_factory=Counter)
     behind: Counter[tuple[str, ...]] = field(default_factory=Counter)
+    degraded: Counter[tuple[str, ...]] = field(default_factory=Counter)
+    variants: Counter[tuple[str, ...]] = field(default_factory=Counter)
     rollouts: list[tuple[Rollout, list[Tally]]] = field(default_factory=list)
 
 
@@ -32,11 +36,15 @@ def take(store: Store, catalogue: Catalogue) -> Census:
         cells, followed = machines.cells(db), channels.followed(db)
         rollouts = [*channels.current_rollouts(db).values(), *channels.queued_rollouts(db).values()]
     census, versions = Census(), catalogue.versions
+    variants = {name for release in catalogue.releases.values() for name in release.variants}
     for cell, number in cells.items():
         channel = followed.get(cell.group_name)
         group = cell.group_name if channel else OTHER
         version = cell.version if cell.version in versions else OTHER
         census.machines[group, version, cell.status, cell.trust] += number
+        variant = cell.variant if cell.variant in variants else OTHER
+        census.variants[group, variant, cell.trust] += number
+        census.degraded[group, cell.trust] += number if cell.degraded else 0
         census.missing[group, cell.trust] += number if cell.missing else 0
         census.behind[group, cell.trust] += number if _is_behind(cell, channel, catalogue) else 0
     for rollout in rollouts:

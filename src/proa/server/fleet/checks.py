@@ -21,7 +21,7 @@ from proa.server.fleet.progress import Progress
 from proa.server.model import Channel, Machine, Rollout, Stage, Status, stamp
 from proa.server.store import activity, channels, events, machines, settings
 from proa.server.store.database import Store
-from proa.wire import omaha
+from proa.wire import omaha, variant
 from proa.wire.omaha import (
     AppRequest,
     AppResponse,
@@ -152,12 +152,17 @@ class _Batch:
             first_seen=self._stamp,
             status_since=self._stamp,
         )
+        reported = app.variant if variant.NAME.fullmatch(app.variant) else ""
         return machine._replace(
             alias=app.machine_alias[:_MAX_ALIAS],
             version=app.version[:_MAX_NAME],
             next_version=app.next_version,
             group_name=app.track[:_MAX_NAME],
             board=app.board[:_MAX_NAME],
+            variant=reported or self._catalogue.default_variant(app.version),
+            reports_variant=int(bool(reported)),
+            degraded=int(bool(app.disk_problem)),
+            disk_problem=app.disk_problem,
             oem=app.oem,
             aleph_version=app.aleph_version,
             boot_id=app.boot_id,

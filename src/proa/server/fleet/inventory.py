@@ -9,7 +9,7 @@ from dataclasses import dataclass
 
 from sqlalchemy import Connection
 
-from proa.server.fleet import progress, waves
+from proa.server.fleet import policy, progress, waves
 from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet, find_machines
 from proa.server.model import Cell, Failure, Machine, Outcome, Rollout, Stage, Status, Trust
 from proa.server.store import activity, channels, events, machines, search
@@ -26,7 +26,7 @@ class ListedMachine:
     """A machine with its last failed update and its last verdict.
 
     It is `missing` if it has not reported when it should have. `wave` and `stage` are those in the
-    rollout of its channel.
+    rollout of its channel. `variant` is empty if it is unknown. `disk_problem` is usually empty.
     """
 
     id: str
@@ -53,6 +53,8 @@ class ListedMachine:
     labels: dict[str, str]
     wave: int | None
     stage: Stage | None
+    variant: str = ""
+    disk_problem: str = ""
 
 
 @dataclass(frozen=True)
@@ -88,6 +90,8 @@ def list_machines(
     pinned: bool | None = None,
     wave: int | None = None,
     stage: Stage | None = None,
+    variant: str = "",
+    disk_problem: bool | None = None,
     label: Sequence[str] = (),
     after: str = "",
     limit: int = 100,
@@ -103,8 +107,18 @@ def list_machines(
         rollouts = rollouts_by_group(db)
 
         def matches(cell: Cell) -> bool:
-            own = _place(cell, rollouts)
-            wanted = (version or None, status, trust, missing, pinned, wave, stage)
+            own = (*_place(cell, rollouts), cell.variant, cell.degraded)
+            wanted = (
+                version or None,
+                status,
+                trust,
+                missing,
+                pinned,
+                wave,
+                stage,
+                variant or None,
+                disk_problem,
+            )
             actual = (cell.version, cell.status, cell.trust, cell.missing, bool(cell.pin), *own)
             return all(one in (None, other) for one, other in zip(wanted, actual, strict=True))
 
@@ -120,14 +134,21 @@ def list_machines(
         shown, has_more = page.machines[:limit], len(page.machines) > limit
         last = json.dumps(search.position(shown[-1])).encode() if has_more else b""
         cursor = base64.urlsafe_b64encode(last).decode() or None
-        return MachinePage(describe(db, shown), page.total, page.exact, cursor)
+        return MachinePage(describe(db, fleet, shown), page.total, page.exact, cursor)
 
 
-def describe(db: Connection, found: Sequence[Machine]) -> list[ListedMachine]:
+def describe(db: Connection, fleet: Fleet, found: Sequence[Machine]) -> list[ListedMachine]:
     """Return machines as operations show them."""
     ids, rollouts = [one.machine_id for one in found], rollouts_by_group(db)
     failures, outcomes = events.last_failures(db, ids), events.last_outcomes(db, ids)
-    labels = machines.labels(db, ids)
+    labels, followed, catalogue = machines.labels(db, ids), channels.followed(db), fleet.catalogue()
+
+    def status_text(one: Machine) -> str:
+        channel, rollout = followed.get(one.group_name), rollouts.get(one.group_name)
+        return _status_text(
+            one, rollout, policy.decide(one, channel, rollout, catalogue, fleet.now)
+        )
+
     return [
         ListedMachine(
             id=one.machine_id,
@@ -140,7 +161,7 @@ def describe(db: Connection, found: Sequence[Machine]) -> list[ListedMachine]:
             boot_id=one.boot_id,
             status=one.status,
             status_version=one.status_version,
-            status_text=_status_text(one, rollouts.get(one.group_name)),
+            status_text=status_text(one),
             status_since=one.status_since,
             waits_for=one.waits_for,
             first_seen=one.first_seen,
@@ -154,6 +175,8 @@ def describe(db: Connection, found: Sequence[Machine]) -> list[ListedMachine]:
             labels=labels[one.machine_id],
             wave=_place(one, rollouts)[0],
             stage=_place(one, rollouts)[1],
+            variant=one.variant,
+            disk_problem=one.disk_problem,
         )
         for one in found
     ]
@@ -189,10 +212,12 @@ def list_activity(
         return activity.latest(db, limit, last, reports=reports)
 
 
-def _status_text(machine: Machine, rollout: Rollout | None) -> str:
+def _status_text(machine: Machine, rollout: Rollout | None, decision: policy.Decision) -> str:
     text = progress.describe(progress.of(machine), machine.waits_for)
     if machine.status is not Status.CURRENT or machine.waits_for:
         return text
+    if decision.unfit:
+        return f"cannot get {decision.unfit.version} in its variant"
     if machine.pin:
         return f"pinned to {machine.pin}"
     if rollout and rollout.state in waves.LIVE and waves.needs(machine, rollout):

@@ -123,4 +123,4 @@ def _save(
     stored.save(db, zip(before, after, strict=True))
     for one in after:
         fleet.log(db, "machine", one.machine_id, text)
-    return inventory.describe(db, after)
+    return inventory.describe(db, fleet, after)

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import Counter
+from collections.abc import Iterable
+
 from sqlalchemy import Connection
 
 from proa.server.fleet import waves
@@ -14,9 +17,12 @@ def cells(db: Connection, rollout: Rollout) -> dict[Cell, int]:
     return machines.cells(db, channels.followers(db, rollout.channel))
 
 
-def reachable(db: Connection, rollout: Rollout) -> int:
-    """Return how many machines a new rollout can be planned with."""
-    return sum(_candidates(cells(db, rollout), rollout, after=-1).values())
+def reachable(db: Connection, rollout: Rollout) -> Counter[str]:
+    """Return how many machines a new rollout can be planned with, by the variant that they get."""
+    found = Counter[str]()
+    for cell, number in _candidates(cells(db, rollout), rollout, after=-1).items():
+        found[waves.variant_of(cell, rollout)] += number
+    return found
 
 
 def has_others(db: Connection, rollout: Rollout) -> bool:
@@ -30,7 +36,9 @@ def assign(db: Connection, rollout: Rollout, seconds: int) -> None:
     found = _candidates(cells(db, rollout), rollout, after=-1)
     canaries, sizes = rollout.rules.canaries, rollout.sizes[:-1]
     ranked = search.lowest_ranks(db, found, rollout.version, sum(sizes) + len(canaries))
-    ids = [*canaries, *(one for one in ranked if one not in canaries)]
+    covered = {waves.variant_of(one, rollout) for one in machines.get(db, canaries).values()}
+    scouts = (_scout(db, found, rollout, name) for name in rollout.untried if name not in covered)
+    ids = list(dict.fromkeys([*canaries, *filter(None, scouts), *ranked]))
     for wave, size in enumerate(sizes, start=1):
         _admit(db, ids[:size], rollout, wave, seconds)
         del ids[:size]
@@ -38,19 +46,48 @@ def assign(db: Connection, rollout: Rollout, seconds: int) -> None:
 
 def fill(db: Connection, rollout: Rollout, seconds: int) -> dict[Cell, int]:
     """Replace the machines that the open wave has lost. Return the new counts."""
-    found = cells(db, rollout)
+    found = _replace_scouts(db, rollout, seconds)
     vacant = waves.vacancies(rollout, waves.tally(found, rollout))
     if not vacant or not (candidates := _candidates(found, rollout, after=rollout.wave)):
         return found
-    # Those that are replaced must not enlarge the wave when they return.
-    for cell in found:
-        if _is_in_open_wave(cell, rollout) and cell.stage in waves.NOT_STARTED:
-            _, stage = waves.place(cell, rollout) or (0, Stage.UNREACHABLE)
-            if stage is Stage.UNREACHABLE:
-                machines.update(db, machines.in_cell(cell), rollout=0, wave=0, stage=Stage.NONE)
+    _dismiss_absent(db, (cell for cell in found if _is_in_open_wave(cell, rollout)), rollout)
     ids = search.lowest_ranks(db, candidates, rollout.version, vacant)
     _admit(db, ids, rollout, rollout.wave, seconds)
     return cells(db, rollout)
+
+
+def _replace_scouts(db: Connection, rollout: Rollout, seconds: int) -> dict[Cell, int]:
+    """Choose a scout for each untried variant that has none. Return the new counts."""
+    found, wave = cells(db, rollout), waves.scout_wave(rollout)
+    if not rollout.untried or rollout.state not in (State.RUNNING, State.DONE):
+        return found
+    counts = waves.by_variant(found, rollout)
+    present = waves.scouted(rollout, counts, (*waves.REACHABLE, Stage.SILENT))
+    # One that never reboots must not hold the rollout up again and again.
+    later = [c for c in _candidates(found, rollout, after=wave) if c.stage is not Stage.DELAYED]
+    for name in rollout.untried:
+        if name not in present and (scout := _scout(db, later, rollout, name)):
+            own = (c for c in found if waves.variant_of(c, rollout) == name)
+            _dismiss_absent(
+                db, (c for c in own if (c.rollout, c.wave) == (rollout.id, wave)), rollout
+            )
+            _admit(db, [scout], rollout, wave, seconds)
+            found = cells(db, rollout)
+    return found
+
+
+def _scout(db: Connection, found: Iterable[Cell], rollout: Rollout, variant: str) -> str:
+    """Return the ID of the machine that should try a variant first, or ""."""
+    own = (cell for cell in found if waves.variant_of(cell, rollout) == variant)
+    return next(iter(search.lowest_ranks(db, own, rollout.version, 1)), "")
+
+
+def _dismiss_absent(db: Connection, found: Iterable[Cell], rollout: Rollout) -> None:
+    """Take machines that are being replaced out of their wave, or they would enlarge it later."""
+    for cell in found:
+        _, stage = waves.place(cell, rollout) or (0, Stage.UNREACHABLE)
+        if cell.stage in waves.NOT_STARTED and stage is Stage.UNREACHABLE:
+            machines.update(db, machines.in_cell(cell), rollout=0, wave=0, stage=Stage.NONE)
 
 
 def delay(db: Connection, rollout: Rollout, seconds: int) -> None:
@@ -58,12 +95,12 @@ def delay(db: Connection, rollout: Rollout, seconds: int) -> None:
 
     They lose the offer until then. Otherwise, all of them might start it in one reboot window.
     """
-    if rollout.state is not State.RUNNING or waves.has_canaries(rollout, rollout.wave):
+    if rollout.state not in (State.RUNNING, State.DONE):
         return
     rules = rollout.rules
     for cell in cells(db, rollout):
         _, stage = waves.place(cell, rollout) or (0, Stage.NONE)
-        if _is_in_open_wave(cell, rollout) and stage in (Stage.OFFERED, Stage.STAGED):
+        if _is_awaited(cell, rollout) and stage in (Stage.OFFERED, Stage.STAGED):
             cannot_download = cell.status is Status.FAILED
             patience = rules.patience_seconds
             limit = seconds - (min(rules.silent_seconds, patience) if cannot_download else patience)
@@ -83,6 +120,13 @@ def excuse(db: Connection, rollout: Rollout) -> int:
         for cell in cells(db, rollout)
         if (found := waves.place(cell, rollout)) and found[1] in results
     )
+
+
+def _is_awaited(cell: Cell, rollout: Rollout) -> bool:
+    """Return whether others wait for these machines, and the owner has not chosen them."""
+    is_open = rollout.state is State.RUNNING and _is_in_open_wave(cell, rollout)
+    is_chosen = waves.has_canaries(rollout, cell.wave)
+    return not is_chosen and (is_open or waves.is_scout(cell, rollout))
 
 
 def _is_in_open_wave(cell: Cell, rollout: Rollout) -> bool:

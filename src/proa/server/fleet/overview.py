@@ -2,22 +2,26 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 
 from sqlalchemy import Connection
 
-from proa.server.fleet import effects, membership, pace, policy, waves
+from proa.server.fleet import effects, membership, pace, policy, variants, waves
 from proa.server.fleet.context import Fleet
-from proa.server.fleet.waves import Tally, among
+from proa.server.fleet.waves import ByVariant, Tally, among
 from proa.server.fleet.words import count, duration
 from proa.server.model import Cell, Pulse, Rollout, Rules, Stage, State, Status, Trust, stamp
 from proa.server.store import channels, search, settings
+from proa.wire.text import printable
 
 # What an update takes on a machine, until a wave has shown it.
 _INSTALL_SECONDS = 300
 _MAX_PROBLEMS = 10
+_MAX_UNFIT = 3
+_FAILED = (Stage.BAD, Stage.INCONCLUSIVE, Stage.UNHEALTHY, Stage.EXCUSED)
 _ONGOING = {
     Stage.WAITING: "about to check",
     Stage.OFFERED: "downloading",
@@ -59,13 +63,25 @@ class Problem:
 
 
 @dataclass(frozen=True)
+class Variant:
+    """The machines that get a variant. The counts mean the same as those of a wave."""
+
+    name: str
+    machines: int
+    healthy: int
+    committed: int
+    failed: int
+    silent: int
+
+
+@dataclass(frozen=True)
 class Overview:
     """A rollout. `previous` is the last good release, and `wave` the open wave.
 
     `summary` says how it is going, and `waits_for` what must happen next. `ends_at` is an estimate.
     `effects` says what each possible action would do: `stop`, `continue`, `force` or `back`.
     `running` machines run the version. `unsigned` ones count although they do not sign their
-    reports, and `unapproved` ones do not count.
+    reports, and `unapproved` ones do not count. `variants` is empty unless the release has several.
     """
 
     id: int
@@ -88,6 +104,7 @@ class Overview:
     changed_at: str
     ends_at: str | None
     rules: Rules
+    variants: list[Variant] = field(default_factory=list)
 
 
 def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
@@ -95,6 +112,7 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
     cells = membership.cells(db, rollout) if rollout.current else {}
     final = [Tally({Stage(stage): n for stage, n in one.items()}) for one in rollout.final]
     counts = waves.tally(cells, rollout) if rollout.current else final
+    by_variant = waves.by_variant(cells, rollout) if rollout.current else {}
     counted = {cell: number for cell, number in cells.items() if waves.place(cell, rollout)}
     unsigned = sum(number for cell, number in counted.items() if cell.trust is Trust.UNSIGNED)
     pending = (cell for cell in cells if cell.trust is Trust.PENDING and waves.needs(cell, rollout))
@@ -112,11 +130,15 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
         state=rollout.state,
         current=rollout.current,
         summary=summary(rollout),
-        waits_for=_waits_for(db, rollout, counts, running, may_return),
+        waits_for=_scouts(rollout, by_variant)
+        or _waits_for(db, rollout, counts, running, may_return),
         wave=rollout.wave,
         waves=[_wave(rollout, number, one) for number, one in enumerate(counts, start=1)],
         problems=_problems(db, counted, rollout),
-        notes=list(_notes(rollout, counted, unsigned, unapproved)),
+        notes=[
+            *_variant_notes(db, rollout, by_variant),
+            *_notes(rollout, counted, unsigned, unapproved),
+        ],
         effects=effects.of(rollout, counts, running, may_return) if rollout.current else {},
         running=running,
         unsigned=unsigned,
@@ -125,7 +147,21 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
         changed_at=rollout.changed_at,
         ends_at=None if left is None else stamp(fleet.now + timedelta(seconds=left)),
         rules=rollout.rules,
+        variants=[_variant(name, waves.total(own)) for name, own in by_variant.items()],
     )
+
+
+def unfit(rollout: Rollout, cells: Mapping[Cell, int]) -> list[str]:
+    """Say which machines cannot get a rollout's version in their variant, and what to do."""
+    found = Counter[str]()
+    for cell, number in cells.items():
+        if waves.is_left_out(cell, rollout):
+            case = (cell, rollout.version, rollout.variants)
+            found[f"{variants.obstacle(*case)}. {variants.remedy(*case)}"] += number
+    return [
+        printable(f"{count(number)} cannot get this release: {text}")
+        for text, number in found.most_common(_MAX_UNFIT)
+    ]
 
 
 def summary(rollout: Rollout) -> str:
@@ -170,10 +206,30 @@ def _wave(rollout: Rollout, number: int, counts: Tally) -> Wave:
         healthy=counts[Stage.HEALTHY],
         committed=among(counts, (Stage.COMMITTED, Stage.HEALTHY)),
         on_trial=counts[Stage.ON_TRIAL],
-        failed=among(counts, (Stage.BAD, Stage.INCONCLUSIVE, Stage.UNHEALTHY, Stage.EXCUSED)),
+        failed=among(counts, _FAILED),
         silent=counts[Stage.SILENT],
         stages={stage.value: machines for stage, machines in counts.items()},
     )
+
+
+def _variant(name: str, counts: Tally) -> Variant:
+    committed = among(counts, (Stage.COMMITTED, Stage.HEALTHY))
+    healthy, silent = counts[Stage.HEALTHY], counts[Stage.SILENT]
+    return Variant(name, counts.total(), healthy, committed, among(counts, _FAILED), silent)
+
+
+def _scouts(rollout: Rollout, by_variant: ByVariant) -> str:
+    """Return for which variants a running rollout waits, or ""."""
+    names = waves.awaited_variants(rollout, by_variant)
+    if rollout.state is not State.RUNNING or not names:
+        return ""
+    time = duration(rollout.rules.healthy_seconds)
+    which = " and ".join(f"one with {name}" for name in names).replace("one", "a machine", 1)
+    return f"{_following(rollout)} waits for {which} to be healthy for {time}."
+
+
+def _following(rollout: Rollout) -> str:
+    return "The end" if rollout.wave == rollout.last_wave else f"Wave {rollout.wave + 1}"
 
 
 def _waits_for(
@@ -207,8 +263,7 @@ def _waits_for(
 
 
 def _open_wave(rollout: Rollout, counts: Sequence[Tally]) -> str:
-    own, is_last = counts[rollout.wave - 1], rollout.wave == rollout.last_wave
-    subject = "The end" if is_last else f"Wave {rollout.wave + 1}"
+    own, subject = counts[rollout.wave - 1], _following(rollout)
     if not waves.awaited(rollout, counts):
         return (
             f"{subject} waits for a machine that can update: all are unreachable or delayed. "
@@ -240,6 +295,28 @@ def _problems(db: Connection, counted: Mapping[Cell, int], rollout: Rollout) -> 
                 reason = reason or "no report since it installed the version"
                 problems.append(Problem(stage, reason, number, *example))
     return problems[:_MAX_PROBLEMS]
+
+
+def _variant_notes(db: Connection, rollout: Rollout, by_variant: ByVariant) -> Iterator[str]:
+    is_offered = rollout.current and rollout.state in (*waves.LIVE, State.DONE)
+    if not is_offered and rollout.state is not State.QUEUED:
+        return
+    cells = membership.cells(db, rollout)
+    yield from unfit(rollout, cells)
+    switching = Counter[tuple[str, str]]()
+    for cell, number in cells.items():
+        if waves.needs(cell, rollout):
+            switching[cell.variant, waves.variant_of(cell, rollout)] += number
+    for (old, new), number in switching.items():
+        if old and new and old != new:
+            yield f"{count(number)} will change from the variant {old} to {new}, and keep that."
+    scouted = waves.scouted(rollout, by_variant, (*waves.REACHABLE, Stage.SILENT))
+    for name in rollout.untried if rollout.current else ():
+        if name not in scouted and any(waves.variant_of(one, rollout) == name for one in cells):
+            yield (
+                f"No machine can try the variant {name} now, so the rollout does not wait for it. "
+                f"See `proa machines --variant {name}`."
+            )
 
 
 def _notes(

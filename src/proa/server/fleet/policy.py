@@ -6,7 +6,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from proa.server.catalogue import Catalogue, Release
-from proa.server.fleet import waves
+from proa.server.fleet import variants, waves
 from proa.server.model import Channel, Machine, Rollout, Stage, State
 
 
@@ -14,12 +14,14 @@ class Decision(NamedTuple):
     """The release to offer, or None, with the reason.
 
     With ``blockable``, a failure in the machine's group keeps it from starting the release.
+    ``unfit`` is the release that it would be offered if it could get a suitable variant.
     """
 
     release: Release | None
     reason: str
     unknown_group: bool = False
     blockable: bool = False
+    unfit: Release | None = None
 
 
 def decide(
@@ -45,13 +47,18 @@ def decide(
     held = hold(machine, rollout, manual=manual) if rollout else ""
     if rollout and not held:
         return _offer(machine, rollout.version, f"the rollout on {channel.name}", catalogue)
+    unfit = (
+        catalogue.releases.get(rollout.version) if rollout and _is_unfit(machine, rollout) else None
+    )
     if rollout and channel.version in (None, rollout.version):
-        return Decision(None, held)
+        return Decision(None, held, unfit=unfit)
     if channel.version is None:
         return Decision(None, f"channel {channel.name} has no version yet")
     source = f"channel {channel.name}"
     offer = _offer(machine, channel.version, source, catalogue, downgrade=channel.allow_downgrade)
-    return offer._replace(blockable=True) if offer.release else Decision(None, held or offer.reason)
+    if offer.release:
+        return offer._replace(blockable=True)
+    return Decision(None, held, unfit=unfit) if held else offer
 
 
 def hold(machine: Machine, rollout: Rollout, *, manual: bool = False) -> str:
@@ -62,6 +69,8 @@ def hold(machine: Machine, rollout: Rollout, *, manual: bool = False) -> str:
         return ""
     if rollout.state in (State.STOPPED, State.TAKEN_BACK):
         return f"the rollout of {version} was {rollout.state.replace('-', ' ')}"
+    if _is_unfit(machine, rollout):
+        return variants.obstacle(machine, version, rollout.variants)
     # Other clients would try it for ever. `proactl update --force` needs an offer.
     if stage is Stage.BAD and not manual:
         return f"{version} has failed on this machine"
@@ -71,7 +80,15 @@ def hold(machine: Machine, rollout: Rollout, *, manual: bool = False) -> str:
     wave = waves.wave_of(machine, rollout)
     if wave > rollout.wave and rollout.state is not State.DONE:
         return f"it gets {version} with wave {wave}, and wave {rollout.wave} is open"
+    if untried := waves.waits_for_variant(machine, rollout):
+        return f"it gets {version} when another machine is healthy with the variant {untried}"
     return ""
+
+
+def _is_unfit(machine: Machine, rollout: Rollout) -> bool:
+    """Return whether only its variant keeps a machine out of a rollout."""
+    is_offered = rollout.state not in (State.STOPPED, State.TAKEN_BACK)
+    return is_offered and waves.is_left_out(machine, rollout)
 
 
 def may_go_back(rollout: Rollout, catalogue: Catalogue, now: datetime) -> bool:
@@ -95,4 +112,7 @@ def _offer(
         return Decision(None, f"{machine.version!r} is not a valid version")
     if not waves.is_older(machine.version, version) and not downgrade:
         return Decision(None, f"already runs a newer version than {version}")
+    # With a pin, the owner vouches for a machine whose variant is unknown.
+    if not variants.fits(machine, release.variants) and (machine.variant or not machine.pin):
+        return Decision(None, variants.obstacle(machine, version, release.variants), unfit=release)
     return Decision(release, f"from {source}")

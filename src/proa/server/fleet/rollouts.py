@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from sqlalchemy import Connection
 
-from proa.server.fleet import membership, overview, supervisor, waves
+from proa.server.fleet import membership, overview, supervisor, variants, waves
 from proa.server.fleet.context import (
     STATE_EXIT,
     UNKNOWN_EXIT,
@@ -57,6 +57,7 @@ def start_rollout(
         _check_channel(db, channel or "''")
         current = channels.current_rollouts(db).get(channel)
         new = Rollout(-1, channel, version, release.architecture, rules)
+        new = waves.with_variants(new, release.variants)
         advances = current is not None and current.state in (State.RUNNING, State.NEEDS_APPROVAL)
         _check_new(db, new, current, is_queued=advances and not now)
         ids = tuple(dict.fromkeys(_canary(db, new, name) for name in rules.canaries))
@@ -99,7 +100,7 @@ def continue_rollout(fleet: Fleet, channel: str, *, force: bool = False) -> Over
             after = replace(after, state=State.DONE)
         elif force and rollout.state is not State.NEEDS_APPROVAL:
             forced = (*rollout.forced, rollout.wave)
-            after = waves.advance(replace(after, forced=forced), seconds)
+            after = waves.advance(replace(after, forced=forced, untried=()), seconds)
             fleet.log(db, "rollout", channel, f"wave {rollout.wave} was ended by force")
         after = supervisor.change(db, rollout, after, fleet.actor, fleet.now)
         return overview.of(db, fleet, supervisor.judge(db, after, fleet.now))
@@ -196,8 +197,12 @@ def _check_new(db: Connection, new: Rollout, current: Rollout | None, *, is_queu
         raise refuse(f"{version} would follow the rollout of the newer {current.version}", hint)
     if membership.reachable(db, new):
         return
-    cells = membership.cells(db, new).items()
-    pending = sum(n for one, n in cells if one.trust is Trust.PENDING and waves.needs(one, new))
+    cells = membership.cells(db, new)
+    for text in overview.unfit(new, cells):
+        raise refuse(f"no reachable machine of channel {channel} can get {version}", text)
+    pending = sum(
+        n for one, n in cells.items() if one.trust is Trust.PENDING and waves.needs(one, new)
+    )
     if pending:
         raise refuse(
             f"no approved machine of channel {channel} needs {version}",
@@ -216,6 +221,7 @@ def _canary(db: Connection, rollout: Rollout, name: str) -> str:
         (machine.trust is not Trust.PENDING, "is not approved"),
         (not machine.pin, "is pinned"),
         (not machine.missing, f"was last seen at {machine.last_seen}"),
+        (variants.fits(machine, rollout.variants), f"cannot get {rollout.version} in its variant"),
         (waves.place(machine, rollout) == (0, Stage.WAITING), f"does not need {rollout.version}"),
     )
     for is_fit, problem in checks:

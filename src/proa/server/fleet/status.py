@@ -11,7 +11,15 @@ from enum import StrEnum
 from sqlalchemy import Connection
 
 from proa.server.cluster import state
-from proa.server.fleet import autopilot, inventory, overview, publications, releases, waves
+from proa.server.fleet import (
+    autopilot,
+    inventory,
+    overview,
+    publications,
+    releases,
+    variants,
+    waves,
+)
 from proa.server.fleet.context import USAGE_EXIT, Fleet
 from proa.server.fleet.words import count, duration
 from proa.server.model import Cell, Rollout, Stage, State, Status, Trust, stamp
@@ -19,6 +27,7 @@ from proa.server.store import channels, history, machines, reboots, settings
 from proa.wire.errors import UserError
 
 _MAX_POINTS = 120
+_MAX_UNFIT = 3
 _LONG_REBOOT = timedelta(hours=2)
 # The same times as in docs/prometheus-alerts.yml.
 _RENEW_BEFORE = {
@@ -58,7 +67,8 @@ class FleetStatus:
     """Whether anything is wrong, in one `sentence`, and all `issues`, the most urgent first.
 
     Of all `machines`, `behind` lack the version of their channel. `versions` counts those that are
-    not missing. `url` is where machines reach the server, if it is known.
+    not missing. So does `variants`, for approved machines. `url` is where machines reach the
+    server, if it is known.
     """
 
     level: Level
@@ -68,6 +78,7 @@ class FleetStatus:
     behind: int
     versions: dict[str, int]
     url: str | None
+    variants: dict[str, int] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -83,7 +94,7 @@ def fleet_status(fleet: Fleet) -> FleetStatus:
     with fleet.store.read() as db:
         cells = machines.cells(db)
         issues = [*_rollouts(db, cells), *_repository(db, fleet), *_machines(db, fleet, cells)]
-        issues += _waiting(db, fleet)
+        issues += [*_unfit(db, fleet, cells), *_waiting(db, fleet)]
         offered = {group: one.version for group, one in channels.followed(db).items()}
         versions, url = history.versions(db), settings.get(db, settings.URL)
     behind = sum(
@@ -98,7 +109,12 @@ def fleet_status(fleet: Fleet) -> FleetStatus:
     level, sentence = (
         (issues[0].level, issues[0].text) if issues else (Level.GOOD, "Nothing is wrong.")
     )
-    return FleetStatus(level, sentence, issues, sum(cells.values()), behind, versions, url)
+    running = Counter[str]()
+    for cell, number in cells.items():
+        if cell.variant and not cell.missing and cell.trust is not Trust.PENDING:
+            running[cell.variant] += number
+    total, by_variant = sum(cells.values()), dict(sorted(running.items()))
+    return FleetStatus(level, sentence, issues, total, behind, versions, url, by_variant)
 
 
 def version_history(fleet: Fleet, hours: int = 24) -> list[Point]:
@@ -165,6 +181,9 @@ def _machines(db: Connection, fleet: Fleet, cells: Mapping[Cell, int]) -> Iterat
             [Issue(Level.WARN, text.format(count(number)), "machines", filters)] if number else []
         )
 
+    yield from issue(
+        "The disks of {} need attention.", {"show": "disks"}, lambda cell: bool(cell.degraded)
+    )
     yield from issue("{} stopped reporting.", {"show": "missing"}, lambda cell: bool(cell.missing))
     rollouts, failed = inventory.rollouts_by_group(db), Counter[Status]()
     for cell, number in cells.items():
@@ -184,6 +203,25 @@ def _machines(db: Connection, fleet: Fleet, cells: Mapping[Cell, int]) -> Iterat
         {"show": "pending"},
         lambda cell: cell.trust is Trust.PENDING and not cell.missing,
     )
+
+
+def _unfit(db: Connection, fleet: Fleet, cells: Mapping[Cell, int]) -> Iterator[Issue]:
+    """Report the approved machines that cannot get the newest version of their channel."""
+    followed, rollouts = channels.followed(db), inventory.rollouts_by_group(db)
+    published, stuck = fleet.catalogue().releases, Counter[tuple[str, str, str]]()
+    for cell, number in cells.items():
+        channel, rollout = followed.get(cell.group_name), rollouts.get(cell.group_name)
+        if channel is None or cell.missing or cell.trust is Trust.PENDING:
+            continue
+        newest = rollout.version if rollout and rollout.state in waves.LIVE else channel.version
+        release = published.get(newest or "")
+        if release and not cell.pin and waves.is_older(cell.version, release.version):
+            case = (cell, release.version, release.variants)
+            if not variants.fits(cell, release.variants):
+                stuck[variants.obstacle(*case), cell.version, cell.variant] += number
+    for (reason, version, variant), number in stuck.most_common(_MAX_UNFIT):
+        text = f"{count(number)} cannot update from {version}: {reason}."
+        yield Issue(Level.WARN, text, "machines", {"version": version, "variant": variant})
 
 
 def _autopilots(fleet: Fleet) -> Iterator[Issue]:

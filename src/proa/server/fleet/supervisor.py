@@ -48,6 +48,7 @@ class Supervisor:
             self._seconds = max(self._seconds + min(self._last - before, _LONGEST_STEP), stored)
             machines.mark_missing(db, overdue, stored)
             settings.save_pulse(db, Pulse(int(self._seconds), *_intervals(db, self._load)))
+            _infer_variants(db, catalogue)
             history.record(db, now)
             autopilot.supervise(db, ACTOR, now)
             for rollout in channels.current_rollouts(db).values():
@@ -77,7 +78,8 @@ def judge(db: Connection, rollout: Rollout, now: datetime) -> Rollout:
     seconds = settings.pulse(db).seconds
     while True:
         cells = membership.fill(db, rollout, seconds)
-        after = waves.step(rollout, waves.tally(cells, rollout), seconds)
+        counts, by_variant = waves.tally(cells, rollout), waves.by_variant(cells, rollout)
+        after = waves.step(rollout, counts, seconds, by_variant)
         if after == rollout:
             return rollout
         rollout = change(db, rollout, after, ACTOR, now)
@@ -107,7 +109,8 @@ def begin(db: Connection, queued: Rollout, actor: str, now: datetime) -> Rollout
     # With allow_downgrade, machines would be offered the previous version again.
     channels.save_channel(db, Channel(queued.channel, previous), now)
     rollout = replace(queued, state=State.RUNNING, current=True, previous=previous or "")
-    sizes = waves.plan(max(membership.reachable(db, rollout), 1), rollout.rules)
+    reachable = membership.reachable(db, rollout)
+    sizes = waves.plan(max(reachable.total(), 1), rollout.rules, scouts=len(reachable))
     if len(sizes) == 1 and membership.has_others(db, rollout):
         sizes += (0,)  # they must not be the first to get the version
     rollout = replace(rollout, sizes=sizes, wave=1, opened=seconds, started_at=stamp(now))
@@ -133,11 +136,21 @@ def _last_good(db: Connection, rollout: Rollout) -> str | None:
     return own if own and waves.is_older(own, rollout.previous) else rollout.previous or None
 
 
+def _infer_variants(db: Connection, catalogue: Catalogue) -> None:
+    """Give machines the variant of their release if it was unknown at their last report."""
+    for cell in machines.cells(db):
+        if not cell.variant and (known := catalogue.default_variant(cell.version)):
+            machines.update(db, machines.in_cell(cell), variant=known)
+
+
 def _supervise(db: Connection, rollout: Rollout, catalogue: Catalogue, now: datetime) -> None:
     if rollout.state in waves.LIVE and rollout.version in catalogue.withdrawn:
         stopped = replace(rollout, state=State.STOPPED, reason=f"{rollout.version} was withdrawn")
         change(db, rollout, stopped, ACTOR, now)
         return
+    release = catalogue.releases.get(rollout.version)
+    if release and release.variants != rollout.variants:  # an older server has started it
+        rollout = channels.save_rollout(db, waves.with_variants(rollout, release.variants))
     membership.delay(db, rollout, settings.pulse(db).seconds)
     rollout = judge(db, rollout, now)
     if queued := channels.queued_rollouts(db).get(rollout.channel):

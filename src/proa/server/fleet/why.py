@@ -11,7 +11,7 @@ from datetime import datetime, timedelta
 
 from sqlalchemy import Connection
 
-from proa.server.fleet import blocks, inventory, overview, pace, policy, waves
+from proa.server.fleet import blocks, inventory, overview, pace, policy, variants, waves
 from proa.server.fleet.context import Fleet, find_machine
 from proa.server.fleet.inventory import ListedMachine
 from proa.server.fleet.policy import Decision
@@ -87,7 +87,7 @@ def _case(db: Connection, fleet: Fleet, machine: Machine) -> _Case:
         blocked = blocks.reason(
             db, machine.group_name, decision.release.version, machine.machine_id
         )
-    (listed,) = inventory.describe(db, [machine])
+    (listed,) = inventory.describe(db, fleet, [machine])
     return _Case(
         machine, listed, channel, rollout, decision, blocked, settings.pulse(db), fleet.now
     )
@@ -132,6 +132,9 @@ def _next(case: _Case, progress: overview.Overview | None) -> tuple[str, float |
         return _after_offer(case, release.version)
     if machine.next_version:
         return _without_offer(case, machine.next_version)
+    if unfit := case.decision.unfit:
+        remedy = variants.remedy(machine, unfit.version, unfit.variants)
+        return f"It stays at {machine.version}: {case.decision.reason}. {remedy}", None
     if rollout and progress and not machine.pin and (found := _in_rollout(case, rollout, progress)):
         return found
     return f"It stays at {machine.version}: {_with_subject(case.decision.reason)}.", None
@@ -186,6 +189,8 @@ def _in_rollout(
         return f"It counts for its wave once it has been healthy for {duration(seconds)}.", left
     if rollout.state in waves.LIVE and waves.needs(machine, rollout):
         wave = waves.wave_of(machine, rollout)
+        if wave <= rollout.wave and waves.waits_for_variant(machine, rollout):
+            return None  # the decision has the reason
         wait = overview.seconds_until(rollout, wave, case.pulse, slow=bool(progress.unsigned))
         return f"It gets {version} with wave {wave}. {progress.waits_for}", wait
     return None
@@ -198,6 +203,8 @@ def _with_subject(reason: str) -> str:
 def _notes(case: _Case) -> Iterator[str]:
     machine = case.machine
     approve = f"`proa machines approve {machine.name}`"
+    if machine.disk_problem:
+        yield f"Its disks need attention: {machine.disk_problem}. Run `proactl status` on it."
     if machine.missing:
         yield f"It should have reported by now. Its last report was at {time(machine.last_seen)}."
     if machine.trust is Trust.PENDING:

@@ -95,8 +95,23 @@ def _add_autopilots(_: Operations, db: sa.Connection) -> None:
     tables.autopilot.create(db)
 
 
+def _add_variants(op: Operations, db: sa.Connection) -> None:
+    """Add the variants and the disk problems of machines, and count by them."""
+    if any(column["name"] == "variant" for column in sa.inspect(db).get_columns("machine")):
+        return  # _add_rollouts has just created today's tables
+    for name in ("variant", "reports_variant", "degraded", "disk_problem"):
+        kind, default = tables.machine.c[name].type, str(Machine._field_defaults[name])
+        op.add_column("machine", sa.Column(name, kind, nullable=False, server_default=default))
+    (index,) = (one for one in tables.machine.indexes if one.name == "machine_by_cell")
+    for changed in (index, tables.cell):
+        changed.drop(db)
+        changed.create(db)
+    machines.recount(db)
+
+
 # By the schema that each step results in. Never change a step that was released.
 _STEPS: dict[int, Callable[[Operations, sa.Connection], None]] = {
     5: _add_rollouts,
     6: _add_autopilots,
+    7: _add_variants,
 }

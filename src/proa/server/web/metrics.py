@@ -97,6 +97,10 @@ def _machines(counts: Census) -> Iterator[Metric]:
     yield _gauge("machines_missing", text, ("group", "trust"), counts.missing)
     text = "Machines that run an older version than their channel, unless pinned or missing."
     yield _gauge("machines_behind", text, ("group", "trust"), counts.behind)
+    text = "Machines that report a problem with their system disks, such as a degraded mirror."
+    yield _gauge("machines_disk_problem", text, ("group", "trust"), counts.degraded)
+    text = "Machines by the variant that they run."
+    yield _gauge("machines_by_variant", text, ("group", "variant", "trust"), counts.variants)
 
 
 def _rollouts(counts: Census) -> Iterator[Metric]:

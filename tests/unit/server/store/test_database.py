@@ -159,12 +159,22 @@ def test_a_released_database_opens_whole_and_is_kept(commit, schema, in_memory, 
     assert "a newer proa (schema" in run_released(commit, FILL, path, small_repository).stderr
 
 
-def test_schema_5_gets_the_table_of_autopilots_but_not_from_a_reader(database, small_repository):
+def _remove_variants(db):
+    db.exec_driver_sql("DROP INDEX machine_by_cell")
+    db.exec_driver_sql("CREATE INDEX machine_by_cell ON machine (group_name)")
+    for column in ("variant", "reports_variant", "degraded", "disk_problem"):
+        db.exec_driver_sql(f"ALTER TABLE machine DROP COLUMN {column}")
+    db.exec_driver_sql("DROP TABLE cell")
+    db.exec_driver_sql("CREATE TABLE cell (group_name TEXT PRIMARY KEY, machines INTEGER)")
+
+
+def test_schema_5_is_upgraded_but_not_by_a_reader(database, small_repository):
     with fleet.opened(database, small_repository) as server:
         server.ask(app())
         before = server.listed()
         with server.store.write() as db:
             tables.autopilot.drop(db)
+            _remove_variants(db)
             db.execute(tables.schema_version.update().values(version=5))
         if server.store.path:
             Store(database, reading=True).close()
@@ -174,7 +184,8 @@ def test_schema_5_gets_the_table_of_autopilots_but_not_from_a_reader(database, s
         with server.store.read() as db:
             assert db.execute(tables.schema_version.select()).scalar_one() == 5
     with fleet.opened(database, small_repository) as server:
-        assert server.listed() == before
+        server.run(1, step=1)
+        assert server.listed() == server.listed(variant="amd64-generic") == before
         assert autopilot.report_run(server.fleet, "stable", True, "").succeeded
         with server.store.read() as db:
             assert compare_metadata(MigrationContext.configure(db), tables.metadata) == []

@@ -91,7 +91,7 @@ def test_no_parameter_causes_a_server_error(server, value):
     for name, keys in {
         "": "hours",
         "confirm": "channel action",
-        "machines": "q show group version channel wave stage after",
+        "machines": "q show group version variant channel wave stage after",
         "machine": "id",
         "releases": "from version",
         "activity": "before reports",
@@ -106,6 +106,15 @@ def test_the_shipped_libraries_are_unchanged_and_have_their_licences():
         digest, name = line.split()
         assert hashlib.sha256((vendor / name).read_bytes()).hexdigest() == digest
         assert (vendor / f"{name.partition('-')[0]}-LICENSE.txt").exists()
+
+
+def test_a_disk_problem_is_shown_as_text(server):
+    server.ask(fleet.app("m1", disk_problem="<b>lost a disk"))
+    client = visit(server, "view")
+    assert 'href="./machines?show=disks"' in client.get("/").text
+    for path in ("/machines?show=disks&variant=amd64-generic", "/machine?id=m1"):
+        page = client.get(path).text
+        assert "&lt;b&gt;lost a disk" in page and "<b>" not in page and "m2" not in page
 
 
 def test_the_fleet_page_shows_the_last_run_of_the_autopilot_as_text(server):

@@ -38,6 +38,7 @@ _SELECTIONS: dict[str, tuple[str, dict[str, Any]]] = {
     "pending": ("Waiting for approval", {"trust": Trust.PENDING}),
     "unsigned": ("Not signing reports", {"trust": Trust.UNSIGNED}),
     "missing": ("Stopped reporting", {"missing": True}),
+    "disks": ("Disk problem", {"disk_problem": True}),
     "pinned": ("Pinned", {"pinned": True}),
     **{
         one.value: (label, {"status": one})
@@ -106,7 +107,9 @@ def _machines(fleet: Fleet, query: QueryParams) -> Context:
     show, stage = query.get("show", ""), query.get("stage", "")
     if show not in _SELECTIONS or stage not in list(Stage):
         raise UserError("there is no such filter", code=USAGE_EXIT)
-    filters = {name: query.get(name, "").strip() for name in ("group", "version", "after")}
+    filters = {
+        name: query.get(name, "").strip() for name in ("group", "version", "variant", "after")
+    }
     page = inventory.list_machines(
         fleet,
         **_SELECTIONS[show][1] | filters,
