@@ -23,7 +23,7 @@ from proa.machine.system import downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.machine.update.payload import Signed
-from proa.machine.update.server import Offer
+from proa.machine.update.server import Offer, own_variant
 from proa.machine.update.stage import Release
 from proa.wire import back, manifest, variant
 
@@ -76,7 +76,7 @@ def _look(
     repository: Repository,
     report: Callable[[str], None],
 ) -> Release:
-    version, own = str(offer.version), _own_variant(system)
+    version, own = str(offer.version), own_variant(system)
     content = _manifest(repository, version, repository.find(f"{version}/{manifest.MANIFEST}"))
     chosen = variant.choose(own, [content.variant, *content.variants]) if own else content.variant
     other = chosen if chosen in content.variants else ""
@@ -112,13 +112,6 @@ def _look(
     payloads = (repository.payload(version, variant.file_name(other, n), bases) for n in names)
     usable = [payload for payload in payloads if payload is not None]
     return Release(content, urls, usable, ways_back=repository.ways_back())
-
-
-def _own_variant(system: System) -> str:
-    """Return the variant of the running /usr, or "" if it has no kernel."""
-    # In a container, `uname` would show the host's kernel.
-    kernels = " ".join(path.name for path in system.path("/usr/lib/modules").glob("*"))
-    return variant.of(system.architecture, kernels) if kernels else ""
 
 
 def _manifest(repository: Repository, version: str, signed: TargetFile) -> manifest.Manifest:
