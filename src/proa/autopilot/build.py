@@ -76,7 +76,9 @@ def _lock(
     out, start = folder / lock.FILE, pilot.release(job.start)
     try:
         only = sources if job.can_hold else None
-        packages.resolve(pilot, out, job.extensions, start, report, only=only, holds=holds)
+        packages.resolve(
+            pilot, out, job.extensions, start, report, flavours=job.flavours, only=only, holds=holds
+        )
     except CommandFailed as error:
         if error.status != HOLD_EXIT:
             raise
@@ -92,6 +94,7 @@ def _build(pilot: Pilot, job: Job, folder: Path, report: Report) -> str:
             *("--lock", folder / lock.FILE, "--root", pilot.keys / "root.json"),
             *("--out", folder / "release"),
             *(("--extensions", *job.extensions) if job.extensions else ()),
+            *(("--flavours", *job.flavours) if job.flavours else ()),
             report=report,
         )
     except CommandFailed as error:

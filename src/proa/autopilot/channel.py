@@ -13,8 +13,9 @@ from proa.server.fleet import channels, inventory, publications, releases, rollo
 from proa.server.fleet.context import UNKNOWN_EXIT
 from proa.server.fleet.overview import Overview
 from proa.server.listing import PublishedRelease
-from proa.server.model import State
+from proa.server.model import State, Trust
 from proa.server.waiting import Waiting
+from proa.wire import variant
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
@@ -112,6 +113,18 @@ class Channel:
 def _is_open(rollout: Overview) -> bool:
     is_over = rollout.state in (State.DONE, State.TAKEN_BACK, State.REPLACED)
     return rollout.state is State.QUEUED or (rollout.current and not is_over)
+
+
+def flavours(server: Server, name: str, architecture: str) -> set[str]:
+    """Return the flavours that a channel's approved machines run, even if they are offline."""
+
+    def is_run(flavour: str, trust: Trust) -> bool:
+        own = f"{architecture}-{flavour}"
+        page = server.call(inventory.list_machines, channel=name, variant=own, trust=trust, limit=1)
+        return page.total > 0
+
+    approved = (Trust.SIGNED, Trust.UNSIGNED)
+    return {one for one in variant.FLAVOURS if any(is_run(one, trust) for trust in approved)}
 
 
 def read(server: Server, name: str) -> Channel:

@@ -157,7 +157,9 @@ def text(message: Message) -> str:
 def _release_lines(release: Shipment, first_line: str) -> Iterator[str]:
     yield f"{release.version}:" if release.summary == first_line else release.summary
     yield f"  {release.running:,} of {count(release.machines)} run it. Since {release.previous}:"
-    yield from ["    the recipe, or Proa itself, has changed"] if release.new_recipe else []
+    yield from (
+        ["    the recipe, its variants or Proa itself have changed"] if release.new_recipe else []
+    )
     yield from (f"  {line}" for line in _updates(release.updates))
     yield from [f"  {release.fixes_note}"] if release.fixes_note else []
     yield from (f"  Test: {note}" for note in release.tests)

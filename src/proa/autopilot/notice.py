@@ -19,6 +19,7 @@ from proa.factory.debian import lock
 from proa.factory.debian.resolve import HOLD_EXIT
 from proa.lab import up
 from proa.lab.site import CommandFailed, Report
+from proa.wire import variant
 from proa.wire.manifest import Manifest
 from proa.wire.version import parse
 
@@ -34,16 +35,18 @@ def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
     ahead = [r for r in state.releases if channel.fate(r) in pending and r.base == channel.base]
     name = max((release.version for release in ahead), key=parse, default=channel.base)
     start = pilot.release(name)
-    extensions = _extensions(pilot, start)
+    extensions, flavours = _extensions(pilot, start), choose_flavours(pilot, manifest_of(start))
     last = state.weekly or datetime.fromtimestamp(manifest_of(start).source_date_epoch, UTC)
     is_weekly = everything or pilot.settings.weekly.after(last) <= pilot.now()
     with pilot.step("Looking for updates") as progress:
-        state, available, can_hold = _look(pilot, state, start, extensions, progress.report)
+        state, available, can_hold = _look(
+            pilot, state, start, extensions, flavours, progress.report
+        )
     holds = (*state.holds, *state.other_holds)
     chosen, waiting = updates.choose(
         available, holds, set(Kind) if is_weekly else pilot.settings.at_once
     )
-    new_recipe = _has_new_recipe(pilot, start, extensions)
+    new_recipe = _has_new_recipe(pilot, start, extensions) or lacks(manifest_of(start), flavours)
     state = replace(state, waiting=waiting, weekly=last)
     if state.block and not still_blocks(state.block, inputs, channel.base, pilot.now()):
         state = replace(state, block=None)
@@ -64,7 +67,7 @@ def run(pilot: Pilot, state: State, *, everything: bool = False) -> State:
     version = _next_version(pilot, channel, state)
     job = Job(version, channel.base, name, inputs, chosen, extensions, is_weekly, new_recipe)
     job = replace(job, can_hold=can_hold, build_inputs=pilot.settings.build_fingerprint())
-    return replace(state, job=job)
+    return replace(state, job=replace(job, flavours=flavours))
 
 
 def hold_turned_down(state: State, channel: Channel, inputs: str) -> State:
@@ -102,6 +105,18 @@ def still_blocks(block: Block, inputs: str, base: str, now: datetime) -> bool:
     return is_same and (block.until is None or now < block.until)
 
 
+def choose_flavours(pilot: Pilot, start: Manifest) -> tuple[str, ...]:
+    """Return the flavours to build: those of the recipe, and those that machines run."""
+    plan = recipe.load(pilot.settings.recipe)
+    running = channels.flavours(pilot.server, pilot.settings.channel, start.architecture)
+    return tuple(sorted({plan.kernel, *plan.flavours, *running}))
+
+
+def lacks(release: Manifest, flavours: Sequence[str]) -> bool:
+    """Return whether a release was built without some of these flavours."""
+    return not {*flavours} <= {variant.flavour(one) for one in (release.variant, *release.variants)}
+
+
 def _extensions(pilot: Pilot, start: Path) -> tuple[str, ...]:
     """Return the extensions to build. Machines cannot update without those that they use."""
     known = recipe.load(pilot.settings.recipe).extensions
@@ -119,11 +134,21 @@ def _has_new_recipe(pilot: Pilot, start: Path, extensions: Sequence[str]) -> boo
 
 
 def _look(
-    pilot: Pilot, state: State, start: Path, extensions: Sequence[str], report: Report
+    pilot: Pilot,
+    state: State,
+    start: Path,
+    extensions: Sequence[str],
+    flavours: Sequence[str],
+    report: Report,
 ) -> tuple[State, list[Update], bool]:
     """Return the state with today's holds, all updates, and whether the old packages are kept."""
     resolve = functools.partial(
-        packages.resolve, pilot, extensions=extensions, start=start, report=report
+        packages.resolve,
+        pilot,
+        extensions=extensions,
+        flavours=flavours,
+        start=start,
+        report=report,
     )
     newest = pilot.directory / "newest.lock"
     others = packages.recipe_holds(pilot, resolve(newest)["holds"], report)

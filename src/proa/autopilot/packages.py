@@ -28,6 +28,7 @@ def resolve(
     start: Path,
     report: Report,
     *,
+    flavours: Sequence[str],
     only: Sequence[str] | None = None,
     holds: Mapping[str, str] | None = None,
 ) -> dict[str, Any]:
@@ -37,6 +38,7 @@ def resolve(
     """
     command: list[str | Path] = ["lock", "--recipe", pilot.settings.recipe, "--out", out]
     command += ["--extensions", *extensions] if extensions else []
+    command += ["--flavours", *flavours] if flavours else []
     command += [f"--hold={source}={version}" for source, version in (holds or {}).items()]
     if (start / lock.FILE).exists():
         command += ["--from", start / lock.FILE, *(() if only is None else ("--only", *only))]

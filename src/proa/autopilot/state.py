@@ -81,6 +81,8 @@ class Job:
     attempts: tuple[Attempt, ...] = ()
     built: tuple[str, ...] | None = None
     """The sources of the release that is built, but not tried."""
+    flavours: tuple[str, ...] = ()
+    """The kernels to build. Without any, those of the recipe."""
 
 
 @dataclass(frozen=True)

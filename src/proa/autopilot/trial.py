@@ -1,6 +1,7 @@
 """Step 3: update a test machine from each version that the fleet runs, then roll it back.
 
 The test machine gets the very files and deltas that the fleet will get, signed with other keys.
+Variants other than the default one are tested only from the channel's version.
 """
 
 from __future__ import annotations
@@ -8,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import textwrap
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -17,16 +18,17 @@ from proa.autopilot import build, machine
 from proa.autopilot import channel as channels
 from proa.autopilot.channel import Channel
 from proa.autopilot.machine import Guest
-from proa.autopilot.pilot import UNREACHABLE_EXIT, Pilot
+from proa.autopilot.pilot import UNREACHABLE_EXIT, Pilot, manifest_of
 from proa.autopilot.state import Attempt, Job
 from proa.factory import publish
 from proa.factory.signing import keys
+from proa.factory.signing.targets import variant_directory
 from proa.lab import process, site, up
 from proa.lab.machines.qemu import Accelerator
 from proa.lab.machines.shell import ShellError
 from proa.lab.site import CommandFailed, Site
 from proa.server.fleet.channels import set_channel
-from proa.wire import pe
+from proa.wire import pe, variant
 from proa.wire.errors import UserError
 from proa.wire.manifest import UKI
 
@@ -42,6 +44,19 @@ class _Inconclusive(_Worse):
     """The old version had the same problem afterwards."""
 
 
+@dataclass(frozen=True)
+class Case:
+    """An update from the version ``origin``, with the directories of its two variants.
+
+    ``variant`` names the new one if the release has several.
+    """
+
+    origin: str
+    old: Path
+    new: Path
+    variant: str
+
+
 def run(pilot: Pilot, job: Job, sources: tuple[str, ...]) -> Job:
     """Try the release that is built, and return the job with the result.
 
@@ -50,10 +65,11 @@ def run(pilot: Pilot, job: Job, sources: tuple[str, ...]) -> Job:
     build.check_space(pilot)
     folder = build.directory(pilot, job, sources)
     versions, notes = origins(pilot, channels.read(pilot.server, pilot.settings.channel), job)
-    failure = ""
+    releases = {version: pilot.release(version) for version in versions}
+    (cases, untested), failure = plan(releases, job.base, folder / "release"), ""
     try:
         with _lab(pilot, job, folder, versions) as lab:
-            notes = [*(lab.test(version) for version in versions), *notes]
+            notes = [*map(lab.test, cases), *untested, *notes]
     except _Worse as error:
         build.check_space(pilot)
         failure = str(error)
@@ -61,6 +77,26 @@ def run(pilot: Pilot, job: Job, sources: tuple[str, ...]) -> Job:
     return replace(
         job, attempts=(*job.attempts, Attempt(sources, failure, tuple(notes))), built=None
     )
+
+
+def plan(releases: Mapping[str, Path], base: str, new: Path) -> tuple[list[Case], list[str]]:
+    """Return the updates to test from some releases, and a note for each variant that has none."""
+    targets, cases = _variants(new), []
+    for origin, release in releases.items():
+        for name, old in _variants(release).items():
+            if old == release or (origin == base and name in targets):
+                target = variant.choose(name, targets)
+                cases.append(
+                    Case(origin, old, targets.get(target, new), target if len(targets) > 1 else "")
+                )
+    untested = (name for name, one in targets.items() if all(one != case.new for case in cases))
+    return cases, [f"{name} is not tested: {base} does not have it" for name in untested]
+
+
+def _variants(release: Path) -> dict[str, Path]:
+    """Return the directories of a release's variants by name, the default first."""
+    own = manifest_of(release)
+    return {own.variant: release, **{one: variant_directory(release, one) for one in own.variants}}
 
 
 def origins(pilot: Pilot, channel: Channel, job: Job) -> tuple[list[str], list[str]]:
@@ -89,30 +125,30 @@ def _fetch(pilot: Pilot, version: str) -> str:
 
 @dataclass(frozen=True)
 class _Lab:
-    """A site whose server on ``port`` has the old releases and the ``new`` one."""
+    """A site whose server on ``port`` has the old releases and the new one."""
 
     pilot: Pilot
     job: Job
     site: Site
     port: int
-    new: Path
 
-    def test(self, origin: str) -> str:
-        """Update a new machine from ``origin``. Return what was tested, or raise ``_Worse``."""
+    def test(self, case: Case) -> str:
+        """Update a new machine. Return what was tested, or raise ``_Worse``."""
         with contextlib.suppress(_Inconclusive):
-            return self._test(origin)
+            return self._test(case)
         # An outage elsewhere would now show before the update.
-        return self._test(origin)
+        return self._test(case)
 
-    def _test(self, origin: str) -> str:
-        pilot, version, old = self.pilot, self.job.version, self.pilot.release(origin)
-        test, extensions = pilot.settings.test, publish.extensions(old)
-        engine = machine.engine(test, old, self.site.cache, reboots=_reboots(old, self.new))
+    def _test(self, case: Case) -> str:
+        pilot, version, origin, old = self.pilot, self.job.version, case.origin, case.old
+        test, extensions = pilot.settings.test, publish.extensions(pilot.release(origin))
+        label = f"{case.variant}: " if case.variant else ""
+        engine = machine.engine(test, old, self.site.cache, reboots=_reboots(old, case.new))
         record = machine.new_record(test, origin, engine, self.port)
         where = "systemd-nspawn" if engine is Accelerator.NSPAWN else "QEMU"
         self._offer(origin)
         with (
-            pilot.step(f"Testing {origin} → {version} → {origin} in {where}") as progress,
+            pilot.step(f"{label}Testing {origin} → {version} → {origin} in {where}") as progress,
             machine.started(self.site, record, old, extensions, progress.report) as guest,
             self._keeping_log(guest),
         ):
@@ -122,8 +158,8 @@ class _Lab:
                 _update_and_return(guest, boot, origin, version, is_healthy=not broken)
             except (UserError, ShellError) as error:
                 reason = getattr(error, "message", str(error))
-                raise _Worse(textwrap.shorten(reason, _MAX_REASON)) from None
-        note = f"updated from {origin}, rebooted and rolled back in {where}"
+                raise _Worse(textwrap.shorten(label + reason, _MAX_REASON)) from None
+        note = f"{label}updated from {origin}, rebooted and rolled back in {where}"
         return f"{note}; already broken: {'; '.join(broken)}" if broken else note
 
     def _prepare(self, guest: Guest, origin: str) -> tuple[str, list[str]]:
@@ -190,7 +226,7 @@ def _lab(pilot: Pilot, job: Job, folder: Path, versions: Sequence[str]) -> Itera
             )
         server = test.serve(port=port, log=test.home / "server.log", die_with_parent=True)
         try:
-            yield _Lab(pilot, job, test, port, folder / "release")
+            yield _Lab(pilot, job, test, port)
         finally:
             process.stop(server)
     finally:

@@ -17,9 +17,9 @@ from proa.server.metadata import Current
 from proa.server.store import machines
 from proa.server.vulnerabilities import audit, exposure
 from proa.server.vulnerabilities.audit import Audit, Selection
-from proa.server.vulnerabilities.exposure import Exposure
+from proa.server.vulnerabilities.exposure import Build, Exposure, Inventory
 from proa.server.vulnerabilities.tracker import Tracker
-from proa.wire import changelogs
+from proa.wire import changelogs, variant
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
@@ -43,13 +43,15 @@ def audit_fleet(
     """
     if limit is not None and limit < 0:
         raise UserError("the limit is negative", code=USAGE_EXIT)
-    parts, counts = metadata.parts(fleet.repository), Counter[str]()
+    parts, counts = metadata.parts(fleet.repository), Counter[Build]()
     with fleet.store.read() as db:
         for cell, number in machines.cells(db).items():
-            counts[cell.version] += number
+            flavour = variant.flavour(cell.variant)
+            counts[Build(cell.version, flavour if flavour in variant.FLAVOURS else "")] += number
     if release:
         contents.published(parts, release)
-        counts = Counter({release: counts[release]})
+        builds = (Build(release, flavour) for flavour in ("", *variant.FLAVOURS))
+        counts = Counter({build: counts[build] for build in builds})
     with _ASSESSING:
         found = _assess(_choose(parts, counts), fleet.feed.tracker)
     select = Selection(*_parse_name(name, found), release, unimportant, limit)
@@ -60,36 +62,38 @@ def audit_fleet(
 class _Releases:
     """The versions to read. The paths of their ``manifests`` contain hashes, and identify them."""
 
-    audited: frozenset[str]
+    audited: frozenset[Build]
     published: frozenset[str]
     manifests: frozenset[Path]
     parts: Mapping[str, Current] = field(compare=False)
 
 
-def _choose(parts: Mapping[str, Current], running: Collection[str]) -> _Releases:
+def _choose(parts: Mapping[str, Current], running: Collection[Build]) -> _Releases:
     """Return the running versions that the repository knows, and those that could replace them."""
     published = contents.versions(parts)
     known = {*published, *(parts[""].retired if "" in parts else ())}
-    audited = frozenset(known.intersection(running))
-    oldest = min(map(parse, audited), default=None)
+    audited = frozenset(one for one in running if one.version in known)
+    versions = {one.version for one in audited}
+    oldest = min(map(parse, versions), default=None)
     newer = frozenset(one for one in published if oldest and oldest < parse(one))
     files = (
-        contents.manifest_file(part, one) for part in parts.values() for one in audited | newer
+        contents.manifest_file(part, one) for part in parts.values() for one in versions | newer
     )
     return _Releases(audited, newer, frozenset(f for f in files if f and f.exists()), parts)
 
 
 @functools.lru_cache(maxsize=2)
 def _assess(releases: _Releases, tracker: Tracker | None) -> Exposure:
-    inventories, logs = {}, changelogs.Changelogs()
-    for version in sorted(releases.audited | releases.published, key=parse):
+    audited, published = list[Inventory](), list[Inventory]()
+    logs, versions = changelogs.Changelogs(), {one.version for one in releases.audited}
+    for version in sorted(versions | releases.published, key=parse):
         # The audit reports the machines of a release whose manifest is lost.
         with contextlib.suppress(UserError):
             release = contents.published(releases.parts, version)
-            inventories[version] = exposure.inventory(release)
+            flavours = sorted(one.flavour for one in releases.audited if one.version == version)
+            audited += (exposure.inventory(release, flavour) for flavour in flavours)
+            published += [exposure.inventory(release)] if version in releases.published else []
             logs = changelogs.merge([logs, release.changelogs()])
-    audited = [one for version, one in inventories.items() if version in releases.audited]
-    published = [one for version, one in inventories.items() if version in releases.published]
     return exposure.assess(audited, published, tracker, logs)
 
 

@@ -13,7 +13,7 @@ from proa.server.fleet import words
 from proa.server.model import stamp
 from proa.server.vulnerabilities import findings
 from proa.server.vulnerabilities.entries import RANK, Urgency
-from proa.server.vulnerabilities.exposure import Exposure, Finding, Place
+from proa.server.vulnerabilities.exposure import Build, Exposure, Finding, Place
 from proa.server.vulnerabilities.findings import CHANGELOG, UNTRACKED
 from proa.server.vulnerabilities.tracker import Feed
 from proa.wire.text import printable
@@ -28,7 +28,7 @@ _PLANS = {
     "ignored": "none planned by Debian",
 }
 
-_Count = Callable[[tuple[str, ...] | frozenset[str]], int]
+_Count = Callable[[tuple[Build, ...] | frozenset[Build]], int]
 
 
 class Remedy(StrEnum):
@@ -140,16 +140,19 @@ class Selection:
 
 
 def summarize(
-    exposure: Exposure, machines: Mapping[str, int], feed: Feed, now: datetime, select: Selection
+    exposure: Exposure, running: Mapping[Build, int], feed: Feed, now: datetime, select: Selection
 ) -> Audit:
-    """Return the audit of a fleet that has these numbers of ``machines`` by version."""
-    count: _Count = functools.cache(lambda versions: sum(machines.get(v, 0) for v in versions))
+    """Return the audit of a fleet that has these numbers of machines ``running`` each build."""
+    count: _Count = functools.cache(lambda builds: sum(running.get(one, 0) for one in builds))
+    machines = Counter[str]()
+    for build, number in running.items():
+        machines[build.version] += number
     selected = [one for one in exposure.findings if select.has(one)]
     wants_all = select.unimportant or select.id
     shown = [one for one in selected if wants_all or one.entry.urgency is not Urgency.UNIMPORTANT]
     remedies = _remedies(shown)
     gaps = [*_tracker_gaps(feed, now), *_release_gaps(exposure, machines)]
-    affected, total = count(_versions(shown)), sum(machines.values())
+    affected, total = count(_builds(shown)), sum(machines.values())
     unimportant = len({one.id for one in selected}) - remedies.total()
     is_known = bool(feed.tracker and exposure.releases)
     return Audit(
@@ -183,16 +186,21 @@ def _remedies(found: Iterable[Finding]) -> Counter[Remedy]:
     return Counter(dict(ordered).values())
 
 
-def _versions(found: Iterable[Finding]) -> frozenset[str]:
-    return frozenset().union(*{one.versions for one in found})
+def _builds(found: Iterable[Finding]) -> frozenset[Build]:
+    return frozenset().union(*{one.builds for one in found})
+
+
+@functools.lru_cache(maxsize=256)
+def _versions(builds: tuple[Build, ...]) -> tuple[str, ...]:
+    return tuple(dict.fromkeys(one.version for one in builds))
 
 
 def _by_version(
     exposure: Exposure, found: Sequence[Finding], machines: Mapping[str, int], has_tracker: bool
 ) -> Iterator[AuditedVersion]:
-    for release in reversed(exposure.releases):
+    for release in reversed({one.version: one for one in exposure.releases}.values()):
         version, is_complete = str(release.version), has_tracker and release.lists_libraries
-        own = [one for one in found if version in one.versions]
+        own = [one for one in found if version in _versions(one.builds)]
         total, released = len({one.id for one in own}), len({one.id for one in own if one.release})
         yield AuditedVersion(version, machines.get(version, 0), total, released, is_complete)
 
@@ -228,7 +236,7 @@ def _source(place: Place, own: list[Finding], count: _Count, limit: int | None) 
         printable(f"{name} (extension {place.extension})" if place.extension else name),
         tuple(programs),
         place.extension,
-        count(_versions(own)),
+        count(_builds(own)),
         len(own),
         own[0].entry.urgency,
         {remedy: remedies[remedy] for remedy in Remedy if remedies[remedy]},
@@ -249,8 +257,8 @@ def _vulnerability(one: Finding, count: _Count) -> Vulnerability:
     return Vulnerability(
         one.id,
         entry.urgency,
-        count(one.versions),
-        one.versions,
+        count(one.builds),
+        _versions(one.builds),
         remedy,
         f"{fix} (changelog only)" if one.evidence == CHANGELOG else fix,
         one.release,
@@ -275,7 +283,7 @@ def _where(affected: int, total: int, found: Sequence[Finding], select: Selectio
         return f"in {select.release}"
     if not found:
         return "on any audited machine"
-    is_certain = _versions(one for one in found if not one.place.extension) == _versions(found)
+    is_certain = _builds(one for one in found if not one.place.extension) == _builds(found)
     return f"on {'' if is_certain else 'up to '}{affected:,} of {words.count(total)}"
 
 
@@ -316,7 +324,7 @@ def _release_gaps(exposure: Exposure, machines: Mapping[str, int]) -> Iterator[s
     if old := [str(one.version) for one in exposure.releases if not one.lists_libraries]:
         yield (
             f"Libraries that are compiled into programs, such as Go's, are not audited in "
-            f"{words.some(old)}. Newer builds record them."
+            f"{words.some(list(dict.fromkeys(old)))}. Newer builds record them."
         )
 
 

@@ -15,7 +15,7 @@ from proa.server.vulnerabilities import findings
 from proa.server.vulnerabilities.entries import Entry
 from proa.server.vulnerabilities.findings import CHANGELOG, TRACKER, UNTRACKED, Code
 from proa.server.vulnerabilities.tracker import Tracker
-from proa.wire import debian
+from proa.wire import debian, variant
 from proa.wire.changelogs import Changelogs
 from proa.wire.version import Version
 
@@ -30,6 +30,13 @@ class Place(NamedTuple):
     extension: str
 
 
+class Build(NamedTuple):
+    """What a machine runs: a version, and its flavour, or "" for the default one."""
+
+    version: str
+    flavour: str
+
+
 @dataclass(frozen=True)
 class Inventory:
     """The code in a release. ``sources`` has the tracked source of each name of a package."""
@@ -39,15 +46,16 @@ class Inventory:
     sources: Mapping[str, str]
     extensions: frozenset[str]
     lists_libraries: bool
+    flavour: str = ""
 
 
 class Finding(NamedTuple):
-    """A vulnerability that is open in ``versions``. ``release`` is the first to fix it, or ""."""
+    """A vulnerability that is open in ``builds``. ``release`` is the first to fix it, or ""."""
 
     id: str
     place: Place
     entry: Entry
-    versions: tuple[str, ...]
+    builds: tuple[Build, ...]
     programs: tuple[str, ...]
     release: str
     evidence: str
@@ -65,10 +73,13 @@ class Exposure:
     assumed_fixed: frozenset[str]
 
 
-def inventory(release: Contents) -> Inventory:
-    """Return the code in all variants of a release, and in its extensions."""
+def inventory(release: Contents, flavour: str | None = None) -> Inventory:
+    """Return the code in a release and its extensions: in all variants, or in one flavour."""
     code: dict[Place, list[Code]] = {}
-    system = dict.fromkeys(p for one in release.variants.values() for p in one.system.packages)
+    chosen = list(release.variants.values())
+    if flavour is not None:
+        chosen = [one for one in chosen if variant.flavour(one.system.variant) == flavour]
+    system = dict.fromkeys(p for one in chosen or [release] for p in one.system.packages)
     parts = {"": tuple(system), **{name: one.packages for name, one in release.extensions.items()}}
     for extension, packages in parts.items():
         for one in findings.code_of(packages):
@@ -79,7 +90,9 @@ def inventory(release: Contents) -> Inventory:
             sources.setdefault(name, debian.tracked(package)[0])
     has_libraries = findings.lists_libraries(release.packages)
     extensions = frozenset(release.extensions)
-    return Inventory(release.system.version, code, sources, extensions, has_libraries)
+    return Inventory(
+        release.system.version, code, sources, extensions, has_libraries, flavour or ""
+    )
 
 
 def assess(
@@ -119,12 +132,12 @@ def _at(
     remaining = {one.version: _remaining(one, place, lookup) for one in candidates}
 
     @functools.cache  # thousands of findings in the kernel share a few sets of versions
-    def describe(indices: tuple[int, ...]) -> tuple[tuple[str, ...], list[Inventory]]:
+    def describe(indices: tuple[int, ...]) -> tuple[tuple[Build, ...], list[Inventory]]:
         newer = [one for one in candidates if audited[indices[-1]].version < one.version]
-        return tuple(str(audited[index].version) for index in indices), newer
+        return tuple(Build(str(audited[n].version), audited[n].flavour) for n in indices), newer
 
     for name, entry in entries.items():
-        versions, newer = describe(tuple(affected[name]))
+        builds, newer = describe(tuple(affected[name]))
         fixing = next(
             (one for one in newer if all(name not in own for own in remaining[one.version])), None
         )
@@ -133,7 +146,7 @@ def _at(
             name,
             place,
             entry,
-            versions,
+            builds,
             tuple(sorted(programs.get(name, ()))),
             str(fixing.version) if fixing else "",
             CHANGELOG if by_changelog else TRACKER,

@@ -2,14 +2,17 @@
 
 import json
 import time
+from dataclasses import replace
 
 import pytest
 
+from proa.factory.signing import keys, repository
+from proa.server.fleet.audit import audit_fleet
 from proa.server.run import Settings
-from proa.server.vulnerabilities.tracker import Loader
-from support import fleet, server
+from proa.server.vulnerabilities.tracker import Feed, Loader
+from support import fleet, releases, server
 from support.hosts import Host
-from support.vulnerabilities import entry, fill, kernel, package
+from support.vulnerabilities import entry, fill, kernel, package, tracker
 
 GHSA = "GHSA-5qpq-xqfv-j9pg"
 TRACKER = {
@@ -58,6 +61,34 @@ def tracked(host):
 def listed(audit):
     found = (one for source in audit["sources"] for one in source["vulnerabilities"])
     return {one["id"]: (one["machines"], one["fix"]) for one in found}
+
+
+def test_a_machine_counts_with_the_packages_of_its_variant(tmp_path):
+    common = [package("libssl3", "3.0-1", "openssl")]
+    cloud = fill(releases.make_release(tmp_path / "cloud"), common)
+    generic = fill(
+        releases.make_release(tmp_path / "generic"), [*common, package("intel-microcode", "1")]
+    )
+    keys.init(tmp_path / "keys", fleet.START)
+    repository.publish(
+        releases.combine(cloud, generic), tmp_path / "r", tmp_path / "keys", fleet.START
+    )
+    feed = Feed(
+        tracker({"openssl": {"CVE-2026-1": entry()}, "intel-microcode": {"CVE-2026-2": entry()}})
+    )
+    with fleet.opened(tmp_path / "server.db", tmp_path / "r") as opened:
+
+        def counts(**options):
+            found = audit_fleet(replace(opened.fleet, feed=feed), **options)
+            assert [one.machines for one in found.versions] == [found.machines]
+            return {one.source: one.machines for one in found.sources}
+
+        opened.ask(fleet.app("old"))
+        opened.ask(fleet.app("virtual", variant="amd64-cloud"))
+        assert counts() == {"openssl": 2}
+        assert counts(release="1.0.0") == {"openssl": 2, "intel-microcode": 0}
+        opened.ask(fleet.app("physical", variant="amd64-generic"))
+        assert counts() == {"openssl": 3, "intel-microcode": 1}
 
 
 def test_each_vulnerability_has_its_machines_and_its_fix(host):
