@@ -2,26 +2,40 @@
 
 from __future__ import annotations
 
+import itertools
+import math
 from collections.abc import Sequence
 
-from proa.machine.disks.member import Member
+from proa.machine.disks.member import Member, Superblock
 
 USUAL_WAIT = 30.0
 LONGEST_WAIT = 180.0
+MANY_EVENTS = 2000
+"""md counts two events for each burst of writes. A boot makes some dozens."""
 
 
 def current(disks: Sequence[Member]) -> list[Member]:
     """Return the disks whose ROOT has the newest data, the most complete one first."""
     known = [(disk, disk.raid) for disk in disks if disk.raid]
-    whole = [(disk, raid) for disk, raid in known if raid.whole]
-    if not whole:
+    known.sort(key=lambda pair: (pair[1].whole, pair[1].events, pair[1].alone), reverse=True)
+    if not known or not known[0][1].whole:
         return []
-    best, newest = max(whole, key=lambda pair: (pair[1].events, pair[1].alone))
-    if newest.alone:
-        return [best]
+    for (one, first), (other, second) in itertools.combinations(known, 2):
+        if first.whole and _were_together(first, second):
+            return [one, other]
+    best, busiest = known[0]
+    if busiest.alone:
+        # A disk that was already outdated when it began to run alone must have done much more.
+        rivals = [
+            d for d, raid in known if raid.alone and raid.events + MANY_EVENTS > busiest.events
+        ]
+        best = min(rivals, key=lambda disk: disk.alone_since or math.inf)
+    return [best]
+
+
+def _were_together(one: Superblock, other: Superblock) -> bool:
     # A power cut can come between the writes of the two superblocks.
-    close = (disk for disk, raid in known if raid.events + 1 >= newest.events and not raid.alone)
-    return [best, *(disk for disk in close if disk is not best)]
+    return not one.alone and not other.alone and abs(one.events - other.events) <= 1
 
 
 def seconds_to_wait(disks: Sequence[Member]) -> float:

@@ -17,6 +17,7 @@ from proa.machine.system.machine import System
 STAMP_AT = (1 << 20) - 4096
 """The position of the stamp in the partition BIOS, far behind GRUB."""
 
+_ALONE = 512  # from there: the next sector, with the time since which the disk runs alone
 _STAMP = struct.Struct("<8s16sQ8s?")
 _STAMP_MAGIC = b"PROAMIR1"
 _MD_MAGIC = 0xA92B4EFC
@@ -62,12 +63,16 @@ class Superblock:
 
 @dataclass(frozen=True)
 class Member:
-    """A disk of a mirror. ``raid`` is None until its ROOT has joined the array."""
+    """A disk of a mirror. ``raid`` is None until its ROOT has joined the array.
+
+    ``alone_since`` is when it lost the other disk, in seconds since 1970, or 0.
+    """
 
     name: str
     stamp: Stamp
     raid: Superblock | None
     partitions: Mapping[str, slot.Partition]
+    alone_since: int = 0
 
     def __str__(self) -> str:
         return f"/dev/{self.name}"
@@ -94,18 +99,27 @@ def read(system: System, name: str) -> Member | None:
         if not any(slot.uevent(number.parent).get("PARTNAME") == "usr-a" for number in numbers):
             return None
         partitions = slot.partitions(system, directory)
-        if stamp := load_stamp(_block(partitions["BIOS"].node, STAMP_AT)):
+        block = _block(partitions["BIOS"].node, STAMP_AT)
+        if stamp := load_stamp(block):
             raid = load_superblock(_block(partitions["ROOT"].node, 4096))
             ours = raid if raid and raid.mirror == stamp.mirror else None
-            return Member(name, stamp, ours, partitions)
+            return Member(name, stamp, ours, partitions, *struct.unpack_from("<Q", block, _ALONE))
     return None
 
 
 def write_stamp(system: System, bios: Path, stamp: Stamp) -> None:
     """Write a stamp to the partition BIOS. It fits in a sector, which is written atomically."""
     fields = (_STAMP_MAGIC, stamp.mirror.bytes, stamp.count, stamp.token, stamp.complete)
-    with system.files.target(bios) as target:
-        target.write(STAMP_AT, _STAMP.pack(*fields).ljust(512, b"\0"))
+    _write_sector(system, bios, STAMP_AT, _STAMP.pack(*fields))
+
+
+def write_alone_since(system: System, disk: Member, time: int) -> None:
+    _write_sector(system, disk.node("BIOS"), STAMP_AT + _ALONE, struct.pack("<Q", time))
+
+
+def _write_sector(system: System, node: Path, offset: int, data: bytes) -> None:
+    with system.files.target(node) as target:
+        target.write(offset, data.ljust(512, b"\0"))
         target.sync()
 
 

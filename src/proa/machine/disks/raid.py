@@ -53,6 +53,11 @@ def states(system: System) -> dict[str, State]:
     return found
 
 
+def working(system: System) -> list[str]:
+    """Return the names of the disks that the array writes to."""
+    return [name for name, state in states(system).items() if state is not State.FAILED]
+
+
 def percent_rebuilt(system: System) -> int | None:
     done, slash, total = (_directory(system) / "sync_completed").read_text().partition("/")
     return 100 * int(done) // max(int(total), 1) if slash else None

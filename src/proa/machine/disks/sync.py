@@ -74,13 +74,15 @@ def run(system: System, report: Report, *, changed: bool = False, first: str = "
         if status.notes(system).get(name) != note:
             report(f"/dev/{name} {note}")
     system.files.replace(system.path(status.NOTES), json.dumps(notes))
+    is_alone = len(raid.working(system)) < 2
+    if is_alone != bool(source.alone_since):
+        member.write_alone_since(system, source, int(system.now()) if is_alone else 0)
     spread_usr(system)
 
 
 def spread_usr(system: System) -> None:
     """Let /usr use the disks that md uses."""
-    (source, others), states = disks(system), raid.states(system)
-    working = {name for name, state in states.items() if state is not raid.State.FAILED}
+    (source, others), working = disks(system), raid.working(system)
     usr.read_from(system, [source, *(disk for disk in others if disk.name in working)])
 
 
@@ -97,7 +99,7 @@ def _update(system: System, source: Member, disk: Member, report: Report) -> str
             return ""
         if choose.has_own_data(disk):
             return status.OWN_DATA
-        if sum(state is not raid.State.FAILED for state in states.values()) < 2:
+        if len(raid.working(system)) < 2:
             system.output("mdadm", raid.DEVICE, "--add", str(disk.node("ROOT")))
             report(f"{disk} has joined the mirror")
     except MachineError as error:

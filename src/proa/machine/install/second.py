@@ -25,7 +25,7 @@ def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> Non
     with sync.locked(system):
         raid.forget_unplugged(system)
         (source, others), states = sync.disks(system), raid.states(system)
-        working = [one for one, state in states.items() if state is not raid.State.FAILED]
+        working = raid.working(system)
         if name in working:
             return
         if len(working) > 1:

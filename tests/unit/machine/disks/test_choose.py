@@ -14,9 +14,9 @@ from proa.machine.disks.raid import State
 ID = UUID(int=1)
 
 
-def disk(name, events=10, *, whole=True, alone=False, count=1, complete=True):
+def disk(name, events=10, *, whole=True, alone=False, count=1, complete=True, since=0):
     raid = None if events is None else Superblock(ID, events, whole, alone)
-    return Member(name, Stamp(ID, count, complete=complete), raid, {})
+    return Member(name, Stamp(ID, count, complete=complete), raid, {}, since)
 
 
 @pytest.mark.parametrize(
@@ -27,6 +27,10 @@ def disk(name, events=10, *, whole=True, alone=False, count=1, complete=True):
         ([disk("a")], {"a"}, 30),
         ([disk("a", 11, alone=True), disk("b")], {"a"}, 0),
         ([disk("a", 50, alone=True), disk("b", 20, alone=True, count=99)], {"a"}, 0),
+        ([disk("a", 20, alone=True, since=1), disk("b", 90, alone=True, since=2)], {"a"}, 0),
+        ([disk("a", 20, alone=True, since=1), disk("b", 90, alone=True)], {"a"}, 0),
+        ([disk("a", 20, alone=True, since=1), disk("b", 9000, alone=True, since=2)], {"b"}, 0),
+        ([disk("a", 50), disk("b", 50), disk("old", 9000, alone=True)], {"a", "b"}, 0),
         ([disk("a", 50), disk("b", 51, whole=False)], {"a", "b"}, 0),
         ([disk("a", 50, alone=True), disk("b", None)], {"a"}, 0),
         ([disk("a", 50), disk("b", 50), disk("old", 10)], {"a", "b"}, 0),
@@ -40,6 +44,10 @@ def disk(name, events=10, *, whole=True, alone=False, count=1, complete=True):
         "one is missing",
         "one is outdated",
         "both have run alone",
+        "the outdated one has run alone later",
+        "the outdated one has not recorded since when",
+        "the outdated one has long taken over",
+        "the replaced disk has run elsewhere",
         "rebuild",
         "replacement before its rebuild",
         "the replaced disk returns",
