@@ -1,4 +1,4 @@
-"""Find Proa's own files: recipe.toml, rootfs/, boot/, init.c and attach.c.
+"""Find Proa's own files: recipe.toml, rootfs/, extensions/, boot/, init.c and attach.c.
 
 A checkout has them in os/. Wheels cannot contain symbolic links, so an installed package has them
 in an archive, which hatch_build.py writes.

@@ -3,6 +3,9 @@
 An extension has the files of its packages that the release lacks. It is published like a release:
 a directory with a manifest, an image and its hashes. So payloads, signatures and deltas are the
 same. Instead of a boot image, it has an empty file.
+
+Debian's installation scripts do not run on the machine. What replaces them for a package is in
+``os/extensions/PACKAGE``.
 """
 
 from __future__ import annotations
@@ -12,7 +15,7 @@ import shutil
 from collections.abc import Collection, Iterator
 from pathlib import Path
 
-from proa.factory import digest
+from proa.factory import digest, system
 from proa.factory.debian import archive, dpkg
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import images, leftovers, rootfs
@@ -53,6 +56,8 @@ def make(
         if owner in packages:
             _copy(root / path, tree / path, empty=path.startswith("var/"))
     rootfs.remove(tree, removals)
+    for package in sorted(packages):
+        rootfs.overlay(system.directory() / "extensions" / package, tree)
     _complete(tree, name, extension, version, recipe.id)
     usr = images.make_usr(work, out, tools, version, epoch, recipe.compression, name)
     (out / manifest.UKI).touch()
@@ -87,12 +92,12 @@ def _copy(source: Path, target: Path, *, empty: bool) -> None:
         target.mkdir(parents=True, exist_ok=True)
 
 
-def _complete(tree: Path, name: str, extension: Extension, version: Version, system: str) -> None:
+def _complete(tree: Path, name: str, extension: Extension, version: Version, os_id: str) -> None:
     """Add what systemd needs, and move everything below /usr."""
     files = {
         # Only this version of the system accepts the extension.
         f"lib/extension-release.d/extension-release.{name}": (
-            f"ID={system}\nVERSION_ID={version}\nEXTENSION_RELOAD_MANAGER=1\n"
+            f"ID={os_id}\nVERSION_ID={version}\nEXTENSION_RELOAD_MANAGER=1\n"
         ),
         f"lib/tmpfiles.d/proa-{name}.conf": "".join(_tmpfiles(tree, name)),
     }
@@ -109,9 +114,9 @@ def _complete(tree: Path, name: str, extension: Extension, version: Version, sys
 
 def _tmpfiles(tree: Path, name: str) -> Iterator[str]:
     """Yield the lines that link the files in /etc, and create the directories in /var."""
-    for path in sorted((tree / "etc").rglob("*")):
-        if not path.is_dir():
-            own = path.relative_to(tree)
-            yield f"L /{own} - - - - /{_SHARE}/{name}/{own}\n"
-    for line in rootfs.var_lines(tree):
-        yield f"{line}\n"
+    files = (p.relative_to(tree) for p in sorted((tree / "etc").rglob("*")) if not p.is_dir())
+    links = [f"L /{file} - - - - /{_SHARE}/{name}/{file}" for file in files]
+    ours = "".join(path.read_text() for path in tree.glob("usr/lib/tmpfiles.d/*-proa.conf"))
+    for line in (*links, *rootfs.var_lines(tree)):
+        if line.split()[1] not in ours.split():  # os/extensions takes precedence
+            yield f"{line}\n"

@@ -42,6 +42,8 @@ def obstacle(system: System) -> str:
     """Return why the version in the other slot cannot start without a new kernel, or ""."""
     if problem := system.text(_FAILED):
         return problem
+    if any(system.path("/sys/class/iscsi_session").glob("*")):
+        return "it would disconnect the iSCSI disks"
     loaders = Loaders(system)
     images = [loaders.image(name) for name in slot.SLOTS]
     try:
