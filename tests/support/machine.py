@@ -29,7 +29,7 @@ from proa.machine.system.disk import Files
 from proa.machine.system.machine import STARTED, Completed, System, run_command
 from proa.machine.update import judging, probe
 from proa.machine.update.start import at_reboot
-from proa.wire import manifest, version
+from proa.wire import manifest, pe, version
 from proa.wire.manifest import File, Manifest
 
 MIB = 1 << 20
@@ -285,6 +285,7 @@ class Machine:
         self.inhibitors: list[list[str]] = []
         self.reboot_pending = False
         self.running = installed
+        self.arguments: list[str] = []  # with "dies" or "unhealthy", any release has this nature
         self.slot = "a"
         self._install(installed)
         self.boot()
@@ -381,7 +382,7 @@ class Machine:
                 return Completed(0, "")
             return Completed(0 if self.reboot_pending else 3, "")
         if list(command[:2]) == ["systemctl", "--failed"]:
-            bad = self.running.nature == "unhealthy"
+            bad = self.running.nature == "unhealthy" or "unhealthy" in self.arguments
             failed = "web.service loaded failed failed Web\n" if bad else self.failed_units
             return Completed(0, failed)
         if command[-1] == "is-system-running":
@@ -426,7 +427,7 @@ class Machine:
             slot = self._systemd_boot() if self.firmware == "uefi" else self._grub()
             release = self._check_slot(slot)
             self.boots += 1
-            if release.nature != "dies":
+            if release.nature != "dies" and "dies" not in self.arguments:
                 self._running(slot, release)
                 return release
         raise AssertionError("the machine no longer boots")
@@ -452,20 +453,27 @@ class Machine:
         directory = self.root / "boot/EFI/Linux"
         entries = []
         for path in directory.glob("*.efi"):
-            match = re.fullmatch(r"(proa-([ab]))(?:\+(\d+)(?:-(\d+))?)?\.efi", path.name)
+            match = re.fullmatch(r"(proa-(a|b|try))(?:\+(\d+)(?:-(\d+))?)?\.efi", path.name)
             assert match, f"a stray entry in the boot menu: {path.name}"
             name = re.search(rb"IMAGE_VERSION=(\d+)\.(\d+)\.(\d+)\n", path.read_bytes())
             assert name, f"{path.name} is not a complete image"
             newest = tuple(-int(part) for part in name.groups())
             left = None if match[3] is None else int(match[3])
             entries.append(
-                (left == 0, newest, -ord(match[2]), left, int(match[4] or 0), path, match)
+                (left == 0, newest, -ord(match[2][0]), left, int(match[4] or 0), path, match)
             )
         assert entries, "nothing in the boot menu"
         _, _, _, left, done, path, match = min(entries, key=lambda f: f[:3])
         if left is not None:
             path.rename(directory / f"{match[1]}+{max(left - 1, 0)}-{done + 1}.efi")
-        return match[2]
+            path = directory / f"{match[1]}+{max(left - 1, 0)}-{done + 1}.efi"
+        addon = directory / f"{match[1]}.efi.extra.d/arguments.addon.efi"
+        self.arguments = pe.read_text(addon, ".cmdline").split() if addon.exists() else []
+        if match[2] != "try":
+            return match[2]
+        images = directory.glob("proa-[ab]*.efi")
+        (original,) = (image for image in images if image.read_bytes() == path.read_bytes())
+        return original.name[len("proa-")]
 
     def _grub(self) -> str:
         """Choose a slot like os/boot/grub.cfg."""
@@ -479,7 +487,22 @@ class Machine:
             left = b"tries=%d" % (int(tries) - 1)
             path.write_bytes(data.replace(f"tries={tries}".encode(), left))
         exists = (self.root / "boot/proa" / slot / "vmlinuz").exists()
-        return str(slot if exists else env["good"])
+        slot = slot if exists else env["good"]
+        self.arguments = self._grub_arguments(self.root / "boot/proa" / slot, env)
+        return str(slot)
+
+    def _grub_arguments(self, directory: Path, env: dict[str, str]) -> list[str]:
+        """Return the kernel arguments that a slot's cmdline.cfg adds."""
+        script = (directory / "cmdline.cfg").read_text()
+        if not script.endswith('"$proa_cmdline $proa_arguments"\n'):
+            return []
+        file, left = directory / "arguments.cfg", env.get("attempts", "")
+        if left in ("3", "2", "1") and (directory / "trial.cfg").exists():
+            file, path = directory / "trial.cfg", self.root / "boot/grub/grubenv"
+            counted = b"attempts=%d" % (int(left) - 1)
+            path.write_bytes(path.read_bytes().replace(f"attempts={left}".encode(), counted))
+        found = re.search('proa_arguments="(.*)"', file.read_text()) if file.exists() else None
+        return found[1].split() if found else []
 
     def _check_slot(self, slot: str) -> Release:
         """Check the slot like kernel and initrd: find the partitions of its command line."""
@@ -519,7 +542,8 @@ class Machine:
         (proc / "sys/kernel/random").mkdir(parents=True)
         (proc / "sys/kernel/random/boot_id").write_text(f"{uuid5(SOME_ID, str(self.boots))}\n")
         (proc / "uptime").write_text(f"{self.up} 100.0\n")
-        (proc / "cmdline").write_text(f"root=PARTLABEL=ROOT usrhash={release.root_hash} rw\n")
+        words = ("root=PARTLABEL=ROOT", f"usrhash={release.root_hash}", "rw", *self.arguments)
+        (proc / "cmdline").write_text(f"{' '.join(words)}\n")
         (self.root / "usr/lib/os-release").write_text(
             f'NAME="Proa"\nIMAGE_VERSION={release.version}\nBUILD_ID=1700000000\n'
         )

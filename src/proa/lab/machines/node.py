@@ -201,7 +201,7 @@ def _describe_disk(base: Path, loops: Mapping[str, Path], slot: str) -> Path:
             slaves.mkdir(parents=True)
             (slaves / name).symlink_to(f"/sys/class/block/vda/{name}")
             usr = loops[name]
-    _, command_line, _ = (base / BOOT / f"proa/{slot}/cmdline.cfg").read_text().split('"')
+    command_line = (base / BOOT / f"proa/{slot}/cmdline.cfg").read_text().split('"')[1]
     (lab / "cmdline").write_text(f"{command_line}\n")
     return usr
 

@@ -10,12 +10,15 @@ An entry of a slot is in one of three states:
 ``left == 0``     failed or demoted: it boots only if there is no other entry
 
 A staged slot has no entry: its boot image is where neither boot loader looks.
+
+New kernel arguments get one more entry for the running slot, which boots first while it has tries
+left. Committed arguments belong to both slots, and stay when a slot is overwritten.
 """
 
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.boot import mirror
@@ -76,12 +79,14 @@ class Loaders:
 
     def arm(self, slot: str, uki: Path, running: str) -> None:
         """Boot the slot next, on trial. ``uki`` is a file on the ESP that is moved."""
+        self._remove_argument_trial()
         for loader in self._all:
             loader.arm(slot, uki, running)
         mirror.follow(self._system)
 
     def rearm(self, slot: str, running: str) -> None:
         """Put a slot that has an entry on trial again."""
+        self._remove_argument_trial()
         for loader in self._all:
             loader.rearm(slot, running)
         mirror.follow(self._system)
@@ -107,3 +112,40 @@ class Loaders:
         for loader in self._all:
             loader.commit(slot)
         mirror.follow(self._system)
+
+    # --- Kernel arguments -----------------------------------------------------------------------
+
+    def arguments(self, slot: str) -> tuple[str, ...]:
+        """Return the kernel arguments that are added to those of a slot's boot image."""
+        return self._booted.arguments(slot)
+
+    def argument_tries(self) -> int | None:
+        """Return the tries left for new arguments, or None if they have no entry."""
+        return self._booted.argument_tries()
+
+    def try_arguments(self, running: str, arguments: Sequence[str]) -> None:
+        """Boot the running slot with these arguments next, on trial."""
+        self._remove_argument_trial()
+        for loader in self._all:
+            loader.try_arguments(running, arguments)
+        mirror.follow(self._system)
+
+    def fail_arguments(self) -> None:
+        """Leave no tries for the new arguments."""
+        for loader in self._all:
+            loader.fail_arguments()
+        mirror.follow(self._system)
+
+    def commit_arguments(self, running: str, arguments: tuple[str, ...]) -> None:
+        """Give both slots these arguments, and remove the entry of the trial."""
+        for slot in sorted("ab", key=lambda name: name == running):
+            for loader in self._all:
+                if loader.arguments(slot) != arguments:
+                    loader.set_arguments(slot, arguments)
+        self._remove_argument_trial()
+        mirror.follow(self._system)
+
+    def _remove_argument_trial(self) -> None:
+        """Remove the entry, which would come before the trial of a version or a demoted slot."""
+        for loader in self._all:
+            loader.remove_argument_trial()

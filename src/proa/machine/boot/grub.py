@@ -3,6 +3,9 @@
 The grub.cfg in ``os/`` boots the slot ``next`` while ``tries`` is above 0, decreasing it before the
 kernel starts, and otherwise the slot ``good``. grubenv has 1024 bytes: ``key=value`` lines, padded
 with ``#`` (GRUB manual, 15.2 "The GRUB environment block").
+
+grub.cfg is never replaced, but it runs the slot's cmdline.cfg. On a machine with kernel arguments,
+that file goes on to ``arguments.cfg`` and ``trial.cfg``, which counts its tries in ``attempts``.
 """
 
 from __future__ import annotations
@@ -17,6 +20,27 @@ from proa.wire import pe
 
 _HEADER = "# GRUB Environment Block\n"
 _SIZE = 1024
+
+_ESP = "($root)/proa/"
+_READ_ARGUMENTS = """
+set proa_arguments=""
+if [ -f "{directory}/arguments.cfg" ]; then source "{directory}/arguments.cfg"; fi
+if [ -f "{directory}/trial.cfg" ]; then source "{directory}/trial.cfg"; fi
+set proa_cmdline="$proa_cmdline $proa_arguments"
+"""
+_SET_ARGUMENTS = 'set proa_arguments="{}"\n'
+# If the try cannot be counted, it must not begin.
+_TRIAL = """\
+if [ "$attempts" = "3" ]; then set attempts=2
+elif [ "$attempts" = "2" ]; then set attempts=1
+elif [ "$attempts" = "1" ]; then set attempts=0
+else set attempts=""
+fi
+if [ -n "$attempts" ]; then
+if save_env attempts; then
+{}fi
+fi
+"""
 
 
 class Grub:
@@ -53,6 +77,8 @@ class Grub:
         self._files.replace(
             directory / "cmdline.cfg", command_line(pe.read_text(uki, ".cmdline")).encode()
         )
+        if (directory / "arguments.cfg").exists():
+            self._read_arguments(slot)
         # The kernel looks for microcode at the start of the initrd.
         microcode = [".ucode"] if ".ucode" in pe.sections(uki) else []
         self._extract(uki, [*microcode, ".initrd"], directory / "initrd")
@@ -69,6 +95,54 @@ class Grub:
     def commit(self, slot: str) -> None:
         if (self._directory / slot / "vmlinuz").exists():
             self._set(good=slot, next=slot, tries="0")
+
+    def arguments(self, slot: str) -> tuple[str, ...]:
+        # The first releases write cmdline.cfg without the lines that read the arguments.
+        script = self._text(slot, "cmdline.cfg")
+        if script and not script.endswith(_READ_ARGUMENTS.format(directory=_ESP + slot)):
+            return ()
+        return tuple(self._text(slot, "arguments.cfg").partition('"')[2].partition('"')[0].split())
+
+    def set_arguments(self, slot: str, arguments: Sequence[str]) -> None:
+        self._write(slot, "arguments.cfg", _SET_ARGUMENTS.format(" ".join(arguments)))
+
+    def argument_tries(self) -> int | None:
+        left = self._env().get("attempts", "")
+        return int(left) if left.isascii() and left.isdigit() else None
+
+    def try_arguments(self, running: str, arguments: Sequence[str]) -> None:
+        self._write(running, "trial.cfg", _TRIAL.format(_SET_ARGUMENTS.format(" ".join(arguments))))
+        self._set(attempts=str(TRIES))
+
+    def fail_arguments(self) -> None:
+        if self.argument_tries():
+            self._set(attempts="0")
+
+    def remove_argument_trial(self) -> None:
+        if self.argument_tries() is not None:
+            self._set(attempts="")
+        for path in self._directory.glob("[ab]/trial.cfg"):
+            self._files.remove(path)
+
+    def _text(self, slot: str, name: str) -> str:
+        path = self._directory / slot / name
+        return path.read_text("latin-1") if path.exists() else ""
+
+    def _write(self, slot: str, name: str, script: str) -> None:
+        """Write a script that the slot's cmdline.cfg runs."""
+        (self._directory / slot).mkdir(parents=True, exist_ok=True)
+        self._files.replace(self._directory / slot / name, script)
+        self._read_arguments(slot)
+
+    def _read_arguments(self, slot: str) -> None:
+        """Let the slot's cmdline.cfg run the other scripts, if the slot has one."""
+        text = self._text(slot, "cmdline.cfg")
+        first, lines = text.partition("\n")[0], _READ_ARGUMENTS.format(directory=_ESP + slot)
+        if text not in ("", first + lines):
+            # In place, because a power cut during a rename could leave no slot that boots.
+            with self._files.target(self._directory / slot / "cmdline.cfg") as target:
+                target.write(len(first), lines.encode())
+                target.sync()
 
     def _on_trial(self, slot: str) -> bool:
         env = self._env()

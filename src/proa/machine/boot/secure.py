@@ -16,6 +16,11 @@ _X509 = bytes.fromhex("a159c0a5e494a74a87b5ab155c2bf072")
 _LARGEST_SIGNATURE = 64 << 10
 
 
+def is_enabled(system: System) -> bool:
+    enabled = system.path(_ENABLED)
+    return enabled.exists() and enabled.read_bytes()[_ATTRIBUTES:] == b"\1"
+
+
 def will_start(system: System, image: Path) -> bool:
     """Return whether the firmware trusts the certificate of a boot image."""
     with image.open("rb") as file:
@@ -28,8 +33,7 @@ def trusts(system: System, pieces: Iterable[bytes]) -> bool:
 
     This prevents a boot that is sure to fail. The firmware checks the signature itself.
     """
-    enabled = system.path(_ENABLED)
-    if not enabled.exists() or enabled.read_bytes()[_ATTRIBUTES:] != b"\1":
+    if not is_enabled(system):
         return True
     certificates = list(_certificates(system.path(_TRUSTED).read_bytes()[_ATTRIBUTES:]))
     return any(certificate in piece for piece in pieces for certificate in certificates)

@@ -3,21 +3,28 @@
 ``proa-b+3.efi`` is on trial with three tries left. systemd-boot renames it to ``proa-b+2-1.efi``
 before the next boot, and so on (UAPI.1, systemd-boot(7)). The order of entries is that of
 ``boot_entry_compare`` in systemd 257.
+
+The machine's kernel arguments are in an add-on beside each image. New ones are tried with a copy
+of the running image, ``proa-try+3.efi``, which comes first because its name is greater.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from proa.machine.boot.entry import TRIES, Entry
 from proa.machine.system.assignments import assignments
+from proa.machine.system.disk import CHUNK
 from proa.machine.system.machine import System
 from proa.wire import pe
 
-_NAME = re.compile(r"proa-(?P<slot>[ab])(?:\+(?P<left>[0-9]{1,3})(?:-(?P<done>[0-9]{1,3}))?)?\.efi")
+_NAME = re.compile(
+    r"proa-(?P<slot>a|b|try)(?:\+(?P<left>[0-9]{1,3})(?:-(?P<done>[0-9]{1,3}))?)?\.efi"
+)
+_TRY = "try"
 _VERSION_PART = re.compile(r"[0-9]+|[A-Za-z]+|[~^.-]")
 
 
@@ -47,7 +54,7 @@ class SystemdBoot:
 
     def entries(self) -> Mapping[str, Entry]:
         # If a power cut left a slot with two names, the committed one counts: it comes last.
-        images = sorted(self._find(), key=lambda f: (f.left is None, f.left or 0))
+        images = sorted(self._find("[ab]"), key=lambda f: (f.left is None, f.left or 0))
         return {f.slot: Entry(f.left, f.done, _version(f.path)) for f in images}
 
     def image(self, slot: str) -> Path | None:
@@ -73,6 +80,44 @@ class SystemdBoot:
     def commit(self, slot: str) -> None:
         self._rename(slot, None, 0)
 
+    def arguments(self, slot: str) -> tuple[str, ...]:
+        try:
+            return tuple(pe.read_text(self._addon(slot), ".cmdline").split())
+        except (FileNotFoundError, pe.PeError):  # the boot image skips a damaged one, too
+            return ()
+
+    def set_arguments(self, slot: str, arguments: Sequence[str]) -> None:
+        from proa.machine.boot import addon  # few machines have arguments
+
+        path = self._addon(slot)
+        if arguments:
+            path.parent.mkdir(exist_ok=True)
+            self._files.replace(path, addon.make(arguments))
+        else:
+            self._files.remove(path)
+
+    def argument_tries(self) -> int | None:
+        return next((image.left for image in self._find(_TRY)), None)
+
+    def try_arguments(self, running: str, arguments: Sequence[str]) -> None:
+        self.set_arguments(_TRY, arguments)
+        image = self.image(running) or self._directory / file_name(running)
+        copy = self._directory / file_name(_TRY, TRIES)
+        with image.open("rb") as source, self._files.replacing(copy) as target:
+            for offset in range(0, image.stat().st_size, CHUNK):
+                target.write(offset, source.read(CHUNK))
+
+    def fail_arguments(self) -> None:
+        self._rename(_TRY, 0, TRIES)
+
+    def remove_argument_trial(self) -> None:
+        self.remove(_TRY)
+        if self._addon(_TRY).exists():
+            self._files.remove(self._addon(_TRY))
+
+    def _addon(self, slot: str) -> Path:
+        return self._directory / f"{file_name(slot)}.extra.d/arguments.addon.efi"
+
     def _prefer(self, slot: str, running: str) -> None:
         """Make systemd-boot choose ``slot``, by demoting the running slot if it would come first.
 
@@ -96,9 +141,9 @@ class SystemdBoot:
             if image != target:
                 self._files.remove(image)
 
-    def _find(self, slot: str | None = None) -> list[BootImage]:
+    def _find(self, slot: str) -> list[BootImage]:
         images = []
-        for path in sorted(self._directory.glob(f"proa-{slot or ''}*")):
+        for path in sorted(self._directory.glob(f"proa-{slot}*")):
             if match := _NAME.fullmatch(path.name):
                 left = None if match["left"] is None else int(match["left"])
                 images.append(BootImage(match["slot"], path, left, int(match["done"] or 0)))

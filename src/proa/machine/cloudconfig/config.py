@@ -6,10 +6,11 @@ modules in ``keys/`` read them.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
 from typing import TYPE_CHECKING
 
-from proa.machine.cloudconfig.changes import Password, User, WriteFile
+from proa.machine.cloudconfig.changes import MountLine, Password, User, WriteFile
 from proa.machine.cloudconfig.document import Problem, printable
 from proa.machine.cloudconfig.document.assemble import Script
 from proa.machine.cloudconfig.document.parse import Node, Text, canonical
@@ -67,7 +68,8 @@ class Config:
     flannel: Variables = field(default=(), repr=False)
     proa: Proa = field(default_factory=Proa)
     extensions: tuple[str, ...] = ()
-    """The system extensions that ``packages`` and ``proa.extensions`` need."""
+    """The system extensions that ``packages``, ``proa.extensions`` and mounts need."""
+    nfs_units: tuple[str, ...] = ()
     system: System | None = None
 
 
@@ -109,7 +111,7 @@ def read(
     """
     problems = Problems(strict_translations=True)
     problems.problems += earlier
-    config = _document(_must_be_mapping(Value(problems, root)))
+    config = _with_nfs(_document(_must_be_mapping(Value(problems, root))))
     for script in scripts:
         at = Value(problems, Text("", 0, 0), f"the script {printable(script.name)}")
         problems.survey.script(at.advise, script.content.decode(errors="replace"))
@@ -121,6 +123,23 @@ def read(
         problems.survey.reads(setting)
     problems.survey.finish()
     return config, problems.sorted_problems()
+
+
+def _with_nfs(config: Config) -> Config:
+    """Add the extension that mounts of the type nfs need."""
+    contents = {unit.name: (unit.content or "").encode() for unit in config.units if not unit.mask}
+    for file in config.write_files:
+        if file.path.startswith(("/etc/systemd/system/", "/run/systemd/system/")):
+            contents[file.path.rpartition("/")[2]] = file.content
+    units = tuple(
+        name
+        for name, content in contents.items()
+        if name.endswith(".mount") and re.search(rb"(?m)^[ \t]*Type[ \t]*=[ \t]*nfs4?\b", content)
+    )
+    disks = config.system.disks.changes() if config.system else ()
+    if units or any(isinstance(change, MountLine) and change.is_nfs for change in disks):
+        return replace(config, extensions=(*config.extensions, "nfs"), nfs_units=units)
+    return config
 
 
 def _document(root: Value) -> Config:

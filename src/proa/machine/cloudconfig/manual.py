@@ -31,10 +31,11 @@ def plan(machine: Machine, file: str, content: bytes) -> Plan:
 def plan_source(machine: Machine, source: Source, document: str = "boot") -> Plan:
     """Return the plan for a source, without regard to what earlier boots did.
 
-    Only the containers and extensions of an earlier version of ``document`` are removed.
+    Only the containers, extensions and kernel arguments of an earlier ``document`` are removed.
     """
     earlier = remembered(machine, "").fingerprints
-    folders = (f"file:{containers.DECLARED}/", f"file:{update.EXTENSIONS}/")
+    own = (containers.DECLARED, update.EXTENSIONS, update.KERNEL_ARGUMENTS)
+    folders = tuple(f"file:{folder}/" for folder in own)
     removable = {name: "" for name in earlier if name.startswith(folders)}
     given = plan_input(machine, source, History("", removable), online=True)
     return plan_for(replace(given, document=document))

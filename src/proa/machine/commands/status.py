@@ -18,7 +18,7 @@ from proa.machine.identity import doubt
 from proa.machine.reboot import gates, manager, windows
 from proa.machine.system import PROXY_CONF, proxy
 from proa.machine.system.machine import System, running, size_words
-from proa.machine.update import conf, judging, progress, settings, signing, trial
+from proa.machine.update import arguments, conf, judging, progress, settings, signing, trial
 from proa.machine.update.state import (
     MAX_ATTEMPTS,
     Avoided,
@@ -59,6 +59,7 @@ class Status:
     tries_left: int | None
     boot: str
     kernel_from: str
+    kernel_arguments: arguments.View
     outdated_containers: tuple[str, ...]
     group: str
     server: str
@@ -93,6 +94,8 @@ def gather(system: System) -> Status:
     slots = _slots(disk, version, state, entries, phase)
     (running_view,) = (view for view in slots if view.running)
     on_trial, staged = phase is Phase.ON_TRIAL, phase is Phase.STAGED
+    kernel = arguments.Arguments(system)
+    added, reboots = kernel.view(), staged or kernel.are_due or manager.is_active(system)
     left = judging.seconds_left(system) or config.health_timeout
     return Status(
         time=system.now(),
@@ -103,6 +106,7 @@ def gather(system: System) -> Status:
         tries_left=running_view.tries_left if on_trial and not system.updated_quietly else None,
         boot="uefi" if system.uefi else "bios",
         kernel_from=system.kernel_from or version,
+        kernel_arguments=added,
         outdated_containers=_outdated_containers(system),
         group=config.group,
         server=config.server,
@@ -113,7 +117,7 @@ def gather(system: System) -> Status:
         reboot_strategy=config.reboot_strategy,
         last_check=state.check,
         staged=state.candidate if staged else None,
-        reboot=manager.pending(system, config) if staged or manager.is_active(system) else None,
+        reboot=manager.pending(system, config) if reboots else None,
         slots=slots,
         disks=disk_status.gather(system),
         updater=progress.read(system),
@@ -126,7 +130,7 @@ def gather(system: System) -> Status:
         skipped=state.download.skipped if state.download else (),
         transfer=state.transfer,
         messages_waiting=len(state.events),
-        warnings=tuple(_warnings(system, config)),
+        warnings=(*_warnings(system, config), *added.warnings),
     )
 
 
@@ -233,6 +237,8 @@ def as_text(status: Status) -> str:
         lines.append(("Disks", disks))
     if status.kernel_from != status.version:
         lines.append(("Kernel", f"started by {status.kernel_from}"))
+    if status.kernel_arguments.committed or status.kernel_arguments.wanted:
+        lines.append(("Arguments", arguments.describe(status.kernel_arguments)))
     if containers := ", ".join(status.outdated_containers):
         lines.append(("Outdated", f"container runtime of {containers}; restart them to update it"))
     lines += [("Group", status.group), ("Server", _without_login(status.server))]

@@ -15,6 +15,7 @@ from proa.machine.system.machine import System
 
 _OPTIONS = "nodev,nosuid,noexec,umask=0077,flush"  # as in boot.mount
 _GRUBENV = "grub/grubenv"
+_OPTIONAL = ("/arguments.cfg", "/trial.cfg")  # a slot boots without them
 _OWN = re.compile(r"loader/random-seed|.*\.part")
 _SMALL = 64 << 10
 
@@ -40,7 +41,8 @@ def steps(wanted: Listing, found: Listing) -> list[Step]:
         kernel = f"proa/{slot}/vmlinuz"
         changed = sorted(name for name in missing if name.startswith(f"proa/{slot}/"))
         missing -= {*changed}
-        if kernel in changed or len(changed) > 1 or kernel in spare:
+        together = [name for name in changed if not name.endswith(_OPTIONAL)]
+        if kernel in changed or len(together) > 1 or kernel in spare:
             result += [Step(old=kernel)] if kernel in found else []
             changed = [name for name in changed if name != kernel]
             changed += [kernel] if kernel in wanted else []

@@ -37,24 +37,29 @@ def failed_units(system: System) -> Condition:
 
 
 def network(system: System) -> Condition:
-    """Report if networkd manages links, but none of them is routable.
+    """Report if networkd manages links, but none of them is routable."""
+    found = _link_states(system)
+    if not found or "routable" in found:
+        return {}
+    problem = f"no network: no configured link is routable ({', '.join(sorted(found))})"
+    return {"network": Finding(State.UNHEALTHY, problem)}
 
-    The state comes from networkd's files in ``/run/systemd/netif``, as in sd-network(3).
-    """
+
+def is_online(system: System) -> bool:
+    return "routable" in _link_states(system)
+
+
+def _link_states(system: System) -> set[str]:
+    """Return the states of the links that networkd manages, from its files (sd-network(3))."""
     directory = "/run/systemd/netif/links"
     names = [path.name for path in system.path(directory).glob("*")]
     links = [assignments(system.text(f"{directory}/{name}")) for name in names]
-    managed = [
-        link
+    return {
+        link.get("OPER_STATE", "unknown")
         for link in links
         if link.get("ADMIN_STATE") in ("configured", "configuring", "failed")
         and link.get("REQUIRED_FOR_ONLINE", "yes") != "no"
-    ]
-    if not managed or any(link.get("OPER_STATE") == "routable" for link in managed):
-        return {}
-    states = ", ".join(sorted({link.get("OPER_STATE", "unknown") for link in managed}))
-    problem = f"no network: no configured link is routable ({states})"
-    return {"network": Finding(State.UNHEALTHY, problem)}
+    }
 
 
 def engines(system: System) -> Condition:

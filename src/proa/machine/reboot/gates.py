@@ -15,6 +15,7 @@ from typing import Any
 from proa.machine.reboot import windows
 from proa.machine.system.machine import System, running
 from proa.machine.update import progress, trial
+from proa.machine.update.arguments import Arguments
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Store
 from proa.machine.update.trial import Phase
@@ -35,6 +36,7 @@ class Reboot:
 
     ``by`` is the operator who has requested it, for this machine or its whole ``group``. It is ""
     for an update. The next version is ``forced`` if it starts despite failures in the group.
+    With ``arguments``, the machine has new kernel arguments to try.
     """
 
     running: str
@@ -43,6 +45,7 @@ class Reboot:
     by: str = ""
     group: bool = False
     forced: bool = False
+    arguments: bool = False
 
     @property
     def is_update(self) -> bool:
@@ -75,9 +78,11 @@ def find(system: System, config: Config) -> Reboot | None:
         return None
     version, candidate = str(running(system).version), Store(system).load().candidate
     staged = candidate if trial.Trial(system).phase is Phase.STAGED else None
-    if not request and (staged is None or staged.kind != "update"):
+    arguments = Arguments(system)
+    are_due = arguments.are_due
+    if not (request or are_due) and (staged is None or staged.kind != "update"):
         return None
-    since = staged.time if staged is not None else system.now()
+    since = staged.time if staged is not None else arguments.changed_at if are_due else system.now()
     return Reboot(
         running=version,
         next=staged.version if staged is not None else version,
@@ -85,6 +90,7 @@ def find(system: System, config: Config) -> Reboot | None:
         by=str(request.get("by", "")),
         group=bool(request.get("group")),
         forced=staged is not None and staged.forced,
+        arguments=are_due,
     )
 
 

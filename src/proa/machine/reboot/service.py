@@ -26,6 +26,7 @@ from proa.machine.system import FetchError, etcd_settings
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System, running, system_from_environment
 from proa.machine.update import progress, settings, start
+from proa.machine.update.arguments import Arguments
 from proa.machine.update.server import Server
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Store
@@ -40,6 +41,7 @@ _CHECK_SECONDS = 600.0
 """An update check that is older than this is repeated before the machine asks for its turn."""
 _SPARE_SECONDS = 300.0
 _STOP_SECONDS = 600.0
+_ARGUMENTS_ON_TRIAL = "new kernel arguments are on trial"
 
 
 @dataclass(frozen=True)
@@ -126,7 +128,7 @@ class Service:
         if pending is None:
             await self._leave(config)
             return Wait("") if unreported or blocked else None
-        if wait := gates.obstacle(system, config, pending):
+        if wait := _wait_for_boot(system, pending) or gates.obstacle(system, config, pending):
             await self._leave(config)
             return wait
         # Otherwise, a newer version could need a second reboot soon.
@@ -182,6 +184,8 @@ class Service:
                     if pending.next != pending.running:
                         check = Store(system).load().check
                         start.arm(system, before, reachable=check is not None and not check.code)
+                    elif pending.arguments:
+                        start.arm_arguments(system, before, partial(print, flush=True))
                     if manager.now(system, quietly=quietly):
                         print(f"starting {pending.next}", flush=True)
                         system.sleep(_STOP_SECONDS)
@@ -369,11 +373,29 @@ def connect(system: System, config: Config, strategy: str, lock: Lock | None = N
 
 
 def _disarm(system: System) -> None:
-    """Remove the boot entry of the staged version, unless the machine is rebooting."""
-    trial = Trial(system)
+    """Remove the boot entry of what is staged, unless the machine is rebooting."""
+    trial, arguments = Trial(system), Arguments(system)
     armed = trial.phase is Phase.STAGED and trial.is_armed
-    if armed and system.run(["systemctl", "is-system-running"], 60).output.strip() != "stopping":
+    if (armed or arguments.are_armed) and _system_state(system) == "stopping":
+        return
+    if armed:
         trial.disarm()
+    arguments.settle()
+
+
+def _wait_for_boot(system: System, pending: Reboot) -> Wait | None:
+    """Let a trial of kernel arguments end, and the commands of the cloud-config with new ones."""
+    if not pending.waits_for_trial:
+        return None
+    if Arguments(system).on_trial:
+        return Wait(_ARGUMENTS_ON_TRIAL, 5)
+    if pending.arguments and _system_state(system) in ("initializing", "starting"):
+        return Wait("the boot has not finished; see `systemctl list-jobs`", 5)
+    return None
+
+
+def _system_state(system: System) -> str:
+    return system.run(["systemctl", "is-system-running"], 60).output.strip()
 
 
 def _run_hooks(system: System) -> str:
@@ -387,6 +409,8 @@ def _problem(system: System, saved: Permission) -> str:
     phase = Trial(system).phase
     if phase.uncommitted or phase in (Phase.RETURNED, Phase.ROLLED_BACK):
         return "its version is on trial" if phase.uncommitted else "it has rolled back"
+    if Arguments(system).on_trial:
+        return _ARGUMENTS_ON_TRIAL
     state = Store(system).load()
     if state.outcome and not state.outcome.shared:
         return "it has not reported its verdict yet"

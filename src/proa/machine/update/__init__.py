@@ -7,3 +7,6 @@ EXTENSIONS_SERVICE = "proa-extension-download.service"
 
 ENROL_TOKEN = "/etc/proa/enrol-token"  # noqa: S105 (a path)
 REPORT_KEY = "/var/lib/proa/update/report.key"
+
+KERNEL_ARGUMENTS = "/etc/proa/kernel-arguments"
+"""Directory of lists with the wanted kernel arguments, one list for each cloud-config."""

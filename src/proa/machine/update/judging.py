@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 import dataclasses
+from collections.abc import Callable
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES
 from proa.machine.health import checks, observe
 from proa.machine.system.machine import System, running
-from proa.machine.update import pace, settings
+from proa.machine.update import KERNEL_ARGUMENTS, pace, settings
 from proa.machine.update.state import Baseline, Health, Store
 from proa.machine.update.trial import Phase, Report, Trial, Trigger, expect_reboot
 from proa.wire import health
 from proa.wire.health import Condition, Judgement
+
+if TYPE_CHECKING:
+    from proa.machine.update.arguments import Arguments
 
 _UNTIL = "/run/proa/health-until"
 """The uptime at which the health check stops waiting."""
@@ -44,8 +49,10 @@ def at_boot(system: System, report: Report) -> Result:
 
 
 def _check(system: System, trial: Trial, report: Report, seconds: float) -> Result:
-    phase = trial.settle()
-    if phase is Phase.ON_TRIAL:
+    phase, arguments = trial.settle(), _arguments(system, trial, report)
+    if arguments and arguments.on_trial:
+        result = _judge_arguments(system, trial, arguments, report, seconds)
+    elif phase is Phase.ON_TRIAL:
         report(f"{trial.version} is on trial in slot {trial.slot}")
         result = _judge_new(system, trial, report, seconds)
     elif phase is Phase.RETURNED:
@@ -57,8 +64,13 @@ def _check(system: System, trial: Trial, report: Report, seconds: float) -> Resu
         found = observe.settle(system, None, seconds, report)
         result = Result(trial.version, phase, save(system, trial, found))
     outcome = Store(system).load().outcome
-    if outcome and not outcome.shared and not result.reboot:
-        system.run(["systemctl", "start", "--no-block", "proa-reboot.service"], 60)  # reports it
+    if arguments and not result.reboot:
+        arguments.settle()
+        arguments.report_problems()
+    has_work = (outcome and not outcome.shared) or (arguments and arguments.are_due)
+    if has_work and not result.reboot:
+        # It reports the verdict, and reboots for the arguments.
+        system.run(["systemctl", "start", "--no-block", "proa-reboot.service"], 60)
     if result.committed or result.phase is Phase.ROLLED_BACK:
         pace.follow(system, pace.SHORTEST, once=True)  # the server may want frequent checks now
     return result
@@ -109,6 +121,34 @@ def _judge_old(system: System, trial: Trial, report: Report, seconds: float) -> 
     return Result(trial.version, Phase.ROLLED_BACK, save(system, trial, returned))
 
 
+def _arguments(system: System, trial: Trial, report: Report) -> Arguments | None:
+    """Return the machine's kernel arguments, if it has or wants any."""
+    is_wanted = system.path(KERNEL_ARGUMENTS).exists() or Store(system).load().arguments
+    if not (is_wanted or Loaders(system).arguments(trial.slot)):
+        return None
+    from proa.machine.update.arguments import Arguments  # not at every boot
+
+    return Arguments(system, report)
+
+
+def _judge_arguments(
+    system: System, trial: Trial, arguments: Arguments, report: Report, seconds: float
+) -> Result:
+    """Commit the kernel arguments that are on trial, or end this boot."""
+    report("new kernel arguments are on trial")
+    before = health.load(arguments.tried.before if arguments.tried else "")
+    after = _settled(system, before, seconds, report, more=lambda: arguments.network(before or {}))
+    reasons, worse = save(system, trial, after), health.judge(before, after).worse
+    if arguments.on_trial:  # or else the owner has rolled back meanwhile
+        if worse:
+            arguments.fail(health.listed(worse))
+            return Result(trial.version, trial.phase, tuple(worse.values()), reboot=True)
+        arguments.commit()
+    if trial.phase is Phase.STAGED:
+        expect_reboot(system)
+    return Result(trial.version, trial.phase, reasons)
+
+
 def _settled(
     system: System,
     before: Condition | None,
@@ -116,6 +156,7 @@ def _settled(
     report: Report,
     *,
     returned: bool = False,
+    more: Callable[[], Condition] = dict,
 ) -> Condition:
     from proa.machine.health import workload  # not at every boot
     from proa.machine.update.probe import Probe
@@ -124,7 +165,9 @@ def _settled(
     system.run_dir.mkdir(parents=True, exist_ok=True)
     system.path(_UNTIL).write_text(str(system.uptime + seconds))
     probe = Probe(system, before or {})
-    return observe.settle(system, before, seconds, report, returned=returned, more=probe)
+    return observe.settle(
+        system, before, seconds, report, returned=returned, more=lambda: {**probe(), **more()}
+    )
 
 
 def seconds_left(system: System) -> float | None:
@@ -165,7 +208,10 @@ def at_deadline(system: System, report: Report) -> Result:
     trial = Trial(system, report)
     timeout = max(settings.read(system).health_timeout, _TIMER_SECONDS)
     end = system.uptime - _TIMER_SECONDS + timeout
-    while (phase := trial.phase) in (Phase.ON_TRIAL, Phase.RETURNED):
+    arguments = _arguments(system, trial, report)
+    while (phase := trial.phase) in (Phase.ON_TRIAL, Phase.RETURNED) or (
+        arguments and arguments.on_trial
+    ):
         left = seconds_left(system)
         if (end - system.uptime if left is None else left + _LAST_CHECKS_SECONDS) > 0:
             system.sleep(10)
@@ -173,13 +219,18 @@ def at_deadline(system: System, report: Report) -> Result:
             return _check(system, trial, report, 0)
         else:
             reason = f"the health check did not finish within {timeout / 60:.0f} min"
+            if arguments and arguments.on_trial:
+                arguments.fail(reason)
+                return Result(trial.version, phase, (reason,), reboot=True)
             return _fail(system, trial, (reason,), report)
     return Result(trial.version, phase)
 
 
 def _is_held_up(system: System) -> bool:
     """Return whether the boot has not finished, and a record can tell whether it did before."""
-    return bool(Store(system).load().before) and "boot" in observe.states(system)
+    state = Store(system).load()
+    is_recorded = state.before or (state.arguments and not state.arguments.failure)
+    return bool(is_recorded) and "boot" in observe.states(system)
 
 
 def at_shutdown(system: System, report: Report) -> Result:

@@ -11,6 +11,7 @@ from proa.machine.health import observe
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, Completed, System, running
 from proa.machine.update import plan, probe, progress, settings
+from proa.machine.update.arguments import Arguments
 from proa.machine.update.server import Offer, Postponed, Server
 from proa.machine.update.state import Blocked, Candidate, Store
 from proa.machine.update.trial import Phase, Report, Trial, Trigger
@@ -28,12 +29,7 @@ def arm(system: System, condition: Condition, *, reachable: bool) -> None:
 
     ``reachable`` is whether the update server has just answered.
     """
-    store, before = Store(system), dict(condition)
-    masked = system.run(["systemctl", "is-enabled", probe.UNIT], 60).output.startswith("masked")
-    if settings.read(system).server != settings.DISABLED and not masked:
-        before |= {part: one for part, one in probe.prerequisites(system).items() if one.is_up}
-        down = probe.finding(State.UNREACHABLE, "the update server does not answer")
-        before[probe.PART] = Finding(State.HEALTHY) if reachable else down
+    store, before = Store(system), {**condition, **_updater(system, lambda: reachable)}
     state = store.load()
     if state.candidate and (doubt := state.inconclusive.get(state.candidate.version)):
         # What an earlier attempt may have broken must not count as "already broken".
@@ -49,6 +45,23 @@ def arm(system: System, condition: Condition, *, reachable: bool) -> None:
     store.update(before=health.dump(before), after="")
     if not Trial(system).advance(Trigger.ARM):
         raise MachineError(Code.NO_ROOM, f"cannot write {store.path}")
+
+
+def arm_arguments(system: System, condition: Condition, report: Report) -> None:
+    """Record the condition of this machine, and give new kernel arguments a boot entry."""
+    server = Server(system, settings.read(system), running(system), probe.PATIENCE)
+    updater = _updater(system, lambda: server.report(Store(system)) is not None)
+    Arguments(system, report).arm({**condition, **updater})
+
+
+def _updater(system: System, is_reachable: Callable[[], bool]) -> Condition:
+    """Return the parts of the updater that a trial checks."""
+    masked = system.run(["systemctl", "is-enabled", probe.UNIT], 60).output.startswith("masked")
+    if settings.read(system).server == settings.DISABLED or masked:
+        return {}
+    found = {part: one for part, one in probe.prerequisites(system).items() if one.is_up}
+    down = probe.finding(State.UNREACHABLE, "the update server does not answer")
+    return {**found, probe.PART: Finding(State.HEALTHY) if is_reachable() else down}
 
 
 def blocked(offer: Offer | None, ask_cluster: AskCluster) -> str:
@@ -93,9 +106,13 @@ def at_reboot(system: System, ask_cluster: AskCluster, report: Report) -> None:
     system = _without_units(system)
     store, trial = Store(system), Trial(system, report)
     candidate = store.load().candidate
-    if candidate is None or system.identity_is_held:
+    if system.identity_is_held:
         return
-    if candidate.passed_in == system.boot_id:
+    if candidate is None:
+        arguments = Arguments(system)
+        if arguments.are_due and not arguments.are_armed:
+            arm_arguments(system, observe.condition(system), report)
+    elif candidate.passed_in == system.boot_id:
         store.update(before=health.dump(observe.condition(system)))
     elif trial.phase is Phase.STAGED and not (trial.is_armed and store.load().before):
         server = Server(system, settings.read(system), running(system), probe.PATIENCE)

@@ -167,6 +167,21 @@ class Candidate:
 
 
 @dataclass(frozen=True)
+class ArgumentTrial:
+    """Kernel arguments that are tried, or their ``failure``.
+
+    ``armed_in`` are the boots that have prepared their trial, and ``before`` is the machine's
+    condition in the last of them, as JSON.
+    """
+
+    arguments: tuple[str, ...]
+    time: float
+    armed_in: tuple[str, ...]
+    before: str
+    failure: str = ""
+
+
+@dataclass(frozen=True)
 class Avoided:
     """Why a version is not installed again: it failed here, or the owner rolled it back."""
 
@@ -255,6 +270,7 @@ class State:
     baseline: Baseline | None = None
     trust: str = ""
     watch: bool = False
+    arguments: ArgumentTrial | None = None
 
     def with_candidate(self, candidate: Candidate | None) -> State:
         """Begin or end a trial, without the conditions of an earlier one."""

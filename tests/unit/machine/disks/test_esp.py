@@ -72,3 +72,9 @@ def test_a_slot_can_be_left_out_and_large_files_are_copied_once(tmp_path):
     assert files() == a | b
     assert all((target / name).read_bytes() == (source / name).read_bytes() for name in files())
     assert not esp.copy(Files(), source, target)
+
+
+def test_a_slot_keeps_its_kernel_while_it_gets_kernel_arguments():
+    found = {"proa/a/vmlinuz": 1, "proa/a/cmdline.cfg": 1}
+    wanted = {**found, "proa/a/cmdline.cfg": 2, "proa/a/trial.cfg": 1}
+    assert not any(step.old for step in esp.steps(wanted, found))

@@ -10,7 +10,7 @@ import errno
 import random
 import shutil
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from pathlib import Path
 from unittest.mock import ANY
@@ -24,10 +24,11 @@ from proa.machine.boot import Loaders
 from proa.machine.commands import status
 from proa.machine.system import downloads
 from proa.machine.system.errors import Code, MachineError
-from proa.machine.update import judging, stage, trial
+from proa.machine.update import judging, trial
 from proa.machine.update.rollback import rollback
 from proa.machine.update.state import Store
-from support.machine import Firmware, Machine, Nature, PowerCut, Release, make_release
+from support.machine import Firmware, Machine, Nature, PowerCut, make_release
+from support.staging import download, put
 
 FIRMWARES: tuple[Firmware, ...] = ("uefi", "bios")
 NATURES: tuple[Nature, ...] = ("good", "good", "unhealthy", "dies")
@@ -35,7 +36,7 @@ NATURES: tuple[Nature, ...] = ("good", "good", "unhealthy", "dies")
 
 @pytest.fixture(autouse=True)
 def _no_network(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(downloads, "download", _download)
+    monkeypatch.setattr(downloads, "download", download)
 
 
 @pytest.fixture
@@ -46,39 +47,6 @@ def tmp_path(in_memory):
 
 def _memory() -> str | None:
     return "/dev/shm" if Path("/dev/shm").is_dir() else None
-
-
-_SERVED: dict[str, bytes] = {}
-
-
-def _download(
-    url: str,
-    start: int,
-    size: int,
-    patience: downloads.Patience,
-    pause: Callable[[float], None],
-    *,
-    end: int,
-) -> Iterator[bytes]:
-    data = _SERVED[url]
-    for offset in range(start, size, 100_000):
-        yield data[offset : min(offset + 100_000, size)]
-
-
-def put(machine: Machine, release: Release) -> None:
-    """Stage a release as the updater does after it has checked the signatures."""
-    machine.releases[release.root_hash] = release
-    urls = {}
-    for name, data in release.content.items():
-        urls[name] = [f"http://server/{release.version}/{name}"]
-        _SERVED[urls[name][0]] = data
-    stage.Staging(
-        machine.system(),
-        stage.Release(release.manifest, urls),
-        downloads.PATIENCE,
-        lambda done, size: None,
-        lambda line: None,
-    ).run()
 
 
 def put_and_shut_down(machine, release):
@@ -546,7 +514,7 @@ class Life(RuleBasedStateMachine):
         super().__init__()
         self.root = Path(tempfile.mkdtemp(prefix="proa-life-", dir=_memory()))
         self.patch = pytest.MonkeyPatch()
-        self.patch.setattr(downloads, "download", _download)
+        self.patch.setattr(downloads, "download", download)
         self.count = 0
         self.good: set[str] = set()
 

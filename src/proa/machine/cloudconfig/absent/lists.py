@@ -19,9 +19,8 @@ _TIME = "systemd-timesyncd sets the time; set its servers with ntp in a cloud-co
 _LOGS = "logs are in the journal; configure it in /etc/systemd/journald.conf.d"
 _FLEET = "Proa has no fleet; start units with coreos.units"
 _CLOUD_INIT = "proa-cloudinit.service applies the cloud-config; see 'proactl config status'"
-_KERNEL = "set kernel.cmdline in your recipe"
+_KERNEL = "set proa.kernel_arguments in a cloud-config"
 _LOCALE = "the only locale is C.UTF-8; set others in your containers"
-_WIREGUARD = "configure WireGuard with a .netdev file in /etc/systemd/network"
 
 
 def _package(name: str) -> str:
@@ -62,7 +61,7 @@ PROGRAMS = _rows(
     ("netplan nmcli ifup ifdown dhclient dhcpcd", _NETWORK),
     ("ifconfig route arp brctl", "use ip"),
     ("netstat", "use ss"),
-    ("wg wg-quick", _WIREGUARD),
+    ("wg wg-quick", extension("wireguard")),
     ("dig nslookup host systemd-resolve", "use resolvectl or 'getent hosts'"),
     ("wget", "use curl"),
     ("ntpdate ntpd ntpq chronyc hwclock", _TIME),
@@ -82,15 +81,17 @@ PROGRAMS = _rows(
     ("partprobe", "use 'partx --update'"),
     ("mkfs.xfs xfs_growfs", f"use ext4, or {_package('xfsprogs')}"),
     ("mkfs.btrfs btrfs", f"use ext4, or {_package('btrfs-progs')}"),
-    ("lvm pvcreate pvresize vgcreate vgchange vgextend lvcreate lvextend", _package("lvm2")),
+    ("lvm pvcreate pvresize vgcreate vgchange vgextend lvcreate lvextend", extension("lvm")),
+    ("pvs vgs lvs lvresize lvremove", extension("lvm")),
     ("mdadm", _package("mdadm")),
-    ("iscsiadm", _package("open-iscsi")),
-    ("mount.nfs mount.nfs4 showmount", _package("nfs-common")),
+    ("iscsiadm", extension("iscsi")),
+    ("mount.nfs mount.nfs4 showmount", extension("nfs")),
+    ("smartctl", extension("smartmontools")),
     ("git gpg perl ruby node java make gcc zsh tmux screen bzip2 bunzip2 envsubst bc", INSTEAD),
     ("nc ncat netcat socat ethtool tcpdump traceroute conntrack ipvsadm lsof strace", INSTEAD),
     ("zfs zpool nvme auditctl mail sendmail nginx certbot mysql psql", INSTEAD),
     ("file patch strings xxd hexdump dos2unix gpgv telnet sshpass expect fuser", INSTEAD),
-    ("dmidecode lspci hdparm smartctl ansible ansible-playbook ansible-pull", INSTEAD),
+    ("dmidecode lspci hdparm ansible ansible-playbook ansible-pull", INSTEAD),
     ("podman", extension("podman")),
     ("lxc-create lxc-start lxc-attach", extension("lxc")),
     ("vmtoolsd vmware-toolbox-cmd vmware-rpctool", extension("open-vm-tools")),
@@ -126,16 +127,18 @@ UNITS = _rows(
     ("ip6tables ip6tables-restore ip6tables-store", _IPTABLES),
     ("ufw firewalld ipset nftables-load nftables-restore nftables-store", _FIREWALL),
     ("NetworkManager NetworkManager-wait-online networking network dhcpcd", _NETWORK),
-    ("wg-quick@", _WIREGUARD),
+    ("wg-quick@", extension("wireguard")),
     ("rsyslog syslog-ng logrotate logrotate.timer", _LOGS),
     ("update-ca-certificates", CERTIFICATES),
     ("procps", "use systemd-sysctl.service"),
-    ("iscsid iscsid.socket iscsi open-iscsi", f"Proa has no iSCSI; {_package('open-iscsi')}"),
-    ("rpcbind rpcbind.socket rpc-statd rpc-gssd nfs-client.target", _package("nfs-common")),
-    ("nfs-common nfs-utils nfs-idmapd", _package("nfs-common")),
+    ("iscsid iscsid.socket iscsi open-iscsi", extension("iscsi")),
+    ("rpcbind rpcbind.socket rpc-statd rpc-gssd nfs-client.target", extension("nfs")),
+    ("nfs-common nfs-utils nfs-idmapd", extension("nfs")),
+    ("smartd smartmontools", extension("smartmontools")),
     ("nfs-server nfs-kernel-server nfsd nfs-mountd rpc-mountd", _package("nfs-kernel-server")),
     ("multipathd multipathd.socket", _package("multipath-tools")),
-    ("lvm2-monitor lvm2-lvmetad lvm2-lvmetad.socket", _package("lvm2")),
+    ("lvm2-monitor", extension("lvm")),
+    ("lvm2-lvmetad lvm2-lvmetad.socket", "LVM no longer needs it"),
     ("mdmonitor mdadm", _package("mdadm")),
     ("auditd audit-rules", _package("auditd")),
     (

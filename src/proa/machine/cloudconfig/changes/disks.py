@@ -83,6 +83,10 @@ class MountLine(BaseChange):
     def swap(self) -> bool:
         return self.kind == "swap"
 
+    @property
+    def is_nfs(self) -> bool:
+        return self.kind in ("nfs", "nfs4")
+
 
 @dataclass(frozen=True)
 class SetMounts(BaseChange):

@@ -22,6 +22,7 @@ IDENTIFIED_BY = {
 def merge(parent: Entry, child: Entry) -> None:
     """Add the child to the parent."""
     _drop_replaced_content(parent, child)
+    _drop_overruled_removals(parent, child)
     for name, value in child.values.items():
         if isinstance(value.node, Items) and isinstance(parent[name].node, Items):
             old, new = parent[name].items(), value.items()
@@ -52,6 +53,15 @@ def _drop_replaced_content(parent: Entry, child: Entry) -> None:
         child[source].advise("is not verified: the earlier hash is for another source; add one")
     for name in ("contents.inline", "contents.compression", digest):
         parent.values.pop(name, None)
+
+
+def _drop_overruled_removals(parent: Entry, child: Entry) -> None:
+    """Let the child add a kernel argument that the parent removes."""
+    name = "kernel_arguments.should_not_exist"
+    if name in parent:
+        added = {word.text() for word in child["kernel_arguments.should_exist"].items()}
+        rest = [word for word in parent[name].items() if word.text() not in added]
+        parent.values[name] = made(parent[name], rest)
 
 
 def _other_options(old: list[Value], new: list[Value]) -> list[Value]:

@@ -25,7 +25,8 @@ _ACCOUNT = (
 )
 _FORMAT = "device format wipe_filesystem label uuid options"
 _VERSION_3 = {
-    "": "ignition{} passwd{} storage{} systemd{} kernel_arguments",
+    "": "ignition{} passwd{} storage{} systemd{} kernel_arguments{}",
+    "kernel_arguments": "should_exist should_not_exist",
     "ignition": "version config timeouts security{} proxy",
     "config": "merge[] replace{}",
     "security": "tls{}",
@@ -77,10 +78,6 @@ _FORMATS = {
 
 # These keys reject the config, unless they are empty.
 _UNSUPPORTED = {
-    "kernel_arguments": (
-        "the kernel command line is part of the signed boot image; many settings can also be made "
-        "in /etc/sysctl.d or /etc/modprobe.d"
-    ),
     "boot_device": "Proa partitions the boot disk itself",
     "grub": "the boot loader has no passwords",
     "disks": "create partitions with disk_setup in an additional cloud-config",

@@ -43,13 +43,18 @@ def with_translation(
 def _translate(config: Entry) -> dict[str, object]:
     _check_identities(config)
     units = [_unit(unit) for unit in config.each("systemd.units")]
-    return {
+    keys = {
         "groups": [_group(group) for group in config.each("passwd.groups")],
         "users": [_user(user) for user in config.each("passwd.users")],
         **translate_storage(config),
         **translate_file_systems(config),
         "coreos": {"units": units} if units else None,
     }
+    arguments = config.take("kernel_arguments")
+    if not all(is_empty(value.node) for value in arguments.values.values()):
+        others = keys["proa"] if isinstance(keys["proa"], dict) else {}
+        keys["proa"] = {**others, "kernel_arguments": made(arguments.at, arguments.values)}
+    return keys
 
 
 def _check_identities(entry: Entry) -> None:

@@ -13,6 +13,7 @@ from proa.machine.cloudconfig.document.table import Key, Section
 from proa.machine.cloudconfig.document.types import PATH, TEXT, accepts, list_of, matching, table
 from proa.machine.cloudconfig.document.values import clean_path
 from proa.machine.cloudconfig.keys.devices import FROM_CLOUD, SHORT, Aliases, bounded, device_path
+from proa.machine.update import EXTENSIONS_SERVICE
 
 MAX_SIZE = 2**44
 """Bytes; the largest file that ext4 holds (16 TiB)."""
@@ -110,7 +111,9 @@ def _line(item: Value, words: list[str]) -> MountLine | None:
     names = options.split(",")
     if "nofail" not in names:  # a missing disk must not stop the boot
         options = ",".join((*names, "nofail"))
-    if kind in ("nfs", "nfs4", "cifs", "smb3", "glusterfs", "ceph", "fuse.sshfs"):
+    if kind in ("nfs", "nfs4"):
+        options += f",x-systemd.after={EXTENSIONS_SERVICE}"
+    if kind in ("cifs", "smb3", "glusterfs", "ceph", "fuse.sshfs"):
         message = f"{item.key}: Proa has no program that mounts {kind}"
         item.warn(f"{message}; use the volume driver of a container")
     return MountLine(device, where, kind, options, dump, check)

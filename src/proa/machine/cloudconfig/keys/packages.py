@@ -12,7 +12,11 @@ from proa.machine.cloudconfig.document.values import INSTEAD
 EXTENSIONS: Mapping[str, str] = {
     **dict.fromkeys(("docker-compose", "docker-compose-plugin", "docker-compose-v2"), "compose"),
     **dict.fromkeys(("lxc", "lxc-utils"), "lxc"),
-    **{name: name for name in ("podman", "open-vm-tools", "qemu-guest-agent")},
+    **dict.fromkeys(("nfs-common", "nfs-utils"), "nfs"),
+    **dict.fromkeys(("open-iscsi", "iscsi-initiator-utils"), "iscsi"),
+    **dict.fromkeys(("wireguard", "wireguard-tools"), "wireguard"),
+    "lvm2": "lvm",
+    **{name: name for name in ("podman", "open-vm-tools", "qemu-guest-agent", "smartmontools")},
 }
 """package → the extension that has it, also by the names of other distributions."""
 

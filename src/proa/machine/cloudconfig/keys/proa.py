@@ -15,6 +15,7 @@ from proa.machine.cloudconfig.document.types import (
     matching,
     number,
     one_of,
+    parsed,
     table,
     words_of,
 )
@@ -76,6 +77,8 @@ class Proa:
     reboot_window: Variables = ()
     services: tuple[Service, ...] = ()
     extensions: tuple[str, ...] = ()
+    kernel_arguments: tuple[str, ...] = ()
+    """Those that must not exist start with ``-``."""
     directories: tuple[Directory, ...] = ()
     """Parents come before the directories in them."""
     links: tuple[Link, ...] = ()
@@ -235,6 +238,26 @@ def _checks(value: Value, checks: tuple[HealthCheck, ...]) -> tuple[HealthCheck,
 _EXTENSIONS = words_of(matching("[a-z][a-z0-9_-]{0,31}", "lowercase letters, digits, _ and -"))
 
 
+@parsed
+def _argument(text: str) -> str:
+    from proa.machine.system import cmdline  # few documents have any
+
+    return cmdline.checked(text)
+
+
+class KernelArgumentKeys(Section):
+    should_exist = Key(list_of(_argument), (), "arguments to add, such as `nosmt`")
+    should_not_exist = Key(
+        list_of(matching("[!-~]{1,1024}", "one word in ASCII")),
+        (),
+        "arguments that the machine must not have, even if another document adds them",
+    )
+
+
+def _kernel_arguments(keys: KernelArgumentKeys) -> tuple[str, ...]:
+    return (*keys.should_exist, *(f"-{word}" for word in keys.should_not_exist))
+
+
 def _proxy_setting(value: Value, text: str) -> str:
     from proa.machine.system import proxy  # few documents have one
 
@@ -260,6 +283,12 @@ class ProaKeys(Section):
     )
     containers = Key(CONTAINERS, (), "containers to run")
     extensions = Key(_EXTENSIONS, (), "names of [system extensions](../guides/extensions.md)")
+    kernel_arguments = Key(
+        table(KernelArgumentKeys, _kernel_arguments),
+        (),
+        "[kernel arguments](../guides/kernel-arguments.md) of this machine",
+        mistaken=("cmdline", "kargs"),
+    )
     directories = Key(DIRECTORIES, (), "directories to create")
     links = Key(LINKS, (), "links to create")
     services = Key(list_of(table(ServiceKeys, _service)), (), "services that the cluster finds")

@@ -2,8 +2,8 @@
 
 The owner's early commands, disks and mounts come first, because homes and files may be on them. The
 rest has the order of coreos-cloudinit: hostname, groups, users, passwords, sudo, SSH keys, sshd,
-files, Ignition's directories, files and links, update.conf, settings, the network, units, and
-commands for units. Scripts and what else needs a running machine come last.
+files, Ignition's directories, files and links, update.conf, settings, the network, extensions,
+units, and commands for units. Scripts and what else needs a running machine come last.
 """
 
 from __future__ import annotations
@@ -16,6 +16,7 @@ from proa.machine.cloudconfig.changes import (
     ChangePower,
     Frequency,
     Link,
+    MountLine,
     PhoneHome,
     PrintMessage,
     RunScript,
@@ -77,10 +78,12 @@ def plan_for(given: Given) -> Plan:
     keep = login_only and not given.copied
     applied = () if keep else given.remembered
     system, instance_id = config.system, given.metadata.instance_id
+    early = tuple(_early_changes(system, instance_id)) if system else ()
+    shares = [change for change in early if isinstance(change, MountLine) and change.is_nfs]
     changes = (
         *(for_includes if login_only else files.proxy(config, applied)),
         *(() if login_only else _scripts(assembled.boothooks, "local", instance_id)),
-        *(_early_changes(system, instance_id) if system else ()),
+        *(change for change in early if change not in shares),
         *_names(config, hostname),
         *access.accounts(config, applied),
         *access.authorized_keys(config, keys, given, keep=keep),
@@ -91,13 +94,15 @@ def plan_for(given: Given) -> Plan:
         *coreos.service_files(config, given.metadata),
         *(system.settings if system else ()),
         *network,
-        *coreos.unit_changes(config),
-        *workload.enrolment(config, applied),
-        *workload.cluster(config, applied),
-        *workload.declare_containers(config, given.document, applied),
         *workload.extensions(
             config, () if login_only else assembled.scripts, given.document, applied
         ),
+        *shares,  # they wait for the download of their extension, which must begin first
+        *workload.after_extensions(config, coreos.unit_changes(config)),
+        *workload.enrolment(config, applied),
+        *workload.cluster(config, applied),
+        *workload.declare_containers(config, given.document, applied),
+        *workload.kernel_arguments(config, given.document, applied),
         *(() if login_only else _scripts(assembled.scripts, "final", instance_id)),
         *(_final_changes(system, instance_id) if system else ()),
     )

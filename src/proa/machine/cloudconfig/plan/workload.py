@@ -1,14 +1,16 @@
-"""Plan the cluster, containers and extensions, which Proa's own services look after."""
+"""Plan what Proa's own services look after: cluster, containers, extensions, kernel arguments."""
 
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
 from proa.machine import containers, update
+from proa.machine.cloudconfig.absent import instead_of_unit, lists
 from proa.machine.cloudconfig.changes import (
     CLUSTER_CONF,
     Change,
     CommandUnit,
+    CommandUnits,
     EnableUnit,
     RemoveFile,
     WriteFile,
@@ -16,6 +18,7 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.config import Config
 from proa.machine.cloudconfig.document.assemble import Script
 from proa.machine.cloudconfig.plan.files import settings_file
+from proa.machine.system.record import replace
 
 CLUSTER_SERVICE = "proa-cluster.service"
 DOCKER_CONF = "/etc/docker/daemon.json"
@@ -87,4 +90,35 @@ def extensions(
         yield RemoveFile(path)
     else:
         return
+    for unit in config.nfs_units:
+        after = f"[Unit]\nAfter={update.EXTENSIONS_SERVICE}\n"
+        yield WriteFile(f"/etc/systemd/system/{unit}.d/10-proa-extension.conf", after.encode())
     yield CommandUnit(update.EXTENSIONS_SERVICE, "start")
+
+
+def after_extensions(config: Config, changes: Iterable[Change]) -> Iterator[Change]:
+    """Move changes to the units of extensions to the final stage, which waits for the download."""
+    advice = set(map(lists.extension, config.extensions))
+    for change in changes:
+        match change:
+            case EnableUnit(name) | CommandUnit(name) if instead_of_unit(name) in advice:
+                yield replace(change, stage="final")
+            case CommandUnits(commands):
+                late = [one for one in commands if instead_of_unit(one.name) in advice]
+                if early := tuple(one for one in commands if one not in late):
+                    yield replace(change, commands=early)
+                yield from after_extensions(config, late)
+            case _:
+                yield change
+
+
+def kernel_arguments(config: Config, document: str, applied: Collection[str]) -> Iterator[Change]:
+    """Declare the kernel arguments. The reboot manager tries them if they are new."""
+    path = f"{update.KERNEL_ARGUMENTS}/{document}"
+    if words := config.proa.kernel_arguments:
+        yield WriteFile(path, "".join(f"{word}\n" for word in words).encode())
+    elif f"file:{path}" in applied:
+        yield RemoveFile(path)
+    else:
+        return
+    yield CommandUnit("proa-reboot.service", "start")

@@ -209,7 +209,6 @@ def test_local_files_are_rejected_with_an_alternative(body: str) -> None:
     [
         ("boot_device: {luks: {tpm2: true}}", "boot_device"),
         ("grub: {users: [{name: root, password_hash: secret}]}", "grub"),
-        ("kernel_arguments: {should_exist: [flatcar.autologin]}", "kernel_arguments"),
         ("storage: {luks: [{name: root}]}", "storage.luks"),
         ("storage: {disks: [{device: /dev/vdb}]}", "storage.disks"),
         ("storage: {raid: [{name: md0}]}", "storage.raid"),

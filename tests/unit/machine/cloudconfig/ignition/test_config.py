@@ -575,11 +575,25 @@ def test_unsupported_disk_sections_reject_the_config(name: str) -> None:
     assert planned(storage={name: []}) == Plan((), (), False)
 
 
-def test_kernel_arguments_are_rejected_with_an_alternative() -> None:
-    (problem,) = problems(kernelArguments={"shouldExist": ["quiet"]})
-    assert problem.startswith("error: kernelArguments is not supported: the kernel command line")
-    assert "/etc/sysctl.d" in problem
-    assert problems(kernelArguments={"shouldExist": []}) == []
+def test_kernel_arguments_are_declared() -> None:
+    file, _ = changes(kernelArguments={"shouldExist": ["a=1,2"], "shouldNotExist": ["b"]})
+    assert (file.path, file.content) == ("/etc/proa/kernel-arguments/boot", b"a=1,2\n-b\n")
+    assert changes(kernelArguments={"shouldExist": []}) == []
+
+
+def test_a_kernel_argument_of_proa_rejects_the_config() -> None:
+    (problem,) = problems(kernelArguments={"shouldExist": ["a", "proa.slot=b"]})
+    assert problem == 'error: kernelArguments.shouldExist[1] "proa.slot=b" belongs to Proa'
+
+
+def test_a_merged_config_adds_a_kernel_argument_that_its_parent_removes() -> None:
+    child = {"ignition": {"version": "3.4.0"}, "kernelArguments": {"shouldExist": ["a"]}}
+    merge = [{"source": f"data:;base64,{base64.b64encode(json.dumps(child).encode()).decode()}"}]
+    file, _ = changes(
+        ignition={"version": "3.4.0", "config": {"merge": merge}},
+        kernelArguments={"shouldNotExist": ["a", "b"]},
+    )
+    assert file.content == b"a\n-b\n"
 
 
 def test_unsupported_download_settings_are_errors_only_if_there_are_downloads() -> None:

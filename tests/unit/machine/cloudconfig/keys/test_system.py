@@ -300,8 +300,8 @@ def test_lists_of_disks_are_bounded() -> None:
 
 
 def test_a_network_share_causes_a_warning() -> None:
-    body = "mounts: [['files:/export', /data, nfs4]]\n"
-    assert "Proa has no program that mounts nfs4" in problems_of(body)[0]
+    body = "mounts: [['//files/export', /data, cifs]]\n"
+    assert "Proa has no program that mounts cifs" in problems_of(body)[0]
     assert not rejected(body)
 
 

@@ -1,0 +1,63 @@
+"""A document enables the extensions that it needs, and declares kernel arguments."""
+
+import json
+
+import pytest
+
+from proa.machine.cloudconfig.changes import CommandUnit, CommandUnits, MountLine, WriteFile
+from support.cloudconfig import plan
+
+DOWNLOAD = "proa-extension-download.service"
+MOUNT = "[Mount]\nWhat=nas:/a\nWhere=/a\nType = nfs4\n"
+
+
+def changes(body):
+    result = plan(f"#cloud-config\n{body}".encode())
+    assert result.problems == ()
+    return list(result.changes)
+
+
+def files(found):
+    return {one.path: one.content.decode() for one in found if isinstance(one, WriteFile)}
+
+
+def test_an_nfs_mount_enables_its_extension_and_waits_for_the_download():
+    found = changes("mounts: [['nas:/a', /a, nfs]]")
+    assert files(found) == {"/etc/proa/extensions/boot": "nfs\n"}
+    (line,) = (one for one in found if isinstance(one, MountLine))
+    assert f"x-systemd.after={DOWNLOAD}" in line.options.split(",")
+    assert found.index(CommandUnit(DOWNLOAD, "start")) < found.index(line)
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        {"coreos": {"units": [{"name": "a.mount", "content": MOUNT}]}},
+        {"write_files": [{"path": "/etc/systemd/system/a.mount", "content": MOUNT}]},
+    ],
+)
+def test_so_does_a_mount_unit(document):
+    written = files(changes(json.dumps(document)))
+    assert written["/etc/proa/extensions/boot"] == "nfs\n"
+    assert f"After={DOWNLOAD}" in written["/etc/systemd/system/a.mount.d/10-proa-extension.conf"]
+    other = json.dumps(document).replace("nfs4", "nfsd")
+    assert "/etc/proa/extensions/boot" not in files(changes(other))
+
+
+def test_only_the_units_of_an_extension_wait_for_the_final_stage():
+    units = [{"name": n, "command": "start"} for n in ("wg-quick@a.service", "docker.service")]
+    *_, early, late = changes(json.dumps({"packages": ["wireguard"], "coreos": {"units": units}}))
+    assert early == CommandUnits((CommandUnit("docker.service", "start"),))
+    assert late == CommandUnit("wg-quick@a.service", "start", "final")
+
+
+def test_an_invalid_kernel_argument_rejects_the_document():
+    result = plan(b"#cloud-config\nproa: {kernel_arguments: {should_exist: [a, 'b=\";reboot']}}")
+    assert (result.refused, result.changes) == (True, ())
+    assert "is not one word" in result.problems[0].message
+
+
+def test_the_reboot_manager_looks_after_kernel_arguments():
+    found = changes("proa: {kernel_arguments: {should_exist: [nosmt]}}")
+    assert files(found) == {"/etc/proa/kernel-arguments/boot": "nosmt\n"}
+    assert found[-1] == CommandUnit("proa-reboot.service", "start")
