@@ -146,10 +146,13 @@ def _document(root: Value) -> Config:
     if all(canonical(word.text) in TopKeys.spellings for word, _ in root.entries()):
         return _config(TopKeys(root))
     # Not at the top: many documents need none of these modules.
+    from proa.machine.cloudconfig.keys.disks import check_with
     from proa.machine.cloudconfig.keys.system import SystemKeys, read_system
 
     entries = look_up(root, TopKeys, SystemKeys)
     config, keys = _config(TopKeys(root, entries)), SystemKeys(root, entries)
+    if config.proa.storage:
+        check_with(config.proa.storage, keys)
     system = read_system(keys) if any(name in keys for name in keys.rows) else None
     return replace(config, system=system, extensions=(*config.extensions, *keys.packages))
 

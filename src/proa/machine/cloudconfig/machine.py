@@ -28,6 +28,8 @@ COMMAND_TIMEOUT = 60.0
 _TIMEOUTS = {
     # These take longer on larger disks: ext2 and ext3 write every inode table.
     **dict.fromkeys(("mkfs.ext2", "mkfs.ext3", "mkfs.ext4", "mkfs.vfat", "mkswap"), 600.0),
+    # The first discards all blocks. The second runs mdadm and cryptsetup.
+    **dict.fromkeys(("mkfs.xfs", "systemd-run"), 600.0),
     # Finding the primes of an RSA key can take long.
     "ssh-keygen": 600.0,
     # These ask the hypervisor, which answers in milliseconds.

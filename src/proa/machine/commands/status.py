@@ -155,6 +155,10 @@ def _warnings(system: System, config: settings.Config) -> Iterator[str]:
     if system.now() < running(system).built:
         yield "the clock is wrong, so the machine does not update; check `timedatectl`"
     yield from doubt.warnings(system)
+    for array in sorted(system.path("/dev/md").glob("*")):
+        lacking = system.text(f"/sys/class/block/{array.resolve().name}/md/degraded")
+        if array.name != "root" and lacking not in ("", "0"):
+            yield f"the array {array.name} is degraded; see `mdadm --detail /dev/md/{array.name}`"
 
 
 def _health(system: System, last: Health) -> Health:

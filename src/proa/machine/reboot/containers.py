@@ -55,9 +55,11 @@ _CONTROL_GROUPS = "/sys/fs/cgroup"
 _RUNTIMES = f"{_CONTROL_GROUPS}/system.slice/containerd.service"
 _SURVIVES = "user.survive_final_kill_signal"
 
+# The data disks that have Docker's directory or a part of it.
+_DISKS = r"/var/lib(/docker(/[^/]+)?)?"
 # What Docker looks for when it starts. It would mount these again over the same files.
 _MOUNTS = re.compile(
-    r"/var/lib/docker/overlay2/[^/]+/merged|/var/lib/docker/volumes/[^/]+/_data|/run/docker/netns/.+"
+    rf"{_DISKS}|/var/lib/docker/(overlay2/[^/]+/merged|volumes/[^/]+/_data)|/run/docker/netns/.+"
 )
 
 
@@ -136,8 +138,7 @@ def prepare(system: System) -> bool:
         found = (info["Driver"], info["CgroupDriver"], info["DockerRootDir"])
         if found != ("overlay2", "systemd", "/var/lib/docker"):
             raise _unsupported(f"Docker uses {', '.join(found)}")
-        if _device(system, "/var/lib/docker") != _device(system, "/"):
-            raise _unsupported("/var/lib/docker is on another file system")
+        _check_disks(system)
         if info["Swarm"]["LocalNodeState"] != "inactive":
             raise _unsupported("this machine belongs to a Docker swarm")
         if not info["LiveRestoreEnabled"]:
@@ -145,6 +146,15 @@ def prepare(system: System) -> bool:
     system.path(LIVE_RESTORE).touch()
     logs.enlarge(system)
     return True
+
+
+def _check_disks(system: System) -> None:
+    """Reject mounts of Docker's directory that need a service, because all services stop."""
+    for mount in mounts(system):
+        if re.fullmatch(_DISKS, mount):
+            found = system.output("findmnt", "-nr", "-o", "FSTYPE,OPTIONS", "--mountpoint", mount)
+            if need := re.search(r"(?m)^(autofs|fuse|nfs|cifs|ceph)|_netdev", found):
+                raise _unsupported(f"{mount} is not a plain mount of a local disk ({need[0]})")
 
 
 def _unsupported(what: str) -> MachineError:
@@ -200,7 +210,7 @@ def _groups(system: System) -> Iterator[Path]:
 
 
 def mounts(system: System) -> list[str]:
-    """Return the file systems and network namespaces that containers use."""
+    """Return the file systems and network namespaces that containers use, parents first."""
     points = {line.split()[4] for line in system.text("/proc/self/mountinfo").splitlines()}
     return sorted(filter(_MOUNTS.fullmatch, points))
 

@@ -88,6 +88,7 @@ def prepare(system: System) -> None:
         containers.check(system, _NEXT)
     try:
         _keep_addresses(system)
+        _keep_unlocked(system)
         _want(system, "proa-quiet-end.service")
         if containers.prepare(system):
             _want(system, "docker.service")  # now, and not when something needs it
@@ -109,6 +110,14 @@ def _keep_addresses(system: System) -> None:
             _write(
                 system.path(_NETWORKS) / f"{name}.d" / _CONF, "[Network]\nKeepConfiguration=yes\n"
             )
+
+
+def _keep_unlocked(system: System) -> None:
+    """Leave encrypted data disks open. Containers may use them, and udev stops too early."""
+    show = ("systemctl", "list-units", "--plain", "--no-legend", "--full", "--state=active")
+    for unit in system.output(*show, "systemd-cryptsetup@*.service").split():
+        if unit.startswith("systemd-cryptsetup@"):
+            _write(system.path(_UNITS) / f"{unit}.d" / _CONF, "[Service]\nExecStop=\n")
 
 
 def _write(path: Path, text: str) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+from collections.abc import Collection, Iterator, Mapping
 from pathlib import Path
 
 from proa.machine.cloudconfig.document import printable
@@ -141,21 +142,51 @@ def partition_of(machine: Machine, disk: Block, number: int) -> Block:
 # Devices in use.
 
 
-def reject_if_used(machine: Machine, block: Block) -> None:
-    """Raise :class:`FileProblem` for a device that is in use or on Proa's own disk."""
-    mounts = [(where, _below(machine, _by_number(machine, n))) for where, n in mounted(machine)]
-    system = {name for where, names in mounts for name in names if where in ("/", "/usr", "/boot")}
+def reject_if_system(machine: Machine, block: Block) -> None:
+    """Raise :class:`FileProblem` for a device on one of Proa's own disks."""
+    numbers = (number for where, number in mounted(machine) if where in ("/", "/usr", "/boot"))
+    system = {name for number in numbers for name in below(machine, _by_number(machine, number))}
     if not system:
         raise FileProblem("cannot determine which disk Proa runs from, so no disk is changed")
-    if _below(machine, block.name) & system:
+    names = below(machine, block.name)
+    if names & system:
         raise FileProblem(f"{block.name} is on the disk that Proa runs from")
-    used = {name for _, names in mounts for name in names}
-    used |= {name for path in swaps(machine) for name in _below(machine, Path(path).name)}
-    inside = [block] if block.number is not None else [block, *partitions(machine, block)]
-    for part in inside:
-        directory = _sysfs(machine, part.name)
-        if part.name in used or (directory is not None and _entries(directory / "holders")):
+    # A disk that has dropped out of the mirror is not below any mount.
+    is_mirrored = any(name.startswith("md") for name in system)
+    if is_mirrored and any(_labels(machine, name) >= {"usr-a", "ROOT"} for name in names):
+        raise FileProblem(f"{block.name} is on a disk of the system's mirror")
+
+
+def _labels(machine: Machine, disk: str) -> set[str]:
+    """Return the names of a disk's partitions."""
+    events = (machine.root / "sys/class/block" / disk).glob(f"{disk}*/uevent")
+    text = "".join(path.read_text(errors="replace") for path in events)
+    return set(re.findall("(?m)^PARTNAME=(.*)$", text))
+
+
+def reject_if_used(machine: Machine, block: Block, besides: Collection[Block] = ()) -> None:
+    """Raise :class:`FileProblem` for a device on Proa's own disks, or one that is in use by
+    something other than the devices ``besides``."""
+    reject_if_system(machine, block)
+    users = {_by_number(machine, number) for _, number in mounted(machine)}
+    users |= {Path(path).name for path in swaps(machine)}
+    used = {name for user in users for name in below(machine, user)}
+    for part, holders in _holders(machine, block):
+        if part.name in used or holders - {other.name for other in besides}:
             raise FileProblem(f"{part.name} is in use")
+
+
+def arrays_on(machine: Machine, block: Block) -> list[Block]:
+    """Return the RAID arrays that have the device or one of its partitions."""
+    names = {name for _, holders in _holders(machine, block) for name in holders}
+    found = (_by_name(machine, name) for name in sorted(names) if name.startswith("md"))
+    return [array for array in found if array]
+
+
+def _holders(machine: Machine, block: Block) -> Iterator[tuple[Block, set[str]]]:
+    """Yield the device and its partitions, each with the names of the devices on top of it."""
+    for part in [block] if block.number is not None else [block, *partitions(machine, block)]:
+        yield part, set(_entries(machine.root / "sys/class/block" / part.name / "holders"))
 
 
 def mounted(machine: Machine) -> list[tuple[str, str]]:
@@ -184,7 +215,7 @@ def _by_number(machine: Machine, number: str) -> str:
     return Path(os.path.realpath(machine.root / "sys/dev/block" / number)).name
 
 
-def _below(machine: Machine, name: str) -> set[str]:
+def below(machine: Machine, name: str) -> set[str]:
     """Return the device, its disk, and all devices below them (dm-verity, RAID, LVM)."""
     names: set[str] = set()
     queue = [name]
@@ -206,20 +237,40 @@ _OF_THE_TABLE = ("DEVNAME", "PART_ENTRY_")
 """What blkid reports for an empty partition: its entry in the partition table."""
 
 
-def probe(machine: Machine, block: Block) -> dict[str, str]:
-    """Return what is on the device (``TYPE``, ``LABEL``, ``UUID``, ``PTTYPE``)."""
+UNFINISHED = "proa-unfinished"
+"""A temporary label. After a power cut, what has this label is created again."""
+_XFS_IN_PROGRESS = 126
+"""The offset of ``sb_inprogress``, which mkfs.xfs clears last."""
+
+
+def size_of(block: Block) -> int:
+    with block.path.open("rb") as file:
+        return file.seek(0, os.SEEK_END)
+
+
+def probe(machine: Machine, block: Block, start: int = 0, size: int = 0) -> dict[str, str]:
+    """Return what is on the device or a part of it: ``TYPE``, ``LABEL``, ``UUID``, ``PTTYPE``."""
     with block.path.open("rb") as file:  # blkid does not distinguish empty from unreadable
-        file.read(4096)
-    code, output = machine.ask(("blkid", "-p", "-o", "export", "--", str(block.path)), b"")
+        file.seek(start)
+        head = file.read(4096)
+    part = (f"--offset={start}", f"--size={size}") if size else ()
+    code, output = machine.ask(("blkid", "-p", *part, "-o", "export", "--", str(block.path)), b"")
     if code == 2:
         return {}
     if code != 0:  # blkid found several signatures
         return {"TYPE": "unknown"}
     pairs = [line.split("=", 1) for line in output.splitlines() if "=" in line]
-    return {name: value for name, value in pairs if not name.startswith(_OF_THE_TABLE)}
+    tags = {
+        name: re.sub(r"\\(.)", r"\1", value)  # blkid escapes spaces and quotes
+        for name, value in pairs
+        if not name.startswith(_OF_THE_TABLE)
+    }
+    if tags.get("TYPE") == "xfs" and head[_XFS_IN_PROGRESS : _XFS_IN_PROGRESS + 1] == b"\1":
+        tags["LABEL"] = UNFINISHED
+    return tags
 
 
-def name_of(tags: dict[str, str]) -> str:
+def name_of(tags: Mapping[str, str]) -> str:
     label = f' "{printable(tags["LABEL"])}"' if "LABEL" in tags else ""
     if "TYPE" in tags:
         return f"{printable(tags['TYPE'])}{label}"

@@ -10,9 +10,11 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Mapping
 
 from proa.machine.cloudconfig.apply import Context
 from proa.machine.cloudconfig.apply.blocks import (
+    UNFINISHED,
     Block,
     announce,
     await_label,
@@ -23,6 +25,7 @@ from proa.machine.cloudconfig.apply.blocks import (
     probe,
     reject_if_used,
     settle,
+    size_of,
 )
 from proa.machine.cloudconfig.changes import WHOLE, Disk, FileSystem
 from proa.machine.cloudconfig.machine import Machine, Status
@@ -60,7 +63,7 @@ def partition(machine: Machine, disk: Disk, context: Context) -> tuple[Status, s
     reject_if_used(machine, block)
     if disk.layout:
         wipe = ("--wipe=always", f"--wipe-partitions={'always' if disk.overwrite else 'never'}")
-        script = sfdisk_script(disk, _size_of(block)).encode()
+        script = sfdisk_script(disk, size_of(block)).encode()
         machine.run(("sfdisk", "--quiet", *wipe, "--", str(block.path)), script)
     else:
         machine.run(("wipefs", "--all", "--", *(str(b.path) for b in (*parts, block))), b"")
@@ -78,11 +81,6 @@ def sfdisk_script(disk: Disk, size: int) -> str:
         lines.append(f"size={mebibytes}MiB, type={kind}")
     lines.append(f"type={disk.layout[-1][1]}")
     return "".join(f"{line}\n" for line in lines)
-
-
-def _size_of(block: Block) -> int:
-    with block.path.open("rb") as file:
-        return file.seek(0, os.SEEK_END)
 
 
 def _is_laid_out(machine: Machine, block: Block, disk: Disk, tags: dict[str, str]) -> bool:
@@ -109,9 +107,8 @@ def _is_laid_out(machine: Machine, block: Block, disk: Disk, tags: dict[str, str
 
 # fs_setup.
 
-UNFINISHED = "proa-unfinished"
 _UNFINISHED_FAT = "PROA-UNDONE"
-"""Temporary labels. After a power cut, a file system with such a label is created again."""
+"""FAT's labels are too short for :data:`UNFINISHED`."""
 
 
 def make_file_system(machine: Machine, change: FileSystem, context: Context) -> tuple[Status, str]:
@@ -162,15 +159,15 @@ def _is_choice(change: FileSystem, block: Block, candidate: Block) -> bool:
 def _is_done(change: FileSystem, tags: dict[str, str]) -> bool:
     """Return whether the file system exists. With ``any``, its label does not matter."""
     label_matches = change.partition == "any" or tags.get("LABEL", "") == change.label
-    return _is_complete(tags) and tags.get("TYPE") == change.kind and label_matches
+    return is_complete(tags) and tags.get("TYPE") == change.kind and label_matches
 
 
 def _is_replaceable(change: FileSystem, tags: dict[str, str]) -> bool:
     replaced = bool(change.replace) and tags.get("TYPE") == change.replace
-    return not tags or not _is_complete(tags) or replaced
+    return not tags or not is_complete(tags) or replaced
 
 
-def _is_complete(tags: dict[str, str]) -> bool:
+def is_complete(tags: Mapping[str, str]) -> bool:
     return tags.get("LABEL") not in (UNFINISHED, _UNFINISHED_FAT)
 
 
@@ -181,8 +178,11 @@ def _create(machine: Machine, change: FileSystem, target: Block) -> None:
         machine.run(("swaplabel", "--label", change.label, "--", path), b"")
     elif change.kind == "vfat":
         machine.run(("mkfs.vfat", "-I", *options, "-n", _UNFINISHED_FAT, "--", path), b"")
-        label = (path, change.label) if change.label else ("--reset", path)
-        machine.run(("fatlabel", *label), b"")
+        words = (path, change.label) if change.label else ("--reset", path)
+        machine.run(("fatlabel", *words), b"")
+    elif change.kind == "xfs":  # it marks itself as unfinished
+        label = ("-L", change.label) if change.label and not _label_in_options(change) else ()
+        machine.run(("mkfs.xfs", "-q", "-f", *options, *label, "--", path), b"")
     else:
         program = f"mkfs.{change.kind}"
         machine.run((program, "-q", "-F", *options, "-L", UNFINISHED, "--", path), b"")

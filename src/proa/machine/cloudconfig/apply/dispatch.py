@@ -121,6 +121,10 @@ def make(machine: Machine, change: changes.Change, context: Context) -> tuple[St
             from proa.machine.cloudconfig.apply import disks
 
             return disks.make_file_system(machine, change, context)
+        case changes.Storage():
+            from proa.machine.cloudconfig.apply import storage
+
+            return storage.set_up(machine, change, context)
         case changes.MountLine():
             from proa.machine.cloudconfig.apply import mounting
 

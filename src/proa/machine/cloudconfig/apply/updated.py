@@ -20,9 +20,11 @@ from proa.machine.cloudconfig.changes import (
     MountLine,
     RunScript,
     SetMounts,
+    Storage,
     WriteFile,
     fingerprint,
 )
+from proa.machine.cloudconfig.changes.disks import Part, PartitionTable
 from proa.machine.cloudconfig.history import History
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.system import files
@@ -55,12 +57,20 @@ def _could_harm(change: Change, record: Mapping[str, str]) -> bool:
             return False
         case Disk() | FileSystem():
             return record.get(change.identity) != fingerprint(change)
+        case Storage():
+            return any(_overwrites(part) and part.identity not in record for part in change.parts)
         case RunScript(frequency="until reboot"):  # earlier releases ran it at every boot
             return False
         # A new mount hides the data in its directory.
         case RunScript(only_once=True) | ChangePower() | DeleteHostKeys() | SetMounts():
             return change.identity not in record
     return False
+
+
+def _overwrites(part: Part) -> bool:
+    if isinstance(part, PartitionTable) and any(one.overwrite for one in part.partitions):
+        return True
+    return part.overwrite or (isinstance(part, FileSystem) and bool(part.replace))
 
 
 def _note(change: Change) -> str:

@@ -23,14 +23,19 @@ from proa.machine.cloudconfig.changes.accounts import (
     User,
     host_key_path,
 )
-from proa.machine.cloudconfig.changes.base import FileChange, Stage
+from proa.machine.cloudconfig.changes.base import BaseChange, FileChange, Stage
 from proa.machine.cloudconfig.changes.disks import (
     WHOLE,
+    Array,
     Disk,
     FileSystem,
     MountLine,
+    Partition,
+    PartitionTable,
     SetMounts,
+    Storage,
     SwapFile,
+    Volume,
 )
 from proa.machine.cloudconfig.changes.files import (
     CLUSTER_CONF,
@@ -69,13 +74,13 @@ from proa.machine.system.record import fields, is_dataclass
 
 __all__ = [
     "ACCOUNT_FILES", "CLUSTER_CONF", "ENVIRONMENT", "ONCE", "SSHD", "SUDOERS", "UPDATE_CONF",
-    "WHOLE", "WORKSPACE", "AuthorizeKeys", "Change", "ChangePower", "CommandUnit", "CommandUnits",
-    "DeleteHostKeys", "Directory", "Disk", "EnableUnit", "EnsureGroup", "EnsureUser", "FileChange",
-    "FileSystem", "Frequency", "Home", "ImportKeys", "Link", "MakeHostKey", "MaskUnit", "MountLine",
-    "Password", "PhoneHome", "Power", "PrintHostKeys", "PrintMessage", "RemoveFile",
-    "RevokePassword", "RunScript", "SeedRandom", "SetHostname", "SetHosts", "SetMounts",
-    "SetVariables", "Stage", "StartScript", "SwapFile", "Trust", "User", "WriteFile",
-    "host_key_path",
+    "WHOLE", "WORKSPACE", "Array", "AuthorizeKeys", "Change", "ChangePower", "CommandUnit",
+    "CommandUnits", "DeleteHostKeys", "Directory", "Disk", "EnableUnit", "EnsureGroup",
+    "EnsureUser", "FileChange", "FileSystem", "Frequency", "Home", "ImportKeys", "Link",
+    "MakeHostKey", "MaskUnit", "MountLine", "Partition", "PartitionTable", "Password", "PhoneHome",
+    "Power", "PrintHostKeys", "PrintMessage", "RemoveFile", "RevokePassword", "RunScript",
+    "SeedRandom", "SetHostname", "SetHosts", "SetMounts", "SetVariables", "Stage", "StartScript",
+    "Storage", "SwapFile", "Trust", "User", "Volume", "WriteFile", "host_key_path",
 ]  # fmt: skip
 
 Change = (
@@ -83,7 +88,7 @@ Change = (
     | EnsureGroup | EnsureUser | Password | AuthorizeKeys | ImportKeys | DeleteHostKeys
     | MakeHostKey | PrintHostKeys | MaskUnit | EnableUnit | CommandUnit | CommandUnits | RunScript
     | StartScript | SeedRandom | PhoneHome | PrintMessage | ChangePower | Disk | FileSystem
-    | MountLine | SetMounts | SwapFile | RevokePassword
+    | MountLine | SetMounts | SwapFile | RevokePassword | Storage
 )  # fmt: skip
 
 
@@ -97,7 +102,7 @@ def grants_access(identity: str) -> bool:
     )
 
 
-def fingerprint(change: Change, like: str = "") -> str:
+def fingerprint(change: BaseChange, like: str = "") -> str:
     """Return a digest of the change, to see at a later boot whether it is still the same.
 
     To compare it with an earlier fingerprint, pass that as ``like``: it may have a salt. What

@@ -1,10 +1,10 @@
-"""Partition tables, file systems, mounts and swap."""
+"""Partition tables, arrays, encrypted volumes, file systems, mounts and swap."""
 
 from __future__ import annotations
 
 from proa.machine.cloudconfig.changes.base import BaseChange
 from proa.machine.cloudconfig.document import printable
-from proa.machine.system.record import dataclass
+from proa.machine.system.record import dataclass, field
 
 WHOLE = 100_000
 
@@ -58,6 +58,120 @@ class FileSystem(BaseChange):
     @property
     def identity(self) -> str:
         return f"fs:{self.device}:{self.partition}:{self.label}"
+
+
+@dataclass(frozen=True)
+class Partition:
+    """A GPT partition. What is 0 or empty is chosen, and matches every existing partition."""
+
+    label: str = ""
+    number: int = 0
+    size_mib: int = 0
+    start_mib: int = 0
+    type_guid: str = ""
+    guid: str = ""
+    overwrite: bool = False
+
+
+@dataclass(frozen=True)
+class PartitionTable(BaseChange):
+    device: str
+    partitions: tuple[Partition, ...] = ()
+    overwrite: bool = False
+
+    def describe(self) -> str:
+        return f"partitions on {printable(self.device, 200)}"
+
+    @property
+    def identity(self) -> str:
+        return f"partitions:{self.device}"
+
+
+@dataclass(frozen=True)
+class Array(BaseChange):
+    """A RAID array. The last ``spares`` of its devices are spares."""
+
+    name: str
+    level: str
+    devices: tuple[str, ...]
+    spares: int = 0
+    options: tuple[str, ...] = ()
+    overwrite: bool = False
+
+    def describe(self) -> str:
+        return f"array {self.name}"
+
+    @property
+    def identity(self) -> str:
+        return f"raid:{self.name}"
+
+    @property
+    def path(self) -> str:
+        return f"/dev/md/{self.name}"
+
+    @property
+    def aliases(self) -> tuple[str, ...]:
+        return self.path, f"/dev/disk/by-id/md-name-any:{self.name}"
+
+
+@dataclass(frozen=True)
+class Volume(BaseChange):
+    """A LUKS2 volume. Without a ``key``, it gets a random one. No fingerprint contains the key."""
+
+    name: str
+    device: str
+    key: bytes = field(default=b"", repr=False, compare=False)
+    tpm2: bool = False
+    label: str = ""
+    uuid: str = ""
+    discard: bool = False
+    options: tuple[str, ...] = ()
+    open_options: tuple[str, ...] = ()
+    overwrite: bool = False
+
+    def describe(self) -> str:
+        return f"volume {self.name}"
+
+    @property
+    def identity(self) -> str:
+        return f"luks:{self.name}"
+
+    @property
+    def path(self) -> str:
+        return f"/dev/mapper/{self.name}"
+
+    @property
+    def aliases(self) -> tuple[str, ...]:
+        return self.path, f"/dev/disk/by-id/dm-name-{self.name}"
+
+
+Part = PartitionTable | Disk | Array | Volume | FileSystem
+
+
+@dataclass(frozen=True)
+class Storage(BaseChange):
+    """All data disks of a document, as one change: they are checked before any is changed."""
+
+    tables: tuple[PartitionTable, ...] = ()
+    arrays: tuple[Array, ...] = ()
+    volumes: tuple[Volume, ...] = ()
+    disks: tuple[Disk, ...] = ()
+    file_systems: tuple[FileSystem, ...] = ()
+    identity = "storage"
+    reversible = False
+    can_rehearse = False
+    erases = True
+
+    def describe(self) -> str:
+        return "data disks"
+
+    @property
+    def parts(self) -> tuple[Part, ...]:
+        return (*self.tables, *self.disks, *self.arrays, *self.volumes, *self.file_systems)
+
+    @property
+    def has_password(self) -> bool:
+        return any(volume.key for volume in self.volumes)
 
 
 @dataclass(frozen=True)

@@ -48,6 +48,17 @@ class Type(Generic[T_co]):
         return Type(read, *self.forms)
 
 
+class Deferred(Type[T_co]):
+    """A type from a module that is imported only if a document has the key."""
+
+    def __init__(self, load: Callable[[], Type[T_co]]) -> None:
+        self.read = lambda value: load().read(value)
+        self._load = load
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._load(), name)
+
+
 class Key(Generic[T, D]):
     """A row of a table. A value that is missing, null or invalid reads as ``default``.
 

@@ -14,11 +14,12 @@ from proa.machine.cloudconfig.ignition.entry import Entry, made
 
 # cloud-config also has short names, aliases and names that it skips.
 _DEVICE = matching("/dev/.+", "a device like /dev/disk/by-id/…")
-_FORMAT = matching("ext4|vfat|swap", "supported; use one of ext4, vfat, swap")
+_FORMAT = matching("ext4|xfs|vfat|swap", "supported; use one of ext4, xfs, vfat, swap")
 _OPTIONS = list_of(matching(r"[^\s#\"']{1,255}", "valid in fstab", secret=True))
 _UUID = "[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
 _UUIDS = {
     "ext4": ("-U", _UUID),
+    "xfs": ("-m", _UUID),
     "swap": ("--uuid", _UUID),
     "vfat": ("-i", "[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}"),
 }
@@ -59,6 +60,8 @@ def translate_file_systems(config: Entry) -> dict[str, object]:
 def _uuid_option(value: Value, kind: str) -> tuple[str, ...]:
     option, rule = _UUIDS[kind]
     uuid = matching(rule, f"a valid UUID for {kind}").read(value)
+    if uuid and kind == "xfs":
+        uuid = f"uuid={uuid}"
     return (option, uuid.replace("-", "") if kind == "vfat" else uuid) if uuid else ()
 
 

@@ -78,7 +78,7 @@ class Loader:
         if generation >= MAX_GENERATIONS or self.children > MAX_CHILDREN:
             at.reject("exceeds the limit for nested configs")
             return None
-        data = content if isinstance(content, bytes) else self._download(content)
+        data = content if isinstance(content, bytes) else self.download(content)
         if data is None:
             return Entry(at) if self.needs_network else None
         try:
@@ -95,13 +95,14 @@ class Loader:
             return None
         return self.complete(Value(at.problems, tree), generation=generation + 1)
 
-    def _download(self, at: Value) -> bytes | None:
+    def download(self, at: Value) -> bytes | None:
+        """Return a child or a key; ``None`` after a problem, or until there is a network."""
         self.downloads = True
         source = SOURCE.read(at)
         if source is None:
             return None
         if source.headers:
-            at.reject("is not supported: configs are downloaded without custom headers")
+            at.reject("is not supported: configs and keys are downloaded without custom headers")
             return None
         if self.fetch is None:
             self.needs_network = True

@@ -15,17 +15,21 @@ PATHS = ("storage.directories", "storage.files", "storage.links")
 IDENTIFIED_BY = {
     **dict.fromkeys(("passwd.users", "passwd.groups", "systemd.units", "dropins"), "name"),
     **dict.fromkeys(PATHS, "path"),
-    "storage.filesystems": "device",
+    **dict.fromkeys(("storage.filesystems", "storage.disks"), "device"),
+    **dict.fromkeys(("storage.raid", "storage.luks"), "name"),
 }
 
 
 def merge(parent: Entry, child: Entry) -> None:
     """Add the child to the parent."""
-    _drop_replaced_content(parent, child)
+    for key in ("contents", "key_file"):
+        _drop_replaced_content(parent, child, key)
     _drop_overruled_removals(parent, child)
     for name, value in child.values.items():
         if isinstance(value.node, Items) and isinstance(parent[name].node, Items):
             old, new = parent[name].items(), value.items()
+            if name == "devices":
+                new = [one for one in new if one.text() not in map(Value.text, old)]
             value = made(value, old + (_other_options(old, new) if name == "options" else new))
         if name not in parent or not is_empty(value.node):
             parent.values[name] = value
@@ -35,23 +39,28 @@ def merge(parent: Entry, child: Entry) -> None:
             e for e in parent.each(kind) if kinds.get(e.text("path"), kind) == kind
         ]
     for name, items in child.lists.items():
-        key = IDENTIFIED_BY.get(name, "")
-        known = {item.text(key): item for item in parent.each(name) if key in item}
+        known = {key: item for item in parent.each(name) if (key := _identity(name, item))}
         for item in items:
-            if same := known.get(item.text(key)):
+            if same := known.get(_identity(name, item)):
                 merge(same, item)
             else:
                 parent.each(name).append(item)
 
 
-def _drop_replaced_content(parent: Entry, child: Entry) -> None:
+def _identity(kind: str, item: Entry) -> str:
+    if kind == "partitions":
+        return item.text("number").lstrip("0") or f"label {item.text('label')}"
+    return item.text(IDENTIFIED_BY.get(kind, ""))
+
+
+def _drop_replaced_content(parent: Entry, child: Entry, key: str) -> None:
     """Forget the hash and compression of other content. Ignition would keep them, and fail."""
-    source, digest = "contents.source", "contents.verification.hash"
+    source, digest = f"{key}.source", f"{key}.verification.hash"
     if source not in child or child[source].text() == parent[source].text():
         return
     if child[source].word.startswith("http") and digest in parent and digest not in child:
         child[source].advise("is not verified: the earlier hash is for another source; add one")
-    for name in ("contents.inline", "contents.compression", digest):
+    for name in (f"{key}.inline", f"{key}.compression", digest):
         parent.values.pop(name, None)
 
 

@@ -13,6 +13,7 @@ from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.table import Ignored, Key, Section, look_up
 from proa.machine.cloudconfig.document.types import TEXT
 from proa.machine.cloudconfig.ignition.entry import Entry, is_empty, made
+from proa.machine.cloudconfig.keys.devices import FOR_THE_SYSTEM
 from proa.machine.cloudconfig.keys.links import DirectoryKeys
 from proa.machine.cloudconfig.keys.users import UserKeys
 from proa.machine.cloudconfig.keys.write_files import FileKeys
@@ -34,7 +35,17 @@ _VERSION_3 = {
     "passwd": "users[] groups[]",
     "users": f"name password_hash ssh_authorized_keys should_exist {_ACCOUNT}",
     "groups": "name gid password_hash should_exist system",
-    "storage": "files[] directories[] links[] filesystems[] disks raid luks",
+    "storage": "files[] directories[] links[] filesystems[] disks[] raid[] luks[]",
+    "disks": "device wipe_table partitions[]",
+    "partitions": (
+        "label number size_mib start_mib type_guid guid wipe_partition_entry should_exist resize"
+    ),
+    "raid": "name level devices spares options",
+    "luks": (
+        "name device key_file{} label uuid options discard open_options wipe_volume clevis{} cex{}"
+    ),
+    "clevis": "tpm2 tang threshold custom",
+    "cex": "enabled",
     "files": _NODE + " mode contents{} append[]",
     "directories": f"{_NODE} mode",
     "links": f"{_NODE} target hard",
@@ -43,7 +54,7 @@ _VERSION_3 = {
     "units": "name enabled mask contents dropins[]",
     "dropins": "name contents",
     **dict.fromkeys(("user", "group"), "id name"),
-    **dict.fromkeys(("contents", "append", "merge", "replace"), _RESOURCE),
+    **dict.fromkeys(("contents", "append", "merge", "replace", "key_file"), _RESOURCE),
     "http_headers": "name value",
     "verification": "hash",
 }
@@ -56,6 +67,7 @@ _VERSION_2 = _VERSION_3 | {
     "directories": f"{_NODE} filesystem mode",
     "links": f"{_NODE} filesystem target hard",
     "filesystems": "name path mount{}",
+    "partitions": _VERSION_3["partitions"] + " size start",
     "mount": _FORMAT + " create{}",
     "mount.create": "force options",
     "units": _VERSION_3["units"] + " enable",
@@ -68,7 +80,7 @@ _BUTANE_ADDS = {
     "storage": "trees",
     "filesystems": "with_mount_unit",
     **dict.fromkeys(("units", "dropins"), "contents_local"),
-    **dict.fromkeys(("contents", "append", "merge", "replace"), "inline local"),
+    **dict.fromkeys(("contents", "append", "merge", "replace", "key_file"), "inline local"),
 }
 _FORMATS = {
     "2": _VERSION_2,
@@ -78,12 +90,8 @@ _FORMATS = {
 
 # These keys reject the config, unless they are empty.
 _UNSUPPORTED = {
-    "boot_device": "Proa partitions the boot disk itself",
+    "boot_device": FOR_THE_SYSTEM,
     "grub": "the boot loader has no passwords",
-    "disks": "create partitions with disk_setup in an additional cloud-config",
-    **dict.fromkeys(
-        ("raid", "luks"), "Proa does not set up RAID or encryption; prepare the disk first"
-    ),
     **dict.fromkeys(
         ("local", "trees", "contents_local", "ssh_authorized_keys_local"),
         "it refers to local files, which the machine does not have; use inline content, or convert "
@@ -157,6 +165,7 @@ def entry_of(value: Value, form: str, under: str = "", above: str = "") -> Entry
 def _section(keys: str, form: str, top: bool) -> tuple[type[Section], dict[str, str]]:
     """Return a table with these keys as the format spells them, and the key for each row."""
     spelt = keys if form == "butane" else re.sub("_(.)", lambda match: match[1].upper(), keys)
+    spelt = spelt.replace("Mib", "MiB")
     words = dict(zip(re.findall(r"\w+", spelt), keys.split(), strict=True))
     rows = dict.fromkeys(words, Key(TEXT, None, ""))
     if "mode" in rows:

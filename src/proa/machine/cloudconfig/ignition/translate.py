@@ -29,8 +29,9 @@ def with_translation(
         return assembled, (source.place.locate(refused.problem),)
     problems, loader = Problems(strict=True), Loader(fetch)
     if config := loader.complete(Value(problems, tree), butane):
-        _check_download_settings(config, loader.downloads)
         keys = _translate(config)
+        _add_disks(keys, config, loader)
+        _check_download_settings(config, loader.downloads)
     else:  # the author of a config with an unsupported version needs to log in
         keys = _translate(entry_of(Value(Problems(), tree), "butane" if butane else "3"))
         keys = {name: keys[name] for name in ("hostname", "users")}
@@ -55,6 +56,14 @@ def _translate(config: Entry) -> dict[str, object]:
         others = keys["proa"] if isinstance(keys["proa"], dict) else {}
         keys["proa"] = {**others, "kernel_arguments": made(arguments.at, arguments.values)}
     return keys
+
+
+def _add_disks(keys: dict[str, object], config: Entry, loader: Loader) -> None:
+    if any(config.each(f"storage.{name}") for name in ("disks", "raid", "luks")):
+        from proa.machine.cloudconfig.ignition.disks import translate_disks  # few configs have any
+
+        others = keys["proa"] if isinstance(keys["proa"], dict) else {}
+        keys["proa"] = {**others, "storage": translate_disks(config, loader)}
 
 
 def _check_identities(entry: Entry) -> None:

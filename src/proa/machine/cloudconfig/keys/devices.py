@@ -24,6 +24,11 @@ SHORT = (
     r"(\.[0-9]+)?"
 )
 FROM_CLOUD = r"(ephemeral[0-9]*|ebs[0-9]+|ami|root|swap)(\.[0-9]+)?"
+SYSTEM_DEVICE = (
+    r"/dev/(disk/by-(part)?label/(root|oem|usr-[ab]|esp|efi-system)|(md|mapper)/(root|usr.*)"
+    r"|disk/by-id/coreos-boot-disk.*)"
+)
+FOR_THE_SYSTEM = "to mirror or encrypt the system, use proa-install --mirror and --encrypt"
 _STABLE = "use /dev/disk/by-id/…, which is the same disk at every boot"
 
 
@@ -47,7 +52,7 @@ def device_path(value: Value, aliases: Aliases) -> str | None:
 
 
 def warn_unstable(value: Value, device: str) -> None:
-    if not device.startswith("/dev/disk/"):
+    if not device.startswith(("/dev/disk/", "/dev/md/", "/dev/mapper/")):
         message = f"{value.key}: {printable(device)} may be another disk at the next boot"
         value.warn(f"{message}; {_STABLE}")
 

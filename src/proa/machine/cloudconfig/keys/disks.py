@@ -12,6 +12,7 @@ from proa.machine.cloudconfig.changes import (
     FileSystem,
     MountLine,
     SetMounts,
+    Storage,
     SwapFile,
 )
 from proa.machine.cloudconfig.document import printable
@@ -32,13 +33,14 @@ from proa.machine.cloudconfig.document.types import (
 )
 from proa.machine.cloudconfig.keys.devices import (
     ALIASES,
+    FOR_THE_SYSTEM,
     Aliases,
     bounded,
     device_path,
     warn_unstable,
 )
 from proa.machine.cloudconfig.keys.mounts import DEFAULT_FIELDS, DEFAULTS, MOUNTS, SWAP, mount_lines
-from proa.machine.system.record import dataclass
+from proa.machine.system.record import dataclass, replace
 
 MAX_PARTITIONS = 128
 
@@ -51,9 +53,12 @@ class Disks:
     """``None`` if the document has no ``mounts``; empty if there should be none."""
     swap: SwapFile | None = None
 
-    def changes(self) -> Iterator[Change]:
-        yield from self.tables
-        yield from self.file_systems
+    def changes(self, storage: Storage | None = None) -> Iterator[Change]:
+        if storage or any(one.kind == "xfs" for one in self.file_systems):
+            yield replace(storage or Storage(), disks=self.tables, file_systems=self.file_systems)
+        else:  # as in earlier releases, each of them is made even if another fails
+            yield from self.tables
+            yield from self.file_systems
         lines = self.mounts or ()
         if self.swap:
             yield self.swap
@@ -149,9 +154,9 @@ def _disk(name: Value, keys: PartitionKeys, aliases: Aliases) -> Disk | None:
 
 # fs_setup.
 
-KINDS = ("ext4", "ext3", "ext2", "vfat", "swap")
-LABEL_BYTES = {"ext4": 16, "ext3": 16, "ext2": 16, "vfat": 11, "swap": 15}
-_NOT_HERE = ("xfs", "btrfs", "ntfs", "exfat", "f2fs", "zfs", "reiserfs", "jfs")
+KINDS = ("ext4", "ext3", "ext2", "xfs", "vfat", "swap")
+LABEL_BYTES = {"ext4": 16, "ext3": 16, "ext2": 16, "xfs": 12, "vfat": 11, "swap": 15}
+_NOT_HERE = ("btrfs", "ntfs", "exfat", "f2fs", "zfs", "reiserfs", "jfs")
 _KIND = one_of(*KINDS, any_case=True)
 _PARTITION = matching("(?i)auto|any|none|[1-9][0-9]{0,2}", "a number, auto, any or none")
 
@@ -254,3 +259,21 @@ def read_disks(keys: DiskKeys) -> Disks:
     if keys.mounts is not None:
         mounts = mount_lines(keys.mounts, keys.mount_default_fields, aliases)
     return Disks(tuple(tables.values()), file_systems, mounts, keys.swap)
+
+
+def check_with(storage: Storage, keys: DiskKeys) -> None:
+    """Reject what does not fit ``proa.storage``."""
+    stacked = [path for array in storage.arrays for path in array.aliases]
+    stacked += (path for volume in storage.volumes for path in volume.aliases)
+    used = [device for array in storage.arrays for device in array.devices]
+    used += (volume.device for volume in storage.volumes)
+    for name, _ in keys.disk_setup:
+        partitions = rf"(/dev/)?{re.escape(name.text() or '')}(([.p]|-part)?[0-9]+)?"
+        others = (*used, *stacked, *(table.device for table in storage.tables))
+        if any(re.fullmatch(partitions, device) for device in others):
+            name.error(f"{name.key}: proa.storage uses this disk; partition it there")
+    for one in keys.fs_setup:
+        if one.device in stacked and one.label.lower() == "root":
+            one.at("label").reject(f"asks for another root file system; {FOR_THE_SYSTEM}")
+        if one.device in used and not one.partition.isdigit():
+            one.at("device").reject("already belongs to an array or a volume; use that instead")

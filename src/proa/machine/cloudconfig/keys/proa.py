@@ -5,9 +5,9 @@ from __future__ import annotations
 import re
 from typing import TYPE_CHECKING
 
-from proa.machine.cloudconfig.changes import Directory, Link
+from proa.machine.cloudconfig.changes import Directory, Link, Storage
 from proa.machine.cloudconfig.document.reader import Value
-from proa.machine.cloudconfig.document.table import Key, Section
+from proa.machine.cloudconfig.document.table import Deferred, Key, Section, Type
 from proa.machine.cloudconfig.document.types import (
     LINE,
     is_line,
@@ -85,6 +85,7 @@ class Proa:
     cluster: Variables = field(default=(), repr=False)
     """Settings of cluster.conf."""
     proxy: Variables = field(default=(), repr=False)
+    storage: Storage | None = None
 
 
 # systemd checks the rest (systemd.time(7)).
@@ -277,6 +278,12 @@ class ProxyKeys(Section):
     no_proxy = Key(_DIRECT, None, "names, addresses and networks to reach directly")
 
 
+def _storage() -> Type[Storage]:
+    from proa.machine.cloudconfig.keys.storage import STORAGE
+
+    return STORAGE
+
+
 class ProaKeys(Section):
     health_checks = Key(
         _checks, (), "checks that must pass after an update", mistaken=("health", "checks")
@@ -291,6 +298,7 @@ class ProaKeys(Section):
     )
     directories = Key(DIRECTORIES, (), "directories to create")
     links = Key(LINKS, (), "links to create")
+    storage = Key(Deferred(_storage), None, "partitions, RAID and encryption for data disks")
     services = Key(list_of(table(ServiceKeys, _service)), (), "services that the cluster finds")
     update = Key(table(UpdateKeys, _variables).then(_checked), (), "more update settings")
     reboot_window = Key(table(WindowKeys, _window), (), "when the machine may reboot by itself")

@@ -24,6 +24,7 @@ from proa.machine.cloudconfig.changes import (
     SetHostname,
     SetHosts,
     Stage,
+    Storage,
     Trust,
     WriteFile,
 )
@@ -78,7 +79,7 @@ def plan_for(given: Given) -> Plan:
     keep = login_only and not given.copied
     applied = () if keep else given.remembered
     system, instance_id = config.system, given.metadata.instance_id
-    early = tuple(_early_changes(system, instance_id)) if system else ()
+    early = tuple(_early_changes(system, config.proa.storage, instance_id))
     shares = [change for change in early if isinstance(change, MountLine) and change.is_nfs]
     changes = (
         *(for_includes if login_only else files.proxy(config, applied)),
@@ -170,12 +171,17 @@ def _scripts(scripts: Iterable[Script], stage: Stage, instance_id: str) -> Itera
         yield RunScript(script.name, script.content, frequency, stage, instance_id)
 
 
-def _early_changes(system: System, instance_id: str) -> Iterator[Change]:
+def _early_changes(
+    system: System | None, storage: Storage | None, instance_id: str
+) -> Iterator[Change]:
+    if system is None:
+        yield from [storage] if storage else []
+        return
     if system.bootcmd:
         yield RunScript("bootcmd", system.bootcmd, "boot", "local", instance_id)
     if system.seed:
         yield SeedRandom(system.seed)
-    yield from system.disks.changes()
+    yield from system.disks.changes(storage)
     if system.timezone:
         zone = f"../usr/share/zoneinfo/{system.timezone}"
         yield Link("/etc/localtime", zone, overwrite=True)

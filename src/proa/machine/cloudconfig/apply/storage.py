@@ -1,0 +1,147 @@
+"""Set up a document's data disks together: partitions, RAID, LUKS and file systems.
+
+The same code passes over them twice. The first pass only checks, so a problem with any disk is
+found before one is changed.
+
+Each part has its own record. A part that is the same as at an earlier boot is never made again, and
+``overwrite`` counts only the first time that a document lists the part.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+
+from proa.machine.cloudconfig.apply import Context, arrays, disks, partitions, volumes
+from proa.machine.cloudconfig.apply.devices import MIB, Devices
+from proa.machine.cloudconfig.changes import (
+    Array,
+    Disk,
+    FileSystem,
+    PartitionTable,
+    Storage,
+    Volume,
+    fingerprint,
+)
+from proa.machine.cloudconfig.changes.disks import Part
+from proa.machine.cloudconfig.machine import Machine, Status
+from proa.machine.system import CommandFailed
+from proa.machine.system.files import FileProblem
+from proa.machine.system.record import replace
+
+_SMALLEST_XFS = 300 * MIB
+
+
+def set_up(machine: Machine, storage: Storage, context: Context) -> tuple[Status, str]:
+    record, check = context.record, Devices(machine, checking=True)
+    missing = list(_wait(check, storage, record))
+    due = [
+        (part, not _is_known(part, record))
+        for part in storage.parts
+        if record.get(part.identity) != fingerprint(part)
+        or (isinstance(part, Volume) and volumes.has_new_key(machine, part))
+    ]
+    try:
+        for part, first_time in due:
+            _make(check, storage, part, first_time)
+    except FileProblem as problem:
+        raise FileProblem(f"no disk was changed: {problem}") from None
+    devices, notes = Devices(machine, checking=False), []
+    for part, first_time in due:
+        notes.append(_make(devices, storage, part, first_time))
+        record[part.identity] = fingerprint(part)
+    if missing:
+        return "failed", "; ".join(missing)
+    notes = [note for note in notes if note]
+    if any(note.startswith("kept") for note in notes):
+        return "kept", "; ".join(notes)
+    return "done" if notes else "unchanged", "; ".join(notes)
+
+
+def _is_known(part: Part, record: Mapping[str, str]) -> bool:
+    if isinstance(part, FileSystem):  # whatever its label was
+        return any(name.startswith(f"fs:{part.device}:{part.partition}:") for name in record)
+    return part.identity in record
+
+
+@contextlib.contextmanager
+def _naming(part: Part) -> Iterator[None]:
+    try:
+        yield
+    except (FileProblem, CommandFailed, OSError) as error:
+        raise FileProblem(f"{part.describe()}: {error}") from None
+
+
+def _wait(devices: Devices, storage: Storage, record: Mapping[str, str]) -> Iterator[str]:
+    """Wait for what earlier boots have made, because mounts follow. Yield the problems."""
+    for part in storage.parts:
+        try:
+            with _naming(part):
+                if isinstance(part, Array) and part.identity in record:
+                    arrays.wait(devices, part)
+                if isinstance(part, Volume) and part.identity in record:
+                    volumes.wait(devices, part)
+        except FileProblem as problem:
+            yield str(problem)
+
+
+def _make(devices: Devices, storage: Storage, part: Part, first_time: bool) -> str:
+    with _naming(part):
+        match part:
+            case PartitionTable():
+                return partitions.set_up(devices, part, first_time)
+            case Disk():
+                return _by_shares(devices, part, first_time)
+            case Array():
+                return arrays.set_up(devices, part, first_time)
+            case Volume():
+                return volumes.set_up(devices, part, first_time)
+            case FileSystem():
+                shared_out = any(part.device.startswith(disk.device) for disk in storage.disks)
+                if devices.checking and shared_out:  # its partition may not exist yet
+                    return ""
+                return _file_system(devices, part, first_time)
+
+
+def _by_shares(devices: Devices, table: Disk, first_time: bool) -> str:
+    """Create a table of ``disk_setup``."""
+    machine, disk = devices.machine, devices.look(table.device)
+    if devices.checking:
+        machine = replace(machine, run=lambda command, stdin: None)
+    wipe = table.overwrite and first_time and not devices.is_own(disk)
+    status, _ = disks.partition(machine, replace(table, overwrite=wipe), Context())
+    if status == "kept":
+        raise devices.occupied(disk, "overwrite", first_time)
+    devices.adopt(disk.path)
+    return f"partitioned {disk.name}" if status == "done" else ""
+
+
+def _file_system(devices: Devices, change: FileSystem, first_time: bool) -> str:
+    device = devices.look(change.device)
+    if "PTTYPE" in device.tags and change.partition.isdigit():
+        device = devices.look(f"{change.device}.{change.partition}")
+    elif "PTTYPE" in device.tags and change.partition != "none":
+        if devices.checking:
+            return ""
+        # The document names none of the partitions, so only a free one is used.
+        status, note = disks.make_file_system(devices.machine, change, Context())
+        return "" if status == "unchanged" else f"{status} {change.kind}: {note}"
+    devices.claim(device)
+    kind, is_new = device.tags.get("TYPE"), first_time and not devices.is_own(device)
+    if not (device.is_empty or (is_new and (change.overwrite or kind == change.replace))):
+        if kind == change.kind and change.label in ("", device.tags.get("LABEL")):
+            devices.adopt(device.path)
+            return f"reused {kind} on {device.name}"
+        problem = devices.occupied(device, "overwrite (wipe_filesystem in Ignition)", first_time)
+        if is_new:
+            raise problem
+        return f"kept: {problem}"
+    if change.kind == "xfs" and device.size < _SMALLEST_XFS:
+        raise FileProblem(f"{device.name} is too small: XFS needs 300 MiB")
+    devices.free(device)
+    if not devices.checking:
+        devices.erase(device)
+        exact = replace(change, device=device.path, partition="none", overwrite=True)
+        disks.make_file_system(devices.machine, exact, Context())
+        devices.adopt(device.path)
+    return f"created {change.kind} on {change.device}"
