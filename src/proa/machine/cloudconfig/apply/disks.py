@@ -8,7 +8,6 @@ out once.
 from __future__ import annotations
 
 import json
-import os
 import re
 from collections.abc import Mapping
 

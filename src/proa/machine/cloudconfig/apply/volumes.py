@@ -10,8 +10,8 @@ import os
 from collections.abc import Iterator
 
 from proa.machine.cloudconfig.apply import blocks
-from proa.machine.cloudconfig.apply.devices import MIB, Device, Devices
 from proa.machine.cloudconfig.apply.blocks import UNFINISHED
+from proa.machine.cloudconfig.apply.devices import MIB, Device, Devices
 from proa.machine.cloudconfig.apply.mounting import escaped_path
 from proa.machine.cloudconfig.changes import Volume
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, root_ids

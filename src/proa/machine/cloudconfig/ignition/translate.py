@@ -29,9 +29,12 @@ def with_translation(
         return assembled, (source.place.locate(refused.problem),)
     problems, loader = Problems(strict=True), Loader(fetch)
     if config := loader.complete(Value(problems, tree), butane):
-        keys = _translate(config)
-        _add_disks(keys, config, loader)
+        disks = _disks(config, loader)
         _check_download_settings(config, loader.downloads)
+        keys = _translate(config)
+        if disks:
+            others = keys["proa"] if isinstance(keys["proa"], dict) else {}
+            keys["proa"] = {**others, "storage": disks}
     else:  # the author of a config with an unsupported version needs to log in
         keys = _translate(entry_of(Value(Problems(), tree), "butane" if butane else "3"))
         keys = {name: keys[name] for name in ("hostname", "users")}
@@ -58,12 +61,12 @@ def _translate(config: Entry) -> dict[str, object]:
     return keys
 
 
-def _add_disks(keys: dict[str, object], config: Entry, loader: Loader) -> None:
-    if any(config.each(f"storage.{name}") for name in ("disks", "raid", "luks")):
-        from proa.machine.cloudconfig.ignition.disks import translate_disks  # few configs have any
+def _disks(config: Entry, loader: Loader) -> dict[str, object]:
+    if not any(config.each(f"storage.{name}") for name in ("disks", "raid", "luks")):
+        return {}
+    from proa.machine.cloudconfig.ignition.disks import translate_disks  # few configs have any
 
-        others = keys["proa"] if isinstance(keys["proa"], dict) else {}
-        keys["proa"] = {**others, "storage": translate_disks(config, loader)}
+    return translate_disks(config, loader)
 
 
 def _check_identities(entry: Entry) -> None:

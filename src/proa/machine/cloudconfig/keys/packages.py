@@ -29,7 +29,7 @@ BASE = frozenset(
         *("iputils-ping", "jq", "less", "lsb-release", "nftables", "openssh-client"),
         *("openssh-server", "procps", "python3", "python3-yaml", "runc", "sudo", "systemd"),
         *("systemd-container", "systemd-resolved", "systemd-timesyncd", "tar", "tzdata", "udev"),
-        *("util-linux", "vim-tiny", "xz-utils", "zstd", "acl", "rsync"),
+        *("util-linux", "vim-tiny", "xz-utils", "zstd", "acl", "rsync", "mdadm", "xfsprogs"),
     )
 )
 """Packages that need not be installed: the system has them, or does not need them."""
