@@ -190,3 +190,17 @@ def test_a_swap_file_has_the_format_of_mkswap(disks: RealDisks) -> None:
     assert "TYPE=swap" in output
     run_program(("swaplabel", "--", str(path)))
     assert b"UUID" in subprocess.run(["swaplabel", str(path)], capture_output=True).stdout
+
+
+def test_a_changed_document_adds_a_partition_and_keeps_the_others(tmp_path: Path) -> None:
+    disks = RealDisks(tmp_path)
+    path = disks.disk("vdb", size=100 * MIB)
+    body = "proa: {storage: {disks: [{device: vdb, overwrite: true, partitions: [%s]}]}}\n"
+    first = "{label: 'a, b', number: 2, size_mib: 10}"
+    assert notes(disks.apply(body % first)) == {"data disks": "partitioned vdb"}
+    (before,) = table(path)
+    assert (before["name"], before["start"], before["size"]) == ("a, b", 2048, 20480)
+    assert notes(disks.apply(body % f"{first}, {{label: c}}")) == {"data disks": "partitioned vdb"}
+    assert [part["start"] for part in table(path)] == [22528, 2048]
+    assert table(path)[1] == before
+    assert "differs" in notes(disks.apply(body % "{label: d, number: 2}"))["data disks"]

@@ -102,7 +102,7 @@ class Loader:
         if source is None:
             return None
         if source.headers:
-            at.reject("is not supported: configs and keys are downloaded without custom headers")
+            at.reject("is not supported: it would be downloaded without its headers")
             return None
         if self.fetch is None:
             self.needs_network = True

@@ -209,9 +209,7 @@ def test_local_files_are_rejected_with_an_alternative(body: str) -> None:
     [
         ("boot_device: {luks: {tpm2: true}}", "boot_device"),
         ("grub: {users: [{name: root, password_hash: secret}]}", "grub"),
-        ("storage: {luks: [{name: root}]}", "storage.luks"),
-        ("storage: {disks: [{device: /dev/vdb}]}", "storage.disks"),
-        ("storage: {raid: [{name: md0}]}", "storage.raid"),
+        ("storage: {luks: [{name: root, device: /dev/vdb}]}", "storage.luks[0].name"),
         ("passwd: {users: [{name: core, should_exist: false}]}", "passwd.users[0].should_exist"),
     ],
 )

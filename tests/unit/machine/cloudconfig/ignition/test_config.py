@@ -565,13 +565,7 @@ def test_invalid_and_duplicate_names_of_units_are_errors() -> None:
 
 
 @pytest.mark.parametrize("name", ["disks", "raid", "luks"])
-def test_unsupported_disk_sections_reject_the_config(name: str) -> None:
-    files = [{"path": "/srv/a", "contents": {"source": "data:,x"}}]
-    result = planned(storage={"files": files, name: [{"device": "/dev/vdb"}]})
-    assert result.refused
-    assert result.changes == ()
-    (problem,) = result.problems
-    assert problem.key == f"storage.{name}"
+def test_an_empty_disk_section_changes_nothing(name: str) -> None:
     assert planned(storage={name: []}) == Plan((), (), False)
 
 

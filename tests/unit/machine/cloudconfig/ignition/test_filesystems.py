@@ -111,8 +111,8 @@ def test_a_cloud_config_may_create_the_partitions() -> None:
         ({"device": "/dev/../etc"}, '.device "/dev/../etc" is not a device like /dev/disk/by-id/…'),
         ({"device": "vdb"}, '.device "vdb" is not a device like /dev/disk/by-id/…'),
         ({"device": None}, " has no device"),
-        ({"format": "xfs"}, '.format "xfs" is not supported; use one of ext4, vfat, swap'),
-        ({"format": "none"}, '.format "none" is not supported; use one of ext4, vfat, swap'),
+        ({"format": "btrfs"}, '.format "btrfs" is not supported; use one of ext4, xfs, vfat, swap'),
+        ({"format": "none"}, '.format "none" is not supported; use one of ext4, xfs, vfat, swap'),
         (
             {"label": "twelve bytes", "format": "vfat"},
             '.label "twelve bytes" is not a label of at most 11',

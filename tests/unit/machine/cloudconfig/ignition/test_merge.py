@@ -203,7 +203,7 @@ def test_problems_in_a_child_have_the_line_of_its_source() -> None:
     child = data_url(config(storage={"luks": [{"name": "x"}], "files": [{"path": "/usr/x"}]}))
     text = json.dumps(config())[:-2] + f', "config": {{"merge": [\n{json.dumps(child)}]}}}}}}'
     assert [(problem.line, problem.key) for problem in plan(text.encode()).problems] == [
-        (2, "storage.luks"),
+        (2, "storage.luks[0]"),
         (2, "storage.files[0].path"),
     ]
 
@@ -346,5 +346,5 @@ def test_children_with_http_headers_are_not_supported() -> None:
     parent["ignition"]["config"] = {"merge": [{"source": URL, "httpHeaders": [header]}]}
     (problem,) = problems(parent)
     assert problem == (
-        "ignition.config.merge[0] is not supported: configs are downloaded without custom headers"
+        "ignition.config.merge[0] is not supported: it would be downloaded without its headers"
     )

@@ -140,13 +140,13 @@ def test_children_may_have_either_version(version, key):
         ("passwd.users", {"name": "a", "create": {"homeDir": "wrong"}}, "[0].create.homeDir"),
         ("storage.files", file("x", filesystem="wrong"), "[0].filesystem"),
         ("storage.files", file("x", path="/usr/wrong"), "[0].path"),
-        ("storage.filesystems", {"mount": {"device": DATA, "format": "xfs"}}, "[0].mount.format"),
+        ("storage.filesystems", {"mount": {"device": DATA, "format": "zfs"}}, "[0].mount.format"),
         (
             "storage.filesystems",
             {"name": "root", "mount": {"device": DATA, "format": "ext4"}},
             "[0].name",
         ),
-        ("storage.raid", {"name": "md0"}, ""),
+        ("storage.raid", {"name": "a", "level": "raid1", "devices": [DATA]}, "[0].devices"),
         ("networkd.units", {"name": "../a.network", "contents": "a"}, "[0]"),
     ],
 )

@@ -203,7 +203,7 @@ fs_setup:
         ("{device: /dev/vdb}", "has no filesystem"),
         ("{device: /dev/vdb, filesystem: ext5}", "is not one of ext4"),
         (
-            "{device: /dev/vdb, filesystem: xfs}",
+            "{device: /dev/vdb, filesystem: btrfs}",
             "is not supported on Proa; use ext4",
         ),
         ("{device: /dev/vdb, filesystem: ext4, cmd: mkfs}", "cmd is not supported"),
