@@ -126,6 +126,22 @@ def test_a_version_that_would_leave_containers_an_old_etc_needs_a_reboot(host):
         quiet.prepare(host.system)
 
 
+def test_an_encrypted_disk_with_dockers_directory_stays_open_and_mounted(host):
+    unit, overlay = "systemd-cryptsetup@a\\x2db.service", "/var/lib/docker/overlay2/1/merged"
+    host.answers["systemctl list-units"] = f"{unit} loaded active exited Cryptography Setup"
+    before = host.system.text("/proc/self/mountinfo")
+    added = [f"9 1 0:9 / {path} rw - xfs none rw" for path in (overlay, "/var/lib/docker", "/srv")]
+    host.write("/proc/self/mountinfo", "\n".join([*before.splitlines(), *added]))
+    quiet.prepare(host.system)
+    assert "ExecStop=" in host.system.text(f"/run/systemd/system/{unit}.d/zz-proa-quiet.conf")
+    bound = [line.split()[-2] for line in host.commands if "--bind --make-private" in line]
+    assert bound == ["/var/lib/docker", overlay]
+    host.answers["findmnt"] = "xfs rw,_netdev"
+    with pytest.raises(MachineError, match="local disk"):
+        quiet.prepare(host.system)
+    assert host.leftovers() == []
+
+
 def test_a_cancelled_update_is_undone(host):
     quiet.prepare(host.system)
     host.answers["systemctl list-jobs"] = ""
