@@ -76,9 +76,7 @@ def publish(stage: Tour, version: str) -> None:
 def server(stage: Tour, name: str, document: str) -> Iterator[metal.Metal]:
     """Start a machine with the system on disk1, three empty disks and this document."""
     directory = stage.site.machines / name
-    guest = metal.create(
-        directory, stage.site.cache, disks=4, size="1G", tpm=True, memory_mib=512
-    )
+    guest = metal.create(directory, stage.site.cache, disks=4, size="1G", tpm=True, memory_mib=512)
     disk = directory / qemu.disk_file("disk1")
     machine.convert(guest.emulator, stage.site.release("1.0.0") / "disk.raw", disk)
     machine.qemu_img(guest.emulator, "resize", "-q", str(disk), machine.DISK_SIZE)
@@ -237,6 +235,6 @@ def test_existing_data_is_reused_and_erased_only_on_request(published: Tour) -> 
         restart(stage, guest)
         stage.run("sudo systemctl start srv-old.mount srv-new.mount")
         assert stage.run("cat /srv/old/file /srv/new/file").split() == ["kept", "kept"]
-        found = stage.run(f"sudo grep -rlsF -f /etc/luks/old /etc /run /var/lib/proa", check=False)
+        found = stage.run("sudo grep -rlsF -f /etc/luks/old /etc /run /var/lib/proa", check=False)
         assert found == "/etc/luks/old"
         assert KEY not in stage.run("sudo journalctl")

@@ -118,7 +118,10 @@ def test_the_key_of_an_earlier_volume_is_not_lost(fake) -> None:
     (fake.root / "etc/luks").mkdir()
     (fake.root / "etc/luks/a").write_text("earlier")
     fake.boot(LUKS % "")
-    assert {path.read_text() for path in (fake.root / "etc/luks").iterdir()} == {"earlier", "secret"}
+    assert {path.read_text() for path in (fake.root / "etc/luks").iterdir()} == {
+        "earlier",
+        "secret",
+    }
 
 
 def test_a_disk_that_has_left_the_system_mirror_is_not_changed(fake) -> None:

@@ -203,8 +203,8 @@ def test_problems_in_a_child_have_the_line_of_its_source() -> None:
     child = data_url(config(storage={"luks": [{"name": "x"}], "files": [{"path": "/usr/x"}]}))
     text = json.dumps(config())[:-2] + f', "config": {{"merge": [\n{json.dumps(child)}]}}}}}}'
     assert [(problem.line, problem.key) for problem in plan(text.encode()).problems] == [
-        (2, "storage.luks[0]"),
         (2, "storage.files[0].path"),
+        (2, "storage.luks[0]"),
     ]
 
 
