@@ -27,12 +27,19 @@ def set_up(devices: Devices, array: Array, first_time: bool) -> str:
     devices.aliases |= dict.fromkeys(array.aliases, array.path)
     if not first_time and devices.exists(array.path):
         return f"kept the array {array.name} as it is; change it with mdadm"
-    listed = [devices.look(path) for path in array.devices]
+    listed, missing = [], []
+    for path in array.devices:
+        try:
+            listed.append(devices.look(path))
+        except FileProblem as problem:  # an existing array may do without it
+            missing.append(problem)
     for device in listed:
         devices.claim(device)
     if members := [device for device in listed if _is_member(devices, array, device)]:
         _reuse(devices, array, members)
         return f"reused the array {array.name}"
+    if missing:
+        raise missing[0]
     _check(devices, array, listed, first_time)
     if devices.checking:
         least = min(device.size for device in listed)

@@ -36,6 +36,10 @@ class Device:
         return self.path.removeprefix("/dev/")
 
     @property
+    def has_table(self) -> bool:
+        return "PTTYPE" in self.tags and "TYPE" not in self.tags  # FAT looks like a table, too
+
+    @property
     def is_empty(self) -> bool:
         return not self.tags or not is_complete(self.tags)
 

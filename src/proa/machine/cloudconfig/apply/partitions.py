@@ -99,7 +99,7 @@ def set_up(devices: Devices, table: PartitionTable, first_time: bool) -> str:
         raise FileProblem("it is a partition, not a disk")
     machine, block = devices.machine, disk.block
     blocks.reject_if_system(machine, block)
-    is_gpt = disk.tags.get("PTTYPE") == "gpt" and "TYPE" not in disk.tags
+    is_gpt = disk.has_table and disk.tags["PTTYPE"] == "gpt"
     old = _read(devices, disk) if is_gpt else []
     may_erase = first_time and not devices.is_own(disk)
     wipe = table.overwrite and may_erase

@@ -12,8 +12,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator, Mapping
 
-from proa.machine.cloudconfig.apply import Context, arrays, disks, partitions, volumes
-from proa.machine.cloudconfig.apply.devices import MIB, Devices
+from proa.machine.cloudconfig.apply import Context, arrays, blocks, disks, partitions, volumes
+from proa.machine.cloudconfig.apply.devices import MIB, Device, Devices
 from proa.machine.cloudconfig.changes import (
     Array,
     Disk,
@@ -118,14 +118,11 @@ def _by_shares(devices: Devices, table: Disk, first_time: bool) -> str:
 
 def _file_system(devices: Devices, change: FileSystem, first_time: bool) -> str:
     device = devices.look(change.device)
-    if "PTTYPE" in device.tags and change.partition.isdigit():
+    is_disk = device.block is not None and device.block.number is None
+    if is_disk and change.partition.isdigit():
         device = devices.look(f"{change.device}.{change.partition}")
-    elif "PTTYPE" in device.tags and change.partition != "none":
-        if devices.checking:
-            return ""
-        # The document names none of the partitions, so only a free one is used.
-        status, note = disks.make_file_system(devices.machine, change, Context())
-        return "" if status == "unchanged" else f"{status} {change.kind}: {note}"
+    elif device.has_table and change.partition != "none":
+        return _on_free_partition(devices, change, device, first_time)
     devices.claim(device)
     kind, is_new = device.tags.get("TYPE"), first_time and not devices.is_own(device)
     if not (device.is_empty or (is_new and (change.overwrite or kind == change.replace))):
@@ -145,3 +142,14 @@ def _file_system(devices: Devices, change: FileSystem, first_time: bool) -> str:
         disks.make_file_system(devices.machine, exact, Context())
         devices.adopt(device.path)
     return f"created {change.kind} on {change.device}"
+
+
+def _on_free_partition(devices: Devices, change: FileSystem, disk: Device, first_time: bool) -> str:
+    """Create a file system for which the document names none of the disk's partitions."""
+    if disk.block:
+        blocks.reject_if_system(devices.machine, disk.block)
+    if devices.checking:
+        return ""
+    careful = replace(change, overwrite=False, replace=change.replace if first_time else "")
+    status, note = disks.make_file_system(devices.machine, careful, Context())
+    return {"done": f"created {change.kind} {note}", "kept": f"kept: {note}"}.get(status, "")

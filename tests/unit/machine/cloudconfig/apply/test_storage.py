@@ -76,6 +76,18 @@ def test_a_problem_with_the_third_disk_leaves_the_first_alone(fake, device, prob
     assert problem in note
 
 
+@pytest.mark.parametrize(
+    ("body", "problem"),
+    [
+        (RAID.replace("vdc", "vdx"), "there is no disk /dev/vdx"),
+        ("fs_setup: [{device: vdb, partition: 1, filesystem: xfs}]\n", "vdb has no partition 1"),
+    ],
+)
+def test_nothing_stands_in_for_a_missing_device(fake, body, problem) -> None:
+    assert problem in fake.result(body)[1]
+    assert fake.writes == []
+
+
 def test_a_volume_for_the_tpm_needs_one(fake) -> None:
     assert "has no TPM" in fake.result(LUKS % ", tpm2: true")[1]
     assert fake.writes == []
