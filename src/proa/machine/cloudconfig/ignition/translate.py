@@ -31,12 +31,9 @@ def with_translation(
     if config := loader.complete(Value(problems, tree), butane):
         disks = _disks(config, loader)
         _check_download_settings(config, loader.downloads)
-        keys = _translate(config)
-        if disks:
-            others = keys["proa"] if isinstance(keys["proa"], dict) else {}
-            keys["proa"] = {**others, "storage": disks}
+        keys = _translate(config, disks)
     else:  # the author of a config with an unsupported version needs to log in
-        keys = _translate(entry_of(Value(Problems(), tree), "butane" if butane else "3"))
+        keys = _translate(entry_of(Value(Problems(), tree), "butane" if butane else "3"), {})
         keys = {name: keys[name] for name in ("hostname", "users")}
     root = made(Value(problems, tree), {name: data for name, data in keys.items() if data}).node
     root = _joined(assembled.root, root) if root else assembled.root
@@ -44,7 +41,7 @@ def with_translation(
     return replace(assembled, root=root, needs_network=waits), problems.sorted_problems()
 
 
-def _translate(config: Entry) -> dict[str, object]:
+def _translate(config: Entry, disks: dict[str, object]) -> dict[str, object]:
     _check_identities(config)
     units = [_unit(unit) for unit in config.each("systemd.units")]
     keys = {
@@ -54,11 +51,12 @@ def _translate(config: Entry) -> dict[str, object]:
         **translate_file_systems(config),
         "coreos": {"units": units} if units else None,
     }
+    own: dict[str, object] = {"storage": disks} if disks else {}
     arguments = config.take("kernel_arguments")
     if not all(is_empty(value.node) for value in arguments.values.values()):
-        others = keys["proa"] if isinstance(keys["proa"], dict) else {}
-        keys["proa"] = {**others, "kernel_arguments": made(arguments.at, arguments.values)}
-    return keys
+        own["kernel_arguments"] = made(arguments.at, arguments.values)
+    others = keys["proa"] if isinstance(keys["proa"], dict) else {}
+    return keys | {"proa": others | own}
 
 
 def _disks(config: Entry, loader: Loader) -> dict[str, object]:
