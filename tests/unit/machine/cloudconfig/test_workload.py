@@ -60,4 +60,4 @@ def test_an_invalid_kernel_argument_rejects_the_document():
 def test_the_reboot_manager_looks_after_kernel_arguments():
     found = changes("proa: {kernel_arguments: {should_exist: [nosmt]}}")
     assert files(found) == {"/etc/proa/kernel-arguments/boot": "nosmt\n"}
-    assert found[-1] == CommandUnit("proa-reboot.service", "start")
+    assert found[-1] == CommandUnit("proa-kernel-arguments.service", "start")

@@ -121,4 +121,4 @@ def kernel_arguments(config: Config, document: str, applied: Collection[str]) ->
         yield RemoveFile(path)
     else:
         return
-    yield CommandUnit("proa-reboot.service", "start")
+    yield CommandUnit("proa-kernel-arguments.service", "start")
