@@ -175,3 +175,8 @@ def test_a_container_of_a_unit_is_restarted_by_its_unit(host, monkeypatch):
 
 def test_many_containers_share_the_memory_for_their_output():
     assert [logs.size_for(pipes) >> 10 for pipes in (2, 20, 2000)] == [8192, 1024, 64]
+
+
+def test_an_iscsi_session_needs_a_reboot(host):
+    host.system.path("/sys/class/iscsi_session/session1").mkdir(parents=True)
+    assert "iSCSI" in quiet.obstacle(host.system)

@@ -297,3 +297,17 @@ def test_after_a_power_cut_at_any_step_the_trial_still_ends(machine, in_memory, 
         loaders = Loaders(machine.system())
         assert (loaders.arguments("a"), loaders.arguments("b")) == (expected, expected)
         assert loaders.argument_tries() is None
+
+
+def test_the_reboot_waits_for_the_commands_of_the_first_boot(machine, monkeypatch):
+    want(machine, "nosmt")
+    monkeypatch.setattr(service, "_system_state", lambda system: "starting")
+    assert step(machine).startswith("the boot has not finished")
+    assert not machine.restarting
+
+
+def test_the_reboot_waits_for_its_window(machine):
+    want(machine, "nosmt")
+    write(machine, "/etc/proa/update.conf", "REBOOT_WINDOWS='2099-01-01 +1m'\n")
+    assert step(machine).startswith("its reboot window opens")
+    assert Loaders(machine.system()).argument_tries() is None
