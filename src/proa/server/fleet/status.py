@@ -218,9 +218,10 @@ def _unfit(db: Connection, fleet: Fleet, cells: Mapping[Cell, int]) -> Iterator[
         if release and not cell.pin and waves.is_older(cell.version, release.version):
             case = (cell, release.version, release.variants)
             if not variants.fits(cell, release.variants):
-                stuck[variants.obstacle(*case), cell.version, cell.variant] += number
+                version = "" if cell.reports_variant else cell.version
+                stuck[variants.obstacle(*case), version, cell.variant] += number
     for (reason, version, variant), number in stuck.most_common(_MAX_UNFIT):
-        text = f"{count(number)} cannot update from {version}: {reason}."
+        text = f"{count(number)} cannot update: {reason}."
         yield Issue(Level.WARN, text, "machines", {"version": version, "variant": variant})
 
 
