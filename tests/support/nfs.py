@@ -7,7 +7,7 @@ import threading
 
 PROGRAM = "ganesha.nfsd"
 _CONFIG = """\
-NFS_CORE_PARAM {{ Bind_addr = 127.0.0.1; Protocols = 4; }}
+NFS_CORE_PARAM {{ Protocols = 4; Enable_UDP = false; Enable_NLM = false; Enable_RQUOTA = false; }}
 NFSV4 {{ Graceless = true; RecoveryRoot = {home}; }}
 NFS_KRB5 {{ Active_krb5 = false; KeytabPath = {home}/none; }}
 EXPORT {{ Export_Id = 1; Path = /share; Pseudo = /share; Access_Type = RW; Squash = None;
