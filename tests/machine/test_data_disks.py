@@ -131,7 +131,6 @@ def test_docker_on_xfs_on_luks_on_raid_survives_updates_and_the_loss_of_a_disk(
         actions.allow_quiet_updates(remote)
         stage.run("sudo systemctl start --no-block proa-reboot")
         actions.wait_for_commit(stage, "1.1.0", "")
-        print(stage.run("sudo journalctl -p warning -n 60; findmnt -o TARGET,SOURCE,PROPAGATION"))
         assert (machine.boot_id(remote), stage.run(started)) == before
         assert mounted(stage, "/var/lib/docker") == ["/dev/mapper/docker", "xfs"]
         assert stage.run("systemctl --failed --no-legend") == ""

@@ -128,11 +128,11 @@ def _file_system(devices: Devices, change: FileSystem, first_time: bool) -> str:
     if not (device.is_empty or (is_new and (change.overwrite or kind == change.replace))):
         if kind == change.kind and change.label in ("", device.tags.get("LABEL")):
             devices.adopt(device.path)
-            return f"reused {kind} on {device.name}"
+            return f"reused {kind} on {change.device}"
         problem = devices.occupied(device, "overwrite (wipe_filesystem in Ignition)", first_time)
         if is_new:
             raise problem
-        return f"kept: {problem}"
+        return f"kept {change.device} as it is: {problem}"
     if change.kind == "xfs" and device.size < _SMALLEST_XFS:
         raise FileProblem(f"{device.name} is too small: XFS needs 300 MiB")
     devices.free(device)
@@ -152,4 +152,5 @@ def _on_free_partition(devices: Devices, change: FileSystem, disk: Device, first
         return ""
     careful = replace(change, overwrite=False, replace=change.replace if first_time else "")
     status, note = disks.make_file_system(devices.machine, careful, Context())
-    return {"done": f"created {change.kind} {note}", "kept": f"kept: {note}"}.get(status, "")
+    start = {"done": f"created {change.kind}", "kept": f"kept {change.device} as it is:"}
+    return f"{start[status]} {note}" if status in start else ""
