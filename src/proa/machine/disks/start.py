@@ -14,6 +14,7 @@ from proa.machine.disks.member import Member
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
+_TIMERS, _TIMER = "/run/systemd/system/timers.target.wants", "proa-mirror.timer"
 _VARIABLES = "/sys/firmware/efi/efivars"
 _BOOTED_FROM = f"{_VARIABLES}/LoaderDevicePartUUID-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f"
 
@@ -56,6 +57,9 @@ def _open_mirror(system: System, mirror: UUID, report: Report) -> None:
         raise MachineError(Code.SLOT_FAILED, message)
     usr.read_from(system, [source, *(disk for disk in active if disk is not source)])
     sync.use(system, source)
+    # It starts after quiet updates, too, whose new /usr reads from only one disk at first.
+    system.path(_TIMERS).mkdir(parents=True)
+    (system.path(_TIMERS) / _TIMER).symlink_to(f"/usr/lib/systemd/system/{_TIMER}")
 
 
 def _wait(system: System, mirror: UUID, report: Report) -> list[Member]:
