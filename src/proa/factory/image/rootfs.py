@@ -125,6 +125,12 @@ def make(
     (share / "update.conf").write_text(settings)
     known = {name: extension.packages for name, extension in sorted(recipe.extensions.items())}
     (share / "extensions.json").write_text(json.dumps(known))
+    built_in = (
+        name
+        for name, extension in sorted(recipe.extensions.items())
+        if {*extension.packages} <= {*recipe.packages} and not extension.units
+    )
+    (share / "extensions.built-in").write_text("".join(f"{name}\n" for name in built_in))
     for extra in recipe.files:
         target = tree / extra.path.lstrip("/")
         target.parent.mkdir(parents=True, exist_ok=True)

@@ -29,6 +29,8 @@ BY_HAND = f"{EXTENSIONS}/by-hand"
 """The list of `proactl extension enable`."""
 IMAGES = "/var/lib/proa/extensions"
 """Directory with NAME-VERSION.raw, its hash tree (.verity) and root hash (.roothash)."""
+_BUILT_IN = "/usr/share/proa/extensions.built-in"
+"""The extensions whose packages the recipe includes in the system itself."""
 
 _MAX_METADATA = 8 << 20
 _SHORT_PATIENCE = downloads.Patience(connect=5, slow_for=5)
@@ -102,8 +104,9 @@ def fetch(system: System, offer: Offer, patience: downloads.Patience, report: Re
     Raise :class:`MachineError` if one is missing, unless the running version lacks it, too.
     """
     version, now = str(offer.version), str(running(system).version)
+    built_in = system.text(_BUILT_IN).split() if version == now else []
     for name in enabled(system):
-        if not is_here(system, name, version):
+        if not is_here(system, name, version) and name not in built_in:
             try:
                 _fetch(system, name, offer, patience, report)
             except MachineError as error:
