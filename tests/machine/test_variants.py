@@ -4,17 +4,22 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import time
 
 import pytest
 
 from proa import paths
+from proa.factory.platforms import live
 from proa.lab import releases, site
+from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Firmware
 from proa.lab.tours import actions, tour
 
 pytestmark = pytest.mark.machine
 
 RECIPE = '[os]\nextends = "proa"\n[kernel]\nflavours = ["cloud", "generic"]\n'
+EXTENSION = "qemu-guest-agent"
 GENERIC = "variants/amd64-generic"
 # The kernel unpacks the microcode like any initrd, and then reports the size of both.
 INITRD_KIB = r"sudo dmesg | sed -n 's/.*Freeing initrd memory: \([0-9]*\)K/\1/p'"
@@ -23,11 +28,14 @@ INITRD_KIB = r"sudo dmesg | sed -n 's/.*Freeing initrd memory: \([0-9]*\)K/\1/p'
 def test_a_generic_machine_updates_to_its_variant_with_a_small_delta():
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         releases.make_keys(stage.site)
-        old, new = (releases.provide(stage.site, v, print, RECIPE) for v in ("1.0.0", "1.1.0"))
+        old, new = (
+            releases.provide(stage.site, version, print, RECIPE, [EXTENSION])
+            for version in ("1.0.0", "1.1.0")
+        )
         stage.site.proa("publish", old, "--no-payloads")
         stage.site.proa("channel", "set", "alpha", "1.0.0")
         stage.server_port, log = site.server_port(), stage.site.home / "server.log"
-        stage.server = stage.site.serve(port=stage.server_port, log=log)
+        stage.server = stage.site.serve(port=stage.server_port, log=log, die_with_parent=True)
         payloads = json.loads(stage.site.proa("publish", new, "--no-full", "--json"))["payloads"]
         print(payloads)
         assert len(payloads) == 2 and max(payloads.values()) < 100_000
@@ -41,12 +49,41 @@ def test_a_generic_machine_updates_to_its_variant_with_a_small_delta():
         stage.run("test -s /usr/lib/firmware/intel/ice/ddp/ice.pkg")
 
         stage.run(actions.STOP_TIMER)
+        stage.run(f"sudo proactl extension enable {EXTENSION}")
         stage.site.proa("channel", "set", "alpha", "1.1.0")
         # The unit has the updater's memory limit.
         journal = "\n".join(actions.run_update(stage))
         print(journal)
+        print(stage.run("sudo journalctl -u proa-update -o cat | grep -i peak", check=False))
         assert re.search(r"delta from 1\.0\.0: .* downloaded", journal)
         actions.reboot_into(stage, "1.1.0")
         manifest = json.loads((new / GENERIC / "manifest.json").read_text())
         assert manifest["usr"]["root_hash"] in stage.run("cat /proc/cmdline")
+        stage.run("/usr/sbin/qemu-ga --version")
         assert int(stage.run(INITRD_KIB)) > microcode >> 10
+
+
+def test_the_generic_variant_boots_from_the_network_with_1_gb(tmp_path):
+    with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
+        releases.make_keys(stage.site)
+        release = releases.provide(stage.site, "1.0.0", print, RECIPE, [EXTENSION])
+        images = stage.site.home / "images"
+        stage.site.proa("image", "pxe", "--release", release, "--out", images)
+        index = json.loads((images / "images.json").read_text())
+        assert index["platforms"]["pxe"]["variant"] == "amd64-generic"
+        initrd, microcode = images / "proa-1.0.0-pxe-initrd", release / GENERIC / "microcode.cpio"
+        with initrd.open("rb") as file:
+            assert file.read(microcode.stat().st_size) == microcode.read_bytes()
+        serial = tmp_path / "serial"
+        serial.touch()
+        command = Emulator.from_cache(stage.site.cache, print).system(
+            *("-m", "1024", "-display", "none", "-nic", "none", "-serial", f"file:{serial}"),
+            *("-kernel", str(images / "proa-1.0.0-pxe-vmlinuz"), "-initrd", str(initrd)),
+            *("-append", live.command_line(release / GENERIC), "-no-reboot"),
+        )
+        with subprocess.Popen(command) as qemu:
+            end = time.monotonic() + 240
+            while b"login:" not in serial.read_bytes() and time.monotonic() < end:
+                time.sleep(1)
+            qemu.kill()
+        assert b"login:" in serial.read_bytes(), serial.read_text(errors="replace")[-2000:]
