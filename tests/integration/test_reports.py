@@ -49,7 +49,7 @@ def test_the_status_names_the_command_that_approves_the_machine(world: World) ->
 
 
 def test_a_machine_reports_its_variant_and_its_disks(world: World, monkeypatch) -> None:
-    world.system.path("/usr/lib/modules/6.12.9-cloud-amd64").mkdir(parents=True)
+    world.system.path("/usr/share/proa/variant").write_text("amd64-cloud\n")
     monkeypatch.setattr(disks, "problem", lambda _: "the mirror has lost a disk")
     trust(world)
     (listed,) = world.listed()

@@ -10,7 +10,7 @@ from proa.factory.signing import repository, sweep
 from proa.factory.signing.storage import current_state
 from proa.machine.system.errors import Code
 from proa.server.backup import files as backup
-from proa.wire import manifest
+from proa.wire import manifest, variant
 from support import hosts, machine, payload_releases, released, releases
 from support.hosts import Host
 from support.updater import world_at
@@ -69,7 +69,7 @@ def ship(world, default):
 
 
 def install_kernel(world, flavour):
-    (world.machine.root / "usr/lib/modules" / KERNELS[flavour]).mkdir(parents=True)
+    world.system.path(variant.FILE).write_text(f"amd64-{flavour}\n")
 
 
 @pytest.mark.parametrize(("own", "default"), [("generic", "cloud"), ("cloud", "generic")])
@@ -178,7 +178,7 @@ from support.machine import Machine, make_release
 
 world = Path(sys.argv[2])
 machine = Machine(world / "old", "uefi", make_release("1.0.0"))
-for name in ("usr/share/proa", "usr/lib/modules", "etc/proa"):
+for name in ("usr/share/proa", "etc/proa"):
     shutil.copytree(world / "machine" / name, machine.root / name)
 machine.verity = lambda command: Completed(0, "")
 assert proactl.main(["update"], machine.system()) == 0

@@ -54,7 +54,6 @@ def test_a_generic_machine_updates_to_its_variant_with_a_small_delta():
         # The unit has the updater's memory limit.
         journal = "\n".join(actions.run_update(stage))
         print(journal)
-        print(stage.run("sudo journalctl -u proa-update -o cat | grep -i peak", check=False))
         assert re.search(r"delta from 1\.0\.0: .* downloaded", journal)
         actions.reboot_into(stage, "1.1.0")
         manifest = json.loads((new / GENERIC / "manifest.json").read_text())

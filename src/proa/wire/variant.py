@@ -12,6 +12,8 @@ from collections.abc import Collection, Iterable
 CLOUD, GENERIC = "cloud", "generic"
 FLAVOURS = (CLOUD, GENERIC)
 NAME = re.compile(r"[a-z][a-z0-9]{0,15}-[a-z]{1,16}")
+# The file in which a /usr names its variant.
+FILE = "/usr/share/proa/variant"
 
 _KERNEL = re.compile(r"[0-9].*-(amd64|arm64)")
 

@@ -16,10 +16,11 @@ from collections.abc import Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from proa.factory.debian import dpkg
+from proa.factory.debian import archive, dpkg
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import defaults, leftovers
 from proa.factory.recipe import Recipe
+from proa.wire import variant
 from proa.wire.errors import UserError
 from proa.wire.version import Version
 
@@ -121,6 +122,7 @@ def make(
     share = tree / "usr/share/proa"
     share.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(root_json, share / "root.json")
+    (tree / variant.FILE[1:]).write_text(f"{variant.of(archive.ARCHITECTURE, kernel)}\n")
     settings = f"GROUP={recipe.group}\nSERVER={recipe.server}\n"
     (share / "update.conf").write_text(settings)
     known = {name: extension.packages for name, extension in sorted(recipe.extensions.items())}

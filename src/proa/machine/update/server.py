@@ -201,10 +201,9 @@ class Server:
 
 
 def own_variant(system: System) -> str:
-    """Return the variant of the running /usr, or "" if it has no kernel."""
-    # In a container, `uname` would show the host's kernel.
-    kernels = " ".join(path.name for path in system.path("/usr/lib/modules").glob("*"))
-    return variant.of(system.architecture, kernels) if kernels else ""
+    """Return the variant of the running /usr, or "" if it names none."""
+    # ProtectKernelModules= hides /usr/lib/modules, and in a container `uname` shows the host.
+    return system.text(variant.FILE)
 
 
 def _answered(state: State, sent: tuple[omaha.Event, ...], answer: omaha.AppResponse) -> State:
