@@ -248,7 +248,7 @@ def test_updates_keep_the_generic_kernel(world: World, output: Output) -> None:
     """The cloud kernel lacks the drivers of physical machines."""
     world.system.path("/usr/share/proa/variant").write_text("amd64-generic\n")
     # The server offers it only to machines that claim to have this variant.
-    world.wire.rewrite = (b"amd64-generic", b"amd64-cloud")
+    world.wire.rewrite = (b'"amd64-generic"', b'"amd64-cloud"  ')
     world.ship(replace(make_release("1.1.0"), kernel="6.12.0-1-cloud-amd64"))
     check_fails(world, Code.WRONG_ARCHITECTURE, output, "cloud kernel", "generic")
 
