@@ -200,6 +200,7 @@ class Metal(Machine):
             if not self.is_running or time.monotonic() > end:
                 why = f"within {timeout:.0f} s" if self.is_running else "before it stopped"
                 raise UserError(f"machine {self.record.name}: no {what} {why}")
+            self.power_cycle_if_hung()
             time.sleep(0.2)
 
 
