@@ -28,9 +28,9 @@ def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 
 
-def reported(stage: Tour, matches: Callable[[ClusterState], object]) -> ClusterState:
+def reported(stage: Tour, matches: Callable[[ClusterState], object], seconds=90) -> ClusterState:
     """Wait for a report, for less time than passes between two reports without a change."""
-    end = time.monotonic() + 90
+    end = time.monotonic() + seconds
     while True:
         with stage.site.fleet() as fleet:
             (state,) = list_states(fleet)
@@ -138,7 +138,9 @@ def test_a_member_alone_is_healthy_but_stores_nothing(stage: Tour, machines: Clu
     assert machines.run("web-1", "sudo proactl health") == "healthy"
     read = "etcdctl get --consistency=s --print-value-only greeting"
     assert machines.run("web-1", read) == "hello"
-    assert reported(stage, lambda state: "no quorum" in state.summary).reported_by == "web-1"
+    # A report that fails while the members leave is repeated after a minute.
+    alone = reported(stage, lambda state: "no quorum" in state.summary, seconds=200)
+    assert alone.reported_by == "web-1"
 
 
 def test_the_last_member_continues_alone(machines: Cluster) -> None:

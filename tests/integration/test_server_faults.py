@@ -67,7 +67,7 @@ class Load:
 
     def assert_nothing_is_lost(self) -> None:
         with self._node.opened() as fleet, fleet.store.read() as db:
-            found = inventory.describe(db, list(machines.get(db, self.verdicts).values()))
+            found = inventory.describe(db, fleet, list(machines.get(db, self.verdicts).values()))
         assert {one.id for one in found if one.last_failure} == set(self.verdicts)
         assert {one["name"] for one in self._node.ok("GET", "/groups")} >= set(self.groups)
         log = self._node.ok("GET", "/activity", limit=1000)
