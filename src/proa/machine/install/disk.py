@@ -101,7 +101,7 @@ def check(system: System, disk: Disk, least: int = MINIMUM) -> None:
 def check_unused(system: System, disk: Disk) -> None:
     """Raise :class:`MachineError` if the disk is in use, or if Proa has been started from it."""
     nodes = [disk.node]
-    if arrays := _arrays(system, disk):  # udev has assembled them, which is no use yet
+    if arrays := _arrays(system, disk):  # idle arrays do not count: udev starts them all
         nodes = [arrays.get(node.name, node) for node in _parts(system, disk) or nodes]
     try:
         for node in nodes:
