@@ -28,9 +28,9 @@ def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 
 
-def reported(stage: Tour, matches: Callable[[ClusterState], object], seconds=90) -> ClusterState:
+def reported(stage: Tour, matches: Callable[[ClusterState], object]) -> ClusterState:
     """Wait for a report, for less time than passes between two reports without a change."""
-    end = time.monotonic() + seconds
+    end = time.monotonic() + 90
     while True:
         with stage.site.fleet() as fleet:
             (state,) = list_states(fleet)
@@ -132,15 +132,15 @@ def _url(stage: Tour) -> str:
 
 def test_a_member_alone_is_healthy_but_stores_nothing(stage: Tour, machines: Cluster) -> None:
     """The next test needs this one: the other members are gone."""
+    # The server ignores a member that the others last reported as cut off, as they did web-1.
+    reported(stage, lambda state: state.healthy)
     for name in ("web-3", "web-4"):
         machines.remove(name)
     wait_for(machines, "web-1", "no quorum")
     assert machines.run("web-1", "sudo proactl health") == "healthy"
     read = "etcdctl get --consistency=s --print-value-only greeting"
     assert machines.run("web-1", read) == "hello"
-    # A report that fails while the members leave is repeated after a minute.
-    alone = reported(stage, lambda state: "no quorum" in state.summary, seconds=200)
-    assert alone.reported_by == "web-1"
+    assert reported(stage, lambda state: "no quorum" in state.summary).reported_by == "web-1"
 
 
 def test_the_last_member_continues_alone(machines: Cluster) -> None:
