@@ -14,6 +14,8 @@ from proa.factory.platforms import live
 from proa.lab import releases, site
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Firmware
+from proa.lab.services.mirror import Mirror
+from proa.lab.site import Site
 from proa.lab.tours import actions, tour
 
 pytestmark = pytest.mark.machine
@@ -60,6 +62,33 @@ def test_a_generic_machine_updates_to_its_variant_with_a_small_delta():
         assert manifest["usr"]["root_hash"] in stage.run("cat /proc/cmdline")
         stage.run("/usr/sbin/qemu-ga --version")
         assert int(stage.run(INITRD_KIB)) > microcode >> 10
+
+
+def test_the_autopilot_builds_tests_and_ships_a_fix_for_both_variants(stage):
+    releases.make_keys(stage.site)
+    old = releases.provide(stage.site, "1.0.0", print, RECIPE, [EXTENSION])
+    stage.site.proa("publish", old, "--no-payloads")
+    stage.site.proa("channel", "set", "alpha", "1.0.0")
+    port, home = site.server_port(), stage.site.home / "builder"
+    stage.server = stage.site.serve(port=port, log=stage.site.home / "log", die_with_parent=True)
+    mirror = stage.services.enter_context(Mirror(stage.site.home / "mirror", stage.site.cache))
+    token = stage.site.proa("token", "create", "autopilot", "--scope", "ship").strip()
+    variables = {"PROA_SERVER": f"http://127.0.0.1:{port}", "PROA_TOKEN": token}
+    builder = Site(home, stage.site.cache, variables=mirror.environment() | variables)
+    home.mkdir()
+    (home / "recipe.toml").write_text(RECIPE)
+    (home / "autopilot.toml").write_text(f'channel = "alpha"\ntracker = "{mirror.tracker}"\n')
+    stage.site.proa("keys", "builder", "--unattended", "--out", builder.keys)
+    stage.site.proa("repo", "resign")
+
+    mirror.upload("expat", fixes=["CVE-2099-0001"])
+    run = ("autopilot", "run", "--json", "--config", home / "autopilot.toml")
+    message = builder.proa(*run, report=print)
+    changes = stage.site.proa("changes", "1.0.0", "1.0.1")
+    print(message, changes, sep="\n")
+    for name in ("amd64-cloud", "amd64-generic"):
+        assert f"{name}: updated from 1.0.0, rebooted and rolled back" in message
+        assert name in changes
 
 
 def test_the_generic_variant_boots_from_the_network_with_1_gb(tmp_path):
