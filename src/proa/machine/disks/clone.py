@@ -20,6 +20,10 @@ BOOT_CODE = 440
 Report = Callable[[str], None]
 
 
+class OnlyRunningSlot(MachineError):
+    """The target starts the running version, but the other slot could not be copied."""
+
+
 def is_needed(source: Member, target: Member) -> bool:
     return source.stamp != target.stamp or bool(_different(source, target))
 
@@ -40,9 +44,15 @@ def clone(system: System, source: Member, target: Member, running: str, report: 
         esp.copy(system.files, old, new, without=passive if passive in different else "")
         _copy(system, source.node("BIOS"), target.node("BIOS"), member.STAMP_AT)
         _copy(system, disks[0], disks[1], BOOT_CODE)
-        for name in sorted(different, key=lambda name: name != running):
-            _copy_slot(system, source.slots[name], disks[1], target.slots[name], report)
+        if running in different:
+            _copy_slot(system, source.slots[running], disks[1], target.slots[running], report)
         if passive in different:
+            try:
+                _copy_slot(system, source.slots[passive], disks[1], target.slots[passive], report)
+            except (MachineError, OSError) as error:
+                reason = error.strerror if isinstance(error, OSError) else error.message
+                message = f"slot {passive} was not copied from {source}: {reason}"
+                raise OnlyRunningSlot(Code.SLOT_FAILED, message) from None
             esp.copy(system.files, old, new)
         member.write_stamp(system, target.node("BIOS"), source.stamp)
         system.run(["udevadm", "settle", "--timeout=20"], 60)

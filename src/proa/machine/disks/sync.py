@@ -91,12 +91,17 @@ def _update(system: System, source: Member, disk: Member, report: Report) -> str
     states = raid.states(system)
     if states.get(disk.name) is raid.State.FAILED:
         return ""
+    note = ""
     try:
-        # Even a disk that the mirror does not use needs this: the firmware may start it.
-        if clone.is_needed(source, disk):
-            clone.clone(system, source, disk, slot.find(system).running, report)
+        try:
+            # Even a disk that the mirror does not use needs this: the firmware may start it.
+            if clone.is_needed(source, disk):
+                clone.clone(system, source, disk, slot.find(system).running, report)
+        except clone.OnlyRunningSlot as error:
+            # A bad sector in the source's unused slot must not leave the data on one disk.
+            note = f"is incomplete: {error.message}"
         if disk.name in states:
-            return ""
+            return note
         if choose.has_own_data(disk):
             return status.OWN_DATA
         if len(raid.working(system)) < 2:
@@ -106,4 +111,4 @@ def _update(system: System, source: Member, disk: Member, report: Report) -> str
         return f"cannot be updated: {error.message}"
     except OSError as error:
         return f"cannot be updated: {error.strerror}"
-    return ""
+    return note
