@@ -14,6 +14,7 @@ from proa.machine.system.machine import System, size_words
 
 _MIB = 1 << 20
 _NEXT_DISK = b"\xcd\x18"  # int 0x18 lets a BIOS try its next disk
+_FAILING = "a disk may be failing: look for I/O errors with `journalctl -k`"
 
 
 def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> None:
@@ -38,11 +39,14 @@ def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> Non
         if erase or own is None or choose.has_own_data(own):
             _check(system, source, disk, erase=erase)
             report(f"partitioning {disk.node}")
-            prepare(system, source, disk)
+            try:
+                prepare(system, source, disk)
+            except OSError as error:
+                message = f"cannot write {disk.node}: {error.strerror}"
+                raise MachineError(Code.SLOT_FAILED, message, _FAILING) from None
         sync.run(system, report, first=name)
     if note := status.notes(system).get(name):
-        hint = "the disk may be failing: look for I/O errors with `journalctl -k`"
-        raise MachineError(Code.SLOT_FAILED, f"{disk.node} {note}", hint)
+        raise MachineError(Code.SLOT_FAILED, f"{disk.node} {note}", _FAILING)
 
 
 def _check(system: System, source: Member, disk: Disk, *, erase: bool) -> None:

@@ -12,6 +12,8 @@ import pytest
 from proa.machine.boot import slot
 from proa.machine.disks import clone, esp, member, raid, status, sync
 from proa.machine.disks.member import Member, Stamp
+from proa.machine.install import disk, second
+from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import Completed, System
 
 ID = UUID(int=1)
@@ -73,3 +75,15 @@ def test_only_the_running_slot_is_needed_for_a_rebuild(mirror, unreadable, joins
         sync.run(mirror.system, print)
         assert ("sdb" in mirror.states) == joins
         assert status.notes(mirror.system).get("sdb") == note
+
+
+def test_a_replacement_that_cannot_be_written_is_named(mirror, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    monkeypatch.setattr(second, "_check", lambda *_, erase: None)
+    monkeypatch.setattr(second, "prepare", fail)
+    new = disk.Disk(mirror.system.path("/dev/sdc"), 0, "", {})
+    with pytest.raises(MachineError, match=r"cannot write \S*/sdc: Input/output") as error:
+        second.add(mirror.system, new, print, erase=False)
+    assert error.value.code == Code.SLOT_FAILED
