@@ -171,6 +171,11 @@ def _layout(system: System, options: argparse.Namespace, first: disk.Disk) -> ro
     if not crypt.has_tpm(system):
         hint = "enable it in the firmware's settings, or leave out --encrypt"
         raise MachineError(Code.USAGE, "--encrypt needs a TPM 2.0, and this machine has none", hint)
+    try:
+        crypt.check_tpm(system)
+    except MachineError as error:
+        hint = "clear the TPM in the firmware's settings, or leave out --encrypt"
+        raise MachineError(Code.USAGE, f"cannot use the TPM: {error.message}", hint) from None
     if options.recovery_key:
         return root.Layout(second, _read_key(options.recovery_key))
     if options.unattended:

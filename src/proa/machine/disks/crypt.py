@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tempfile
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -31,11 +32,19 @@ def has_tpm(system: System) -> bool:
     return system.path(_TPM).exists()
 
 
+def check_tpm(system: System) -> None:
+    """Raise :class:`MachineError` unless the TPM can unlock a volume. It may be locked."""
+    key = recovery.new()
+    with tempfile.NamedTemporaryFile(dir=system.path("/run")) as file:
+        file.truncate(4 << 20)
+        _format(Path(file.name), key, "--luks2-keyslots-size=1M")
+        _enrol(Path(file.name), key)
+        _run(["cryptsetup", "open", "--token-only", "--test-passphrase", file.name], "")
+
+
 def create(system: System, device: Path, key: str) -> None:
     """Encrypt a device, and open it with the TPM as :data:`DEVICE`."""
-    # The key is random, so a slow derivation would add nothing.
-    cheap = ("--pbkdf=pbkdf2", "--pbkdf-force-iterations=1000")
-    _run(["cryptsetup", "luksFormat", "-q", "--type=luks2", *cheap, str(device), _KEY], key)
+    _format(device, key)
     token = json.dumps({"type": "systemd-recovery", "keyslots": ["0"]})
     _run(["cryptsetup", "token", "import", str(device)], token)
     _enrol(device, key)
@@ -84,6 +93,12 @@ def _ask(system: System, device: Path, text: str) -> str | None:
     return None
 
 
+def _format(device: Path, key: str, *options: str) -> None:
+    # The key is random, so a slow derivation would add nothing.
+    options += ("--pbkdf=pbkdf2", "--pbkdf-force-iterations=1000")
+    _run(["cryptsetup", "luksFormat", "-q", "--type=luks2", *options, str(device), _KEY], key)
+
+
 def _enrol(device: Path, key: str) -> None:
     # No PCRs: see docs/decisions/0037-system-disks.md.
     options = ("--tpm2-device=auto", "--tpm2-pcrs=", f"--unlock-key-file={_KEY}")
@@ -97,5 +112,5 @@ def _run(command: Sequence[str], text: str) -> None:
     except CommandFailed as error:
         raise MachineError(Code.UNEXPECTED, str(error)) from None
     if code != 0:
-        reason = output.decode(errors="replace").strip()
+        reason = output.decode(errors="replace").strip() or f"exit status {code}"
         raise MachineError(Code.UNEXPECTED, f"`{command[0]}` failed: {reason}")

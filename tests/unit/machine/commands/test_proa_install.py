@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from proa.machine.commands import proa_install
+from proa.machine.commands import proa_install, sudo
+from proa.machine.disks import crypt
+from proa.machine.install import disk
+from proa.machine.system.errors import Code
 from proa.machine.system.machine import System
 
 
@@ -18,3 +21,17 @@ def test_the_kernel_command_line_has_the_options(tmp_path: Path) -> None:
         *("smallest", "--yes", "--reboot"),
         *("--config", "http://one/user-data", "--version", "1.1.0"),
     ]
+
+
+def test_a_locked_tpm_is_found_before_anything_is_erased(tmp_path, monkeypatch, capsys):
+    def run(command, _input, timeout):
+        return (1, b"TPM is in lockout mode") if "--token-only" in command else (0, b"")
+
+    for directory in ("dev/tpmrm0", "run"):
+        (tmp_path / directory).mkdir(parents=True)
+    monkeypatch.setattr(sudo, "is_needed", lambda _: False)
+    monkeypatch.setattr(disk, "choose", lambda *_: disk.Disk(tmp_path / "dev/sda", 0, "", {}))
+    monkeypatch.setattr(crypt.programs, "run", run)
+    assert proa_install.main(["/dev/sda", "--encrypt", "--dry-run"], System(tmp_path)) == Code.USAGE
+    assert "cannot use the TPM: `cryptsetup` failed: TPM is in lockout" in capsys.readouterr().err
+    assert not any((tmp_path / "run").iterdir())
