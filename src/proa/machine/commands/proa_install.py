@@ -136,6 +136,9 @@ def _install(system: System, options: argparse.Namespace) -> int:
     disks = [chosen, *filter(None, [layout.mirror])]
     for one in disks:
         log(f"{one} has {', '.join(one.partitions) or 'no partitions'}")
+    for other in disk.others_with_proa(system, disks):
+        remedy = f"detach it, or erase it with `sudo wipefs --all {other.node}`"
+        log(f"warning: {other} has Proa, too, and the machine may start from it; {remedy}")
     where = " and ".join(str(one.node) for one in disks)
     if options.dry_run:
         print(f"would install {version} on {where}")

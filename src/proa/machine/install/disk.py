@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import json
 import os
+from collections.abc import Sequence
 from pathlib import Path
 
 from proa.machine.boot import slot
@@ -84,6 +85,14 @@ def describe(system: System, path: Path) -> Disk:
     model = system.text(f"/sys/class/block/{node.name}/device/model").strip()
     size = 512 * int((directory / "size").read_text())
     return Disk(system.path("/dev") / node.name, size, model, partitions)
+
+
+def others_with_proa(system: System, chosen: Sequence[Disk]) -> list[Disk]:
+    """Return the other disks that have Proa's partitions, such as the rest of an old mirror."""
+    names = {entry.parent.name for entry in system.path("/sys/block").glob("*/device")}
+    names -= {disk.node.name for disk in chosen}
+    others = (describe(system, Path("/dev", name)) for name in sorted(names))
+    return [disk for disk in others if disk.partitions.keys() >= {"ESP", "usr-a"}]
 
 
 def check(system: System, disk: Disk, least: int = MINIMUM) -> None:

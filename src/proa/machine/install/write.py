@@ -112,7 +112,8 @@ def install(
         message, hint = f"{error}; {disk.node} does not boot now", "run proa-install again"
         raise MachineError(Code.DOWNLOAD_FAILED, message, hint) from None
     except OSError as error:
-        message = f"cannot write {disk.node}: {error.strerror}; it does not boot now"
+        nodes = " or ".join(str(one.node) for one in filter(None, (disk, layout.mirror)))
+        message = f"cannot write {nodes}: {error.strerror}; it does not boot now"
         hint = "the disk may be failing: look for I/O errors with `journalctl -k`"
         raise MachineError(Code.SLOT_FAILED, message, hint) from None
     except MachineError as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import io
 import random
 import struct
@@ -16,7 +17,7 @@ from pathlib import Path
 import pytest
 
 from proa.machine.boot import gpt
-from proa.machine.install import disk, write
+from proa.machine.install import disk, root, write
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import Completed, System
 from proa.machine.update import stage
@@ -77,11 +78,12 @@ class Target:
             self.seed = {name: Path(command[1], name).read_bytes() for name in SEED}
         return Completed(0, "")
 
-    def install(self, *keep: str) -> None:
+    def install(self, *keep: str, mirror: disk.Disk | None = None) -> None:
         urls = {name: [f"{MIRROR}{name}"] for name in self.release.content}
         release = stage.Release(self.release.manifest, urls)
         found = disk.describe(self.system, Path("/dev/vda"))
-        write.install(self.system, found, release, SEED, lambda _: None, lambda *_: None, keep=keep)
+        quiet, layout = (lambda _: None, lambda *_: None), root.Layout(mirror)
+        write.install(self.system, found, release, SEED, *quiet, keep=keep, layout=layout)
 
     def check(self) -> bool:
         """Return whether the new system boots. It must be complete, and so must an old one."""
@@ -200,3 +202,24 @@ def test_unsuitable_disks_are_rejected(target: Target) -> None:
         file.write(b"\1CD001\1\0" + b" " * 32 + b"PROA".ljust(32))
     with pytest.raises(MachineError, match="has Proa's CD image"):
         disk.check_unused(target.system, small)
+
+
+def test_a_write_error_of_a_mirror_is_not_blamed_on_the_first_disk(target, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EIO, "Input/output error")
+
+    second = disk.Disk(target.path.with_name("vdb"), 0, "", {})
+    second.node.touch()
+    monkeypatch.setattr(root, "made", fail)
+    with pytest.raises(MachineError, match=r"cannot write \S*/vda or \S*/vdb: Input/output"):
+        target.install(mirror=second)
+
+
+def test_the_rest_of_an_old_mirror_is_found(target: Target) -> None:
+    for name in ("vda", "vdb"):
+        target.system.path(f"/sys/block/{name}/device").mkdir(parents=True)
+    target.system.path("/sys/class/block/vdb").mkdir()
+    target.system.path("/sys/class/block/vdb/size").write_text("100\n")
+    old, empty = (disk.describe(target.system, Path("/dev", name)) for name in ("vda", "vdb"))
+    assert disk.others_with_proa(target.system, [empty]) == [old]
+    assert disk.others_with_proa(target.system, [old]) == []
