@@ -136,6 +136,9 @@ def _install(system: System, options: argparse.Namespace) -> int:
     disks = [chosen, *filter(None, [layout.mirror])]
     for one in disks:
         log(f"{one} has {', '.join(one.partitions) or 'no partitions'}")
+    for other in disk.others_with_proa(system, disks):
+        remedy = f"detach it, or erase it with `sudo wipefs --all {other.node}`"
+        log(f"warning: {other} has Proa, too, and the machine may start from it; {remedy}")
     where = " and ".join(str(one.node) for one in disks)
     if options.dry_run:
         print(f"would install {version} on {where}")
@@ -171,6 +174,11 @@ def _layout(system: System, options: argparse.Namespace, first: disk.Disk) -> ro
     if not crypt.has_tpm(system):
         hint = "enable it in the firmware's settings, or leave out --encrypt"
         raise MachineError(Code.USAGE, "--encrypt needs a TPM 2.0, and this machine has none", hint)
+    try:
+        crypt.check_tpm(system)
+    except MachineError as error:
+        hint = "clear the TPM in the firmware's settings, or leave out --encrypt"
+        raise MachineError(Code.USAGE, f"cannot use the TPM: {error.message}", hint) from None
     if options.recovery_key:
         return root.Layout(second, _read_key(options.recovery_key))
     if options.unattended:
