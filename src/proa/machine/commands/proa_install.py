@@ -67,7 +67,8 @@ def kernel_options(system: System) -> list[str]:
     for name in ("config", "server", "group", "version", "mirror", "recovery-key"):
         if value := facts.value_of(given, f"proa.install.{name}"):
             arguments += [f"--{name}", value]
-    if any(word.startswith("proa.install.encrypt") for word in given):
+    encrypt = facts.value_of(given, "proa.install.encrypt")
+    if "proa.install.encrypt" in given or (encrypt and encrypt not in ("0", "no", "false", "off")):
         arguments.append("--encrypt")
     return arguments
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from proa.machine.commands import proa_install, sudo
 from proa.machine.disks import crypt
 from proa.machine.install import disk
@@ -21,6 +23,13 @@ def test_the_kernel_command_line_has_the_options(tmp_path: Path) -> None:
         *("smallest", "--yes", "--reboot"),
         *("--config", "http://one/user-data", "--version", "1.1.0"),
     ]
+
+
+@pytest.mark.parametrize(("suffix", "encrypts"), [("", True), ("=1", True), ("=0", False)])
+def test_the_kernel_option_for_encryption_may_have_a_value(tmp_path, suffix, encrypts):
+    (tmp_path / "proc").mkdir()
+    (tmp_path / "proc/cmdline").write_text(f"proa.install=smallest proa.install.encrypt{suffix}\n")
+    assert ("--encrypt" in proa_install.kernel_options(System(tmp_path))) == encrypts
 
 
 def test_a_locked_tpm_is_found_before_anything_is_erased(tmp_path, monkeypatch, capsys):
