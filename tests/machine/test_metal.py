@@ -81,6 +81,25 @@ def test_tour(stage: Tour) -> None:
         steps.check(stage, step)
 
 
+def test_the_monthly_check_leaves_the_mirror_complete(stage: Tour) -> None:
+    metal.boot(stage, OLD, "disk1", "disk2")
+    stage.run("systemctl is-active proa-mirror-check.timer")
+    stage.run("sudo systemctl start proa-mirror-check.service")
+    stage.run("timeout 30 sh -c 'until grep -q check /proc/mdstat; do sleep 0.2; done'")
+    stage.run("sudo proactl disk")
+
+
+def test_an_update_directly_after_the_source_has_failed(stage: Tour) -> None:
+    metal.boot(stage, OLD, "disk1", "disk2")
+    metal.wait_for_mirror(stage)
+    stage.run(f"{actions.STOP_TIMER}; sudo systemctl stop proa-mirror.timer")
+    stage.run("sudo mdadm /dev/md/root --fail /dev/$(cat /run/proa-mirror/source)8")
+    stage.site.proa("channel", "set", up.CHANNEL, NEW)
+    actions.run_update(stage)
+    actions.reboot_into(stage, NEW)
+    metal.wait_for_mirror(stage)
+
+
 def test_a_power_cut_while_an_update_is_copied_to_the_second_disk(stage: Tour) -> None:
     metal.boot(stage, OLD, "disk1", "disk2")
     first = stage.run("cat /sys/block/$(cat /run/proa-mirror/source)/serial")

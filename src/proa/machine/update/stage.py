@@ -97,6 +97,7 @@ class Staging:
     ) -> None:
         self._system, self._release, self._manifest = system, release, release.manifest
         self._progress, self._report = progress, report
+        mirror.follow(system)  # if the source has just failed, the other disk takes its place
         self._disk, self._store, self._loaders = slot.find(system), Store(system), Loaders(system)
         self._mirrors = payload.Mirrors(system, patience, report)
         self._places = {
