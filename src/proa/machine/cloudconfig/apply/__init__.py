@@ -31,6 +31,8 @@ class Context:
     """The files that this boot has written so far."""
     stale: set[str] = field(default_factory=set)
     """The services that have not read them yet."""
+    formatted: set[str] = field(default_factory=set)
+    """The UUIDs of the file systems that this boot has created so far."""
 
     def wrote(self, path: str) -> None:
         self.written.add(path)

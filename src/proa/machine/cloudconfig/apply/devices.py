@@ -54,6 +54,8 @@ class Devices:
         """The disks whose present partitions will be gone."""
         self.expendable: set[str] = set()
         """The partitions of tables that the document has just overwritten."""
+        self.formatted: set[str] = set()
+        """The UUIDs of the new file systems."""
         self._expected: dict[str, Device] = {}
         self._claimed: set[str] = set()
         file = files.read(machine.root, OWN, MAX_FILE)

@@ -126,6 +126,7 @@ def make_file_system(machine: Machine, change: FileSystem, context: Context) -> 
         if overwrite or _is_replaceable(change, tags):
             reject_if_used(machine, candidate)
             _create(machine, change, candidate)
+            context.formatted.add(probe(machine, candidate).get("UUID", ""))
             return "done", f"on {candidate.name}"
     existing = ", ".join(
         f"{name_of(tags)} on {candidate.name}" for candidate, tags in candidates[:5]

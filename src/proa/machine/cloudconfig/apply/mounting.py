@@ -17,7 +17,7 @@ from proa.machine.cloudconfig.apply.blocks import (
     settle,
     swaps,
 )
-from proa.machine.cloudconfig.apply.placing import with_section
+from proa.machine.cloudconfig.apply.placing import split_at, with_section
 from proa.machine.cloudconfig.changes import MountLine, SetMounts, SwapFile
 from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, Status, root_ids
@@ -93,9 +93,12 @@ _END = "# proa cloud-config: end"
 def set_mounts(machine: Machine, change: SetMounts, context: Context) -> tuple[Status, str]:
     file = files.read(machine.root, FSTAB, MAX_FILE)
     old = file.content.decode("utf-8", "surrogateescape") if file else ""
-    if context.same and _BEGIN in old.split("\n"):
+    is_written = context.same and _BEGIN in old.split("\n")
+    if is_written and not context.formatted:
         return "unchanged", ""
     lines = [_fstab_line(machine, line) for line in change.lines]
+    if is_written:
+        lines = _with_new_uuids(split_at(old, _BEGIN, _END)[1], lines, context.formatted)
     new = with_section(old, _BEGIN, _END, lines)
     if new == old:
         return "unchanged", ""
@@ -104,6 +107,16 @@ def set_mounts(machine: Machine, change: SetMounts, context: Context) -> tuple[S
     files.write(machine.root, FSTAB, content, mode, *root_ids())
     machine.run(("systemctl", "daemon-reload"), b"")  # systemd generates units from the lines
     return "done", ""
+
+
+def _with_new_uuids(written: list[str], wanted: list[str], uuids: set[str]) -> list[str]:
+    """Point written lines to new file systems. The others stay: /dev/vdb may be another disk."""
+    lines = list(written)
+    for number, (old, new) in enumerate(zip(written, wanted, strict=False)):
+        device, where = new.split()[:2]
+        if device.removeprefix("UUID=") in uuids and old.split()[1:2] == [where]:
+            lines[number] = f"{device} {old.split(None, 1)[1]}"
+    return lines
 
 
 def _fstab_line(machine: Machine, line: MountLine) -> str:

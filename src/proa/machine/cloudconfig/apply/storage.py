@@ -47,6 +47,7 @@ def set_up(machine: Machine, storage: Storage, context: Context) -> tuple[Status
     except FileProblem as problem:
         raise FileProblem(f"no disk was changed: {problem}") from None
     devices, notes = Devices(machine, checking=False), []
+    devices.formatted = context.formatted
     for part, first_time in due:
         notes.append(_make(devices, storage, part, first_time))
         record[part.identity] = fingerprint(part)
@@ -139,7 +140,7 @@ def _file_system(devices: Devices, change: FileSystem, first_time: bool) -> str:
     if not devices.checking:
         devices.erase(device)
         exact = replace(change, device=device.path, partition="none", overwrite=True)
-        disks.make_file_system(devices.machine, exact, Context())
+        disks.make_file_system(devices.machine, exact, Context(formatted=devices.formatted))
         devices.adopt(device.path)
     return f"created {change.kind} on {change.device}"
 
@@ -151,6 +152,7 @@ def _on_free_partition(devices: Devices, change: FileSystem, disk: Device, first
     if devices.checking:
         return ""
     careful = replace(change, overwrite=False, replace=change.replace if first_time else "")
-    status, note = disks.make_file_system(devices.machine, careful, Context())
+    context = Context(formatted=devices.formatted)
+    status, note = disks.make_file_system(devices.machine, careful, context)
     start = {"done": f"created {change.kind}", "kept": f"kept {change.device} as it is:"}
     return f"{start[status]} {note}" if status in start else ""

@@ -40,6 +40,8 @@ class Disks(FakeMachine):
         name = Path(command[-1]).name
         if "mkfs.xfs" in command:
             self.contents[name] = {"TYPE": "xfs", "LABEL": command[-3], "UUID": f"of-{name}"}
+        if "mkfs.ext4" in command:
+            self.contents[name] = {"TYPE": "ext4", "UUID": f"of-{name}"}
         if "luksFormat" in command:
             self.contents[name] = {"TYPE": "crypto_LUKS", "UUID": f"of-{name}"}
 
@@ -108,6 +110,18 @@ def test_overwrite_counts_once_whatever_the_document_calls_the_disk(fake) -> Non
     fake.remembered = {}  # as for a new instance
     assert (fake.result(XFS % ("/dev/disk/link", "c"))[0], fake.writes) == ("kept", [])
     assert (fake.result(LUKS % ", overwrite: true")[0], fake.writes) == ("failed", [])
+
+
+@pytest.mark.parametrize("kind", ["xfs", "ext4"])
+def test_fstab_follows_a_file_system_that_a_later_document_overwrites(fake, kind) -> None:
+    body = f"fs_setup: [{{device: vdb, filesystem: {kind}, label: a, overwrite: %s}}]\n"
+    body += "mounts: [[vdb, /a], [vdc, /b]]\n"
+    fake.contents = {"vdb": EXT4, "vdc": {"TYPE": "ext4", "UUID": "second"}}
+    fake.boot(body % "false")
+    fake.contents["vdc"] = {"TYPE": "ext4", "UUID": "third"}  # another disk has got this name
+    fake.boot(body % "true")
+    lines = [line.split()[:2] for line in fake.text("etc/fstab").splitlines()[1:-1]]
+    assert lines == [["UUID=of-vdb", "/a"], ["UUID=second", "/b"]]
 
 
 def test_xfs_is_created_again_after_a_power_cut(fake) -> None:
