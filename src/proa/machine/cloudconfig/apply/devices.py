@@ -52,6 +52,8 @@ class Devices:
         self.aliases: dict[str, str] = {}
         self.repartitioned: set[str] = set()
         """The disks whose present partitions will be gone."""
+        self.shared_out: set[str] = set()
+        """The document's names of the disks that will get a table from ``disk_setup``."""
         self.expendable: set[str] = set()
         """The partitions of tables that the document has just overwritten."""
         self.formatted: set[str] = set()

@@ -43,13 +43,13 @@ def set_up(machine: Machine, storage: Storage, context: Context) -> tuple[Status
     ]
     try:
         for part, first_time in due:
-            _make(check, storage, part, first_time)
+            _make(check, part, first_time)
     except FileProblem as problem:
         raise FileProblem(f"no disk was changed: {problem}") from None
     devices, notes = Devices(machine, checking=False), []
     devices.formatted = context.formatted
     for part, first_time in due:
-        notes.append(_make(devices, storage, part, first_time))
+        notes.append(_make(devices, part, first_time))
         record[part.identity] = fingerprint(part)
     if missing:
         return "failed", "; ".join(missing)
@@ -86,7 +86,7 @@ def _wait(devices: Devices, storage: Storage, record: Mapping[str, str]) -> Iter
             yield str(problem)
 
 
-def _make(devices: Devices, storage: Storage, part: Part, first_time: bool) -> str:
+def _make(devices: Devices, part: Part, first_time: bool) -> str:
     with _naming(part):
         match part:
             case PartitionTable():
@@ -98,21 +98,27 @@ def _make(devices: Devices, storage: Storage, part: Part, first_time: bool) -> s
             case Volume():
                 return volumes.set_up(devices, part, first_time)
             case FileSystem():
-                shared_out = any(part.device.startswith(disk.device) for disk in storage.disks)
-                if devices.checking and shared_out:  # its partition may not exist yet
+                if part.device.startswith(tuple(devices.shared_out)):  # it has no partition yet
                     return ""
                 return _file_system(devices, part, first_time)
 
 
+def _machine(devices: Devices) -> Machine:
+    """Return the machine. During the check, it only answers questions."""
+    if devices.checking:
+        return replace(devices.machine, run=lambda command, stdin: None)
+    return devices.machine
+
+
 def _by_shares(devices: Devices, table: Disk, first_time: bool) -> str:
     """Create a table of ``disk_setup``."""
-    machine, disk = devices.machine, devices.look(table.device)
-    if devices.checking:
-        machine = replace(machine, run=lambda command, stdin: None)
+    disk = devices.look(table.device)
     wipe = table.overwrite and first_time and not devices.is_own(disk)
-    status, _ = disks.partition(machine, replace(table, overwrite=wipe), Context())
+    status, _ = disks.partition(_machine(devices), replace(table, overwrite=wipe), Context())
     if status == "kept":
         raise devices.occupied(disk, "overwrite", first_time)
+    if status == "done" and devices.checking:
+        devices.shared_out.add(table.device)
     devices.adopt(disk.path)
     return f"partitioned {disk.name}" if status == "done" else ""
 
@@ -147,12 +153,19 @@ def _file_system(devices: Devices, change: FileSystem, first_time: bool) -> str:
 
 def _on_free_partition(devices: Devices, change: FileSystem, disk: Device, first_time: bool) -> str:
     """Create a file system for which the document names none of the disk's partitions."""
-    if disk.block:
-        blocks.reject_if_system(devices.machine, disk.block)
-    if devices.checking:
-        return ""
-    careful = replace(change, overwrite=False, replace=change.replace if first_time else "")
+    if disk.block is None or disk.block.name in devices.repartitioned:
+        return ""  # the check cannot see the new partitions
+    blocks.reject_if_system(devices.machine, disk.block)
+    is_new = first_time and not devices.is_own(disk)
+    careful = replace(change, overwrite=False, replace=change.replace if is_new else "")
     context = Context(formatted=devices.formatted)
-    status, note = disks.make_file_system(devices.machine, careful, context)
-    start = {"done": f"created {change.kind}", "kept": f"kept {change.device} as it is:"}
-    return f"{start[status]} {note}" if status in start else ""
+    status, note = disks.make_file_system(_machine(devices), careful, context)
+    if status == "kept":
+        problem = f"no partition of {disk.name} is free; set partition and overwrite to replace one"
+        if is_new:
+            raise FileProblem(problem)
+        return f"kept {change.device} as it is: {problem}"
+    for part in blocks.partitions(devices.machine, disk.block):
+        if blocks.probe(devices.machine, part).get("TYPE") == change.kind:
+            devices.adopt(f"/dev/{part.name}")
+    return f"created {change.kind} {note}" if status == "done" else ""

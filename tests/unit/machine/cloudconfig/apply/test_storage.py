@@ -90,6 +90,34 @@ def test_nothing_stands_in_for_a_missing_device(fake, body, problem) -> None:
     assert fake.writes == []
 
 
+@pytest.mark.parametrize(
+    ("more", "device", "problem"),
+    [
+        ("", "vdd", "no partition of vdd is free"),
+        ("disk_setup: {vdd: {table_type: gpt, layout: true}}\n", "vdd1", "vdd1 has ext4"),
+    ],
+)
+def test_existing_partitions_are_checked_first_too(fake, more, device, problem) -> None:
+    fake.partition("vdd", 1)
+    fake.contents = {"vdd": {"PTTYPE": "gpt"}, "vdd1": EXT4}
+    fake.answers["sfdisk"] = (0, '{"partitiontable": {"partitions": [{"type": "L"}]}}')
+    body = f"{LUKS % ''}{more}fs_setup: [{{device: {device}, filesystem: xfs}}]\n"
+    status, note = fake.result(body)
+    assert (status, fake.writes) == ("failed", [])
+    assert problem in note
+
+
+def test_no_document_erases_a_file_system_on_a_partition_that_proa_chose(fake) -> None:
+    fake.partition("vdb", 1)
+    os.truncate(fake.root / "dev/vdb1", 400 * MIB)
+    fake.contents["vdb"] = {"PTTYPE": "gpt"}
+    assert fake.result(XFS % ("vdb", "a")) == ("done", "created xfs on vdb1")
+    assert (fake.result(XFS % ("vdb1", "b"))[0], fake.writes) == ("kept", [])
+    fake.remembered = {}
+    body = "fs_setup: [{device: vdb, partition: auto, filesystem: xfs, replace_fs: xfs}]\n"
+    assert (fake.result(body)[0], fake.writes) == ("kept", [])
+
+
 def test_a_volume_for_the_tpm_needs_one(fake) -> None:
     assert "has no TPM" in fake.result(LUKS % ", tpm2: true")[1]
     assert fake.writes == []
