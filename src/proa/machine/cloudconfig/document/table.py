@@ -117,6 +117,8 @@ class Ignored:
 class Section:
     """A mapping whose keys are the rows of the class. A row ``from_`` is the key ``from``."""
 
+    closed: ClassVar[bool] = False
+    """Whether an unknown key rejects the document, because the result could not be corrected."""
     rows: ClassVar[dict[str, Key[Any, Any]]] = {}
     ignored: ClassVar[dict[str, str]] = {}
     """Keys without effect, with the reason and what to do instead."""
@@ -195,7 +197,7 @@ def _report_duplicate(key: Value, word: Text, joined: bool) -> None:
 
 
 def _report_unknown(key: Value, written: str, sections: Collection[type[Section]]) -> str:
-    """Warn about an unknown key. Return the row that was probably meant, if there is one."""
+    """Report an unknown key. Return the row that was probably meant, if there is one."""
     names = {
         spelling.lower(): name
         for section in sections
@@ -205,12 +207,18 @@ def _report_unknown(key: Value, written: str, sections: Collection[type[Section]
     }
     meant = names.get(nearest(written.strip().lower(), names) or "", "")
     guess = meant.rstrip("_")
-    message = f"{key.key} is not a known key; ignored"
+    closed = any(section.closed for section in sections)
+    message = f"{key.key} is not a known key{'' if closed else '; ignored'}"
     if not written.isprintable():
         message += "; it contains a no-break space or another invisible character"
     elif written.lower() in (guess.lower(), *(name for s in sections for name in s.ignored)):
         message += "; keys are case-sensitive"
-    key.warn(f'{message}; did you mean "{guess}"?' if guess else message, guess)
+    message += f'; did you mean "{guess}"?' if guess else ""
+    if closed:
+        key.strict = True
+        key.error(message)
+    else:
+        key.warn(message, guess)
     return meant
 
 

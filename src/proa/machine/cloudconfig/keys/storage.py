@@ -34,6 +34,10 @@ _FLATCAR_ROOT = "be9067b9-ea49-4f15-b4f6-f36f8c9e1818"
 """The type of a partition in the array of Flatcar's root file system."""
 
 
+class _Closed(Section):
+    closed = True  # a volume must not get another key than its owner expects
+
+
 def _not_for_the_system(rule: str, text: Type[str]) -> Type[str]:
     def check(value: Value, word: str) -> str | None:
         if re.fullmatch(rule, word, re.IGNORECASE):
@@ -89,7 +93,7 @@ _LABEL = _not_for_the_system(
 )
 
 
-class PartitionEntryKeys(Section):
+class PartitionEntryKeys(_Closed):
     label = Key(_LABEL, "", "the name in `/dev/disk/by-partlabel`")
     number = Key(number(0, 128), 0, "0: the partition with this label, or the first free number")
     size_mib = Key(_MEBIBYTES, 0, "0: as large as possible")
@@ -99,7 +103,7 @@ class PartitionEntryKeys(Section):
     overwrite = Key(FLAG, False, "replaces the entry of a partition that differs")
 
 
-class TableKeys(Section):
+class TableKeys(_Closed):
     device = Key(_DEVICE, "", "the disk", required=True)
     partitions = Key(list_of(keys_of(PartitionEntryKeys)).then(bounded), (), "its GPT partitions")
     overwrite = Key(FLAG, False, "replaces the disk's partition table or file system")
@@ -134,7 +138,7 @@ def _level(value: Value) -> str | None:
     return name if name in _LEAST_DEVICES else _LEVEL.read(value)
 
 
-class ArrayKeys(Section):
+class ArrayKeys(_Closed):
     name = Key(_NAME, "", "the array is `/dev/md/NAME`", required=True)
     level = Key(_level, "", "also `stripe`, `mirror` or only the number", required=True)
     devices = Key(list_of(_DEVICE).then(bounded), (), "disks or partitions", required=True)
@@ -176,10 +180,15 @@ def _key(value: Value, key: bytes) -> bytes | None:
     return key or None
 
 
-class VolumeKeys(Section):
+class VolumeKeys(_Closed):
     name = Key(_NAME, "", "the volume is `/dev/mapper/NAME`", required=True)
     device = Key(_DEVICE, "", "a disk, a partition or an array", required=True)
-    key = Key(_key, b"", "text or `!!binary`; by default, a random key", mistaken=("key_file",))
+    key = Key(
+        _key,
+        b"",
+        "text or `!!binary`; by default, a random key",
+        mistaken=("key_file", "passphrase", "password"),
+    )
     tpm2 = Key(FLAG, False, "the TPM unlocks the volume, and the key is not stored")
     label = Key(matching("[ -~]{1,47}", "a label of at most 47 ASCII characters"), "", "its label")
     uuid = Key(_GUID, "", "by default, a random one")
@@ -190,15 +199,12 @@ class VolumeKeys(Section):
 
 
 def _volume(keys: VolumeKeys) -> Volume:
-    for name in ("key", "tpm2"):
-        if keys.is_wrong(name):  # the volume would get another key than its owner expects
-            keys.whole.reject(f"has no valid {name}")
     if keys.overwrite:
         warn_unstable(keys.at("overwrite"), keys.device)
     return Volume(**keys.values())
 
 
-class StorageKeys(Section):
+class StorageKeys(_Closed):
     disks = Key(list_of(keys_of(TableKeys)).then(bounded), (), "partition tables")
     raid = Key(list_of(keys_of(ArrayKeys)).then(bounded), (), "RAID arrays, with mdadm")
     luks = Key(list_of(keys_of(VolumeKeys)).then(bounded), (), "volumes encrypted with LUKS2")

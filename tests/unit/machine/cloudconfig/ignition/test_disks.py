@@ -131,3 +131,22 @@ def test_an_array_cannot_use_the_partitions_of_disk_setup() -> None:
     raid = "proa: {storage: {raid: [{name: a, level: 1, devices: [vdb1, vdc]}]}}"
     (problem,) = problems_of(f"{raid}\ndisk_setup: {{vdb: {{layout: true}}}}\n")
     assert "partition it there" in problem
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "luks: [{name: a, device: vdb, passphrase: secret}]",
+        "luks: [{name: a, device: vdb, recovery: secret}]",
+        "luks: [{name: a, device: vdb, key: [secret]}]",
+        "luks: [{name: a, device: vdb, tpm: true}]",
+        "luks: [{name: a, device: vdb, tpm2: perhaps}]",
+        "raid: [{name: a, level: 5, devices: [vdb, vdc, vdd, vde], spare: 1}]",
+        "disks: [{device: vdb, partitions: [{label: a, size: 10G}]}]",
+        "lvm: []",
+    ],
+)
+def test_a_mistake_in_a_cloud_config_changes_no_disk(body: str) -> None:
+    result = plan(f"#cloud-config\nproa: {{storage: {{{body}}}}}\n".encode())
+    assert (result.refused, result.changes) == (True, ())
+    assert "secret" not in str(result.problems)
