@@ -24,7 +24,9 @@ def _same(entry: Entry, names: str) -> dict[str, object]:
 
 
 def _disk(disk: Entry) -> Value:
-    partitions = [_partition(part) for part in disk.each("partitions")]
+    # Ignition creates the partitions without a number last.
+    parts = sorted(disk.each("partitions"), key=lambda part: not part.text("number").strip("0"))
+    partitions = [_partition(part) for part in parts]
     keys = {"device": disk["device"], "partitions": partitions, "overwrite": disk["wipe_table"]}
     return made(disk.at, keys)
 

@@ -11,6 +11,7 @@ import re
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.types import PATH, list_of, matching
 from proa.machine.cloudconfig.ignition.entry import Entry, made
+from proa.machine.cloudconfig.keys.devices import SYSTEM_DEVICE
 
 # cloud-config also has short names, aliases and names that it skips.
 _DEVICE = matching("/dev/.+", "a device like /dev/disk/by-id/…")
@@ -23,7 +24,6 @@ _UUIDS = {
     "swap": ("--uuid", _UUID),
     "vfat": ("-i", "[0-9a-fA-F]{4}-?[0-9a-fA-F]{4}"),
 }
-_BOOT_DISK = "(?i)/dev/disk/by-(part)?label/(root|oem|usr-[ab]|esp|efi-system)"
 
 
 def translate_file_systems(config: Entry) -> dict[str, object]:
@@ -35,7 +35,7 @@ def translate_file_systems(config: Entry) -> dict[str, object]:
             system.at.reject("has no format")
         if not device or not kind:
             continue
-        if re.fullmatch(_BOOT_DISK, device):
+        if re.fullmatch(SYSTEM_DEVICE, device, re.IGNORECASE):
             system["device"].advise(
                 "is on the boot disk, which is never formatted; use another one"
             )

@@ -43,6 +43,18 @@ def test_version_2_counts_sectors_and_names_levels_like_mdadm() -> None:
     )
 
 
+def test_partitions_without_a_number_come_last() -> None:
+    parts = "{label: rest}, {label: b, number: 2, size_mib: 9}, {label: a, number: 1, size_mib: 9}"
+    config = f"{HEAD}storage: {{disks: [{{device: /dev/vdb, partitions: [{parts}]}}]}}"
+    (table,) = storage_of(plan(config.encode())).tables
+    assert [part.label for part in table.partitions] == ["b", "a", "rest"]
+
+
+def test_a_file_system_on_the_encrypted_root_gets_a_warning() -> None:
+    config = f"{HEAD}storage: {{filesystems: [{{device: /dev/mapper/root, format: ext4}}]}}"
+    assert "is on the boot disk" in plan(config.encode()).problems[0].message
+
+
 def test_butane_and_cloud_config_mean_the_same() -> None:
     butane = """storage:
       luks: [{name: a, device: /dev/vdb, key_file: {inline: secret}, clevis: {tpm2: true}}]
