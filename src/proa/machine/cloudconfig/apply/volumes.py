@@ -178,6 +178,8 @@ def _register(devices: Devices, volume: Volume, device: Device) -> None:
     lines.append(f"{volume.name} UUID={uuid} {key} {_options(volume, tpm=volume.tpm2)}")
     content = "".join(f"{line}\n" for line in lines).encode("utf-8", "surrogateescape")
     files.write(machine.root, CRYPTTAB, content, 0o600, *root_ids())
+    if volume.tpm2 and volume.key and volume.key == _stored_key(machine, volume):
+        files.remove(machine.root, f"{KEYS}/{volume.name}")  # from before the TPM was added
     devices.adopt(device.path)
     machine.run(("systemctl", "daemon-reload"), b"")
     _start(devices, volume)

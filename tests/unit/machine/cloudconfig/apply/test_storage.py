@@ -168,6 +168,14 @@ def test_a_key_is_only_in_a_file_for_root(fake) -> None:
     assert "secret" not in str((fake.commands, fake.remembered))
 
 
+def test_the_key_is_no_longer_stored_once_the_tpm_unlocks_the_volume(fake) -> None:
+    (fake.root / "dev/tpmrm0").touch()
+    fake.boot(LUKS % "")
+    assert fake.result(LUKS % ", tpm2: true") == ("done", "reused the volume a")
+    assert fake.text("etc/crypttab").split()[2] == "none"
+    assert list((fake.root / "etc/luks").iterdir()) == []
+
+
 def test_the_key_of_an_earlier_volume_is_not_lost(fake) -> None:
     (fake.root / "etc/luks").mkdir()
     (fake.root / "etc/luks/a").write_text("earlier")
