@@ -61,18 +61,18 @@ def choose(
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the arguments that the machine should add, and warnings about the others.
 
-    A line is an argument, or ``-`` and one that must not exist. ``built_in`` are those of the
-    boot image. ``obstacle`` is why the machine cannot add any.
+    Each word is an argument, or ``-`` and one that must not exist. A repeated line counts once.
+    ``built_in`` are those of the boot image. ``obstacle`` is why the machine cannot add any.
     """
     added, removed, warnings = [], [], []
-    for line in dict.fromkeys(lines):
+    for word in " ".join(dict.fromkeys(lines)).split():
         try:
-            if line.startswith("-"):
-                removed.append(line[1:])
+            if word.startswith("-"):
+                removed.append(word[1:])
             else:
-                added.append(cmdline.checked(line))
+                added.append(cmdline.checked(word))
         except ValueError as error:
-            warnings.append(f"the kernel argument {line!r} {error}; ignored")
+            warnings.append(f"the kernel argument {word!r} {error}; ignored")
     warnings += (
         f"the kernel argument {word} cannot be removed from the boot image; "
         "remove it from kernel.cmdline in the recipe"
@@ -145,7 +145,7 @@ class Arguments:
         """Read the owner's files, the ESP and the record of the last trial."""
         system, tried, obstacle = self._system, self.tried, self._obstacle()
         lists = (path for path in sorted(system.path(KERNEL_ARGUMENTS).glob("*")) if path.is_file())
-        lines = [word for path in lists for word in path.read_text("ascii", "replace").split()]
+        lines = [one for path in lists for one in path.read_text("ascii", "replace").splitlines()]
         built_in = running = system.text("/proc/cmdline").split()
         if lines and (image := self._loaders.image(self._trial.slot)):
             with contextlib.suppress(pe.PeError):  # an update must be able to replace it

@@ -94,6 +94,12 @@ def test_what_the_machine_adds_to_its_boot_image(lines, committed, obstacle, wan
     assert [warning in text for text in warnings] == [True] * bool(warning)
 
 
+def test_a_line_keeps_a_word_that_another_line_has(machine):
+    want(machine, "hugepagesz=1G hugepages=4", "hugepagesz=2M hugepages=4")
+    wanted = Arguments(machine.system()).view().wanted
+    assert wanted == ("hugepagesz=1G", "hugepages=4", "hugepagesz=2M", "hugepages=4")
+
+
 def test_an_addon_is_a_pe_file_with_the_arguments(tmp_path):
     (tmp_path / "a.efi").write_bytes(addon.make(["a=1", "b" * 1100]))
     assert pe.read_text(tmp_path / "a.efi", ".cmdline") == f"a=1 {'b' * 1100}"

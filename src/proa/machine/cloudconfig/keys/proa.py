@@ -243,20 +243,20 @@ _EXTENSIONS = words_of(matching("[a-z][a-z0-9_-]{0,31}", "lowercase letters, dig
 def _argument(text: str) -> str:
     from proa.machine.system import cmdline  # few documents have any
 
-    return cmdline.checked(text)
+    return " ".join(map(cmdline.checked, text.split()))
 
 
 class KernelArgumentKeys(Section):
     should_exist = Key(list_of(_argument), (), "arguments to add, such as `nosmt`")
     should_not_exist = Key(
-        list_of(matching("[!-~]{1,1024}", "one word in ASCII")),
+        list_of(matching("[ -~]{1,1024}", "one line in ASCII")),
         (),
         "arguments that the machine must not have, even if another document adds them",
     )
 
 
 def _kernel_arguments(keys: KernelArgumentKeys) -> tuple[str, ...]:
-    return (*keys.should_exist, *(f"-{word}" for word in keys.should_not_exist))
+    return (*keys.should_exist, *(f"-{word}" for word in " ".join(keys.should_not_exist).split()))
 
 
 def _proxy_setting(value: Value, text: str) -> str:

@@ -575,6 +575,12 @@ def test_kernel_arguments_are_declared() -> None:
     assert changes(kernelArguments={"shouldExist": []}) == []
 
 
+def test_an_entry_can_have_several_kernel_arguments() -> None:
+    given = {"shouldExist": ["example", "foo bar"], "shouldNotExist": ["a b"]}
+    assert changes(kernelArguments=given)[0].content == b"example\nfoo bar\n-a\n-b\n"
+    assert "belongs to Proa" in problems(kernelArguments={"shouldExist": ["a init=/b"]})[0]
+
+
 def test_a_kernel_argument_of_proa_rejects_the_config() -> None:
     (problem,) = problems(kernelArguments={"shouldExist": ["a", "proa.slot=b"]})
     assert problem == 'error: kernelArguments.shouldExist[1] "proa.slot=b" belongs to Proa'
