@@ -156,16 +156,18 @@ def _on_free_partition(devices: Devices, change: FileSystem, disk: Device, first
     if disk.block is None or disk.block.name in devices.repartitioned:
         return ""  # the check cannot see the new partitions
     blocks.reject_if_system(devices.machine, disk.block)
-    is_new = first_time and not devices.is_own(disk)
-    careful = replace(change, overwrite=False, replace=change.replace if is_new else "")
+    paths = [f"/dev/{part.name}" for part in blocks.partitions(devices.machine, disk.block)]
+    own = [part.tags.get("TYPE") for part in map(devices.look, paths) if devices.is_own(part)]
+    may_replace = first_time and change.replace not in own
+    careful = replace(change, overwrite=False, replace=change.replace if may_replace else "")
     context = Context(formatted=devices.formatted)
     status, note = disks.make_file_system(_machine(devices), careful, context)
     if status == "kept":
         problem = f"no partition of {disk.name} is free; set partition and overwrite to replace one"
-        if is_new:
+        if first_time and not own:
             raise FileProblem(problem)
         return f"kept {change.device} as it is: {problem}"
-    for part in blocks.partitions(devices.machine, disk.block):
-        if blocks.probe(devices.machine, part).get("TYPE") == change.kind:
-            devices.adopt(f"/dev/{part.name}")
+    for path in paths:
+        if devices.look(path).tags.get("TYPE") == change.kind:
+            devices.adopt(path)
     return f"created {change.kind} {note}" if status == "done" else ""

@@ -118,6 +118,15 @@ def test_no_document_erases_a_file_system_on_a_partition_that_proa_chose(fake) -
     assert (fake.result(body)[0], fake.writes) == ("kept", [])
 
 
+def test_replace_fs_counts_on_a_table_that_the_document_reuses(fake) -> None:
+    fake.partition("vdb", 1)
+    fake.contents = {"vdb": {"PTTYPE": "dos", "PTUUID": "1"}, "vdb1": {"TYPE": "ntfs"}}
+    fake.answers["sfdisk"] = (0, '{"partitiontable": {"partitions": [{"type": "7"}]}}')
+    body = "disk_setup: {vdb: {layout: true}}\n"
+    body += "fs_setup: [{device: vdb, filesystem: xfs, replace_fs: ntfs}]\n"
+    assert fake.result(body) == ("done", "created xfs on vdb1")
+
+
 def test_a_volume_for_the_tpm_needs_one(fake) -> None:
     assert "has no TPM" in fake.result(LUKS % ", tpm2: true")[1]
     assert fake.writes == []
