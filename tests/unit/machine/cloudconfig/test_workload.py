@@ -4,7 +4,15 @@ import json
 
 import pytest
 
-from proa.machine.cloudconfig.changes import CommandUnit, CommandUnits, MountLine, WriteFile
+from proa.machine.cloudconfig.apply.earlier_releases import has_made
+from proa.machine.cloudconfig.changes import (
+    CommandUnit,
+    CommandUnits,
+    EnableUnit,
+    MountLine,
+    WriteFile,
+    fingerprint,
+)
 from support.cloudconfig import plan
 
 DOWNLOAD = "proa-extension-download.service"
@@ -49,6 +57,13 @@ def test_only_the_units_of_an_extension_wait_for_the_final_stage():
     *_, early, late = changes(json.dumps({"packages": ["wireguard"], "coreos": {"units": units}}))
     assert early == CommandUnits((CommandUnit("docker.service", "start"),))
     assert late == CommandUnit("wg-quick@a.service", "start", "final")
+
+
+def test_an_update_does_not_enable_the_unit_of_an_extension_again():
+    found = changes("packages: [podman]\ncoreos: {units: [{name: podman.socket, enable: true}]}")
+    (late,) = (one for one in found if isinstance(one, EnableUnit))
+    assert late.stage == "final"
+    assert has_made(late, found, {late.identity: fingerprint(EnableUnit("podman.socket"))})
 
 
 def test_an_invalid_kernel_argument_rejects_the_document():

@@ -51,6 +51,10 @@ def _record(kind: str, /, **fields: Any) -> tuple[Any, ...]:
 
 def _earlier_forms(change: Change, plan: Iterable[Change]) -> Iterator[tuple[str, Any]]:
     """Yield the identities that the change may have had, or "" for the same, with its values."""
+    if isinstance(change, EnableUnit | CommandUnit) and change.stage == "final":
+        early = replace(change, stage="local")  # the units of extensions did not wait
+        yield "", values_of(early)
+        yield from _earlier_forms(early, plan)
     match change:
         case EnsureGroup(name, members=members) if members:
             yield "", _record("JoinGroup", group=name, members=members)
