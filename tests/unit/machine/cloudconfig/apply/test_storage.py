@@ -40,6 +40,8 @@ class Disks(FakeMachine):
         name = Path(command[-1]).name
         if "mkfs.xfs" in command:
             self.contents[name] = {"TYPE": "xfs", "LABEL": command[-3], "UUID": f"of-{name}"}
+        if "mkfs.ext4" in command:
+            self.contents[name] = {"TYPE": "ext4", "UUID": f"of-{name}"}
         if "luksFormat" in command:
             self.contents[name] = {"TYPE": "crypto_LUKS", "UUID": f"of-{name}"}
 
@@ -88,6 +90,43 @@ def test_nothing_stands_in_for_a_missing_device(fake, body, problem) -> None:
     assert fake.writes == []
 
 
+@pytest.mark.parametrize(
+    ("more", "device", "problem"),
+    [
+        ("", "vdd", "no partition of vdd is free"),
+        ("disk_setup: {vdd: {table_type: gpt, layout: true}}\n", "vdd1", "vdd1 has ext4"),
+    ],
+)
+def test_existing_partitions_are_checked_first_too(fake, more, device, problem) -> None:
+    fake.partition("vdd", 1)
+    fake.contents = {"vdd": {"PTTYPE": "gpt"}, "vdd1": EXT4}
+    fake.answers["sfdisk"] = (0, '{"partitiontable": {"partitions": [{"type": "L"}]}}')
+    body = f"{LUKS % ''}{more}fs_setup: [{{device: {device}, filesystem: xfs}}]\n"
+    status, note = fake.result(body)
+    assert (status, fake.writes) == ("failed", [])
+    assert problem in note
+
+
+def test_no_document_erases_a_file_system_on_a_partition_that_proa_chose(fake) -> None:
+    fake.partition("vdb", 1)
+    os.truncate(fake.root / "dev/vdb1", 400 * MIB)
+    fake.contents["vdb"] = {"PTTYPE": "gpt"}
+    assert fake.result(XFS % ("vdb", "a")) == ("done", "created xfs on vdb1")
+    assert (fake.result(XFS % ("vdb1", "b"))[0], fake.writes) == ("kept", [])
+    fake.remembered = {}
+    body = "fs_setup: [{device: vdb, partition: auto, filesystem: xfs, replace_fs: xfs}]\n"
+    assert (fake.result(body)[0], fake.writes) == ("kept", [])
+
+
+def test_replace_fs_counts_on_a_table_that_the_document_reuses(fake) -> None:
+    fake.partition("vdb", 1)
+    fake.contents = {"vdb": {"PTTYPE": "dos", "PTUUID": "1"}, "vdb1": {"TYPE": "ntfs"}}
+    fake.answers["sfdisk"] = (0, '{"partitiontable": {"partitions": [{"type": "7"}]}}')
+    body = "disk_setup: {vdb: {layout: true}}\n"
+    body += "fs_setup: [{device: vdb, filesystem: xfs, replace_fs: ntfs}]\n"
+    assert fake.result(body) == ("done", "created xfs on vdb1")
+
+
 def test_a_volume_for_the_tpm_needs_one(fake) -> None:
     assert "has no TPM" in fake.result(LUKS % ", tpm2: true")[1]
     assert fake.writes == []
@@ -110,6 +149,18 @@ def test_overwrite_counts_once_whatever_the_document_calls_the_disk(fake) -> Non
     assert (fake.result(LUKS % ", overwrite: true")[0], fake.writes) == ("failed", [])
 
 
+@pytest.mark.parametrize("kind", ["xfs", "ext4"])
+def test_fstab_follows_a_file_system_that_a_later_document_overwrites(fake, kind) -> None:
+    body = f"fs_setup: [{{device: vdb, filesystem: {kind}, label: a, overwrite: %s}}]\n"
+    body += "mounts: [[vdb, /a], [vdc, /b]]\n"
+    fake.contents = {"vdb": EXT4, "vdc": {"TYPE": "ext4", "UUID": "second"}}
+    fake.boot(body % "false")
+    fake.contents["vdc"] = {"TYPE": "ext4", "UUID": "third"}  # another disk has got this name
+    fake.boot(body % "true")
+    lines = [line.split()[:2] for line in fake.text("etc/fstab").splitlines()[1:-1]]
+    assert lines == [["UUID=of-vdb", "/a"], ["UUID=second", "/b"]]
+
+
 def test_xfs_is_created_again_after_a_power_cut(fake) -> None:
     fake.contents["vdb"] = {"TYPE": "xfs"}
     with (fake.root / "dev/vdb").open("r+b") as disk:
@@ -124,6 +175,14 @@ def test_a_key_is_only_in_a_file_for_root(fake) -> None:
     found = [path for path in files if path.is_file() and b"secret" in path.read_bytes()]
     assert [(path.name, mode_of(path)) for path in found] == [("a", 0o600)]
     assert "secret" not in str((fake.commands, fake.remembered))
+
+
+def test_the_key_is_no_longer_stored_once_the_tpm_unlocks_the_volume(fake) -> None:
+    (fake.root / "dev/tpmrm0").touch()
+    fake.boot(LUKS % "")
+    assert fake.result(LUKS % ", tpm2: true") == ("done", "reused the volume a")
+    assert fake.text("etc/crypttab").split()[2] == "none"
+    assert list((fake.root / "etc/luks").iterdir()) == []
 
 
 def test_the_key_of_an_earlier_volume_is_not_lost(fake) -> None:

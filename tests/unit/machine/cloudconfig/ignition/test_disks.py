@@ -43,6 +43,18 @@ def test_version_2_counts_sectors_and_names_levels_like_mdadm() -> None:
     )
 
 
+def test_partitions_without_a_number_come_last() -> None:
+    parts = "{label: rest}, {label: b, number: 2, size_mib: 9}, {label: a, number: 1, size_mib: 9}"
+    config = f"{HEAD}storage: {{disks: [{{device: /dev/vdb, partitions: [{parts}]}}]}}"
+    (table,) = storage_of(plan(config.encode())).tables
+    assert [part.label for part in table.partitions] == ["b", "a", "rest"]
+
+
+def test_a_file_system_on_the_encrypted_root_gets_a_warning() -> None:
+    config = f"{HEAD}storage: {{filesystems: [{{device: /dev/mapper/root, format: ext4}}]}}"
+    assert "is on the boot disk" in plan(config.encode()).problems[0].message
+
+
 def test_butane_and_cloud_config_mean_the_same() -> None:
     butane = """storage:
       luks: [{name: a, device: /dev/vdb, key_file: {inline: secret}, clevis: {tpm2: true}}]
@@ -131,3 +143,22 @@ def test_an_array_cannot_use_the_partitions_of_disk_setup() -> None:
     raid = "proa: {storage: {raid: [{name: a, level: 1, devices: [vdb1, vdc]}]}}"
     (problem,) = problems_of(f"{raid}\ndisk_setup: {{vdb: {{layout: true}}}}\n")
     assert "partition it there" in problem
+
+
+@pytest.mark.parametrize(
+    "body",
+    [
+        "luks: [{name: a, device: vdb, passphrase: secret}]",
+        "luks: [{name: a, device: vdb, recovery: secret}]",
+        "luks: [{name: a, device: vdb, key: [secret]}]",
+        "luks: [{name: a, device: vdb, tpm: true}]",
+        "luks: [{name: a, device: vdb, tpm2: perhaps}]",
+        "raid: [{name: a, level: 5, devices: [vdb, vdc, vdd, vde], spare: 1}]",
+        "disks: [{device: vdb, partitions: [{label: a, size: 10G}]}]",
+        "lvm: []",
+    ],
+)
+def test_a_mistake_in_a_cloud_config_changes_no_disk(body: str) -> None:
+    result = plan(f"#cloud-config\nproa: {{storage: {{{body}}}}}\n".encode())
+    assert (result.refused, result.changes) == (True, ())
+    assert "secret" not in str(result.problems)
