@@ -344,8 +344,12 @@ def _judge(system: System, options: argparse.Namespace) -> int:
 
     if options.boot:
         result = judging.at_boot(system, log)
+    elif options.deadline:
+        result = judging.at_deadline(system, log)
     else:
-        result = (judging.at_deadline if options.deadline else judging.at_shutdown)(system, log)
+        from proa.machine.update import start
+
+        result = judging.at_shutdown(start.without_units(system), log)
     if result.reboot:
         from proa.machine.reboot import manager
 

@@ -103,7 +103,7 @@ def _is_damaged(system: System, staged: Candidate) -> bool:
 
 def at_reboot(system: System, ask_cluster: AskCluster, report: Report) -> None:
     """Prepare the trial that the owner's reboot begins. No service has stopped yet."""
-    system = _without_units(system)
+    system = without_units(system)
     store, trial = Store(system), Trial(system, report)
     candidate = store.load().candidate
     if system.identity_is_held:
@@ -130,8 +130,8 @@ def at_reboot(system: System, ask_cluster: AskCluster, report: Report) -> None:
                 report(f"{candidate.version} starts with this reboot")
 
 
-def _without_units(system: System) -> System:
-    """Return a system that runs the owner's checks directly: no unit starts during a shutdown."""
+def without_units(system: System) -> System:
+    """Return a system that runs all programs directly: no unit starts during a shutdown."""
 
     def run(command: Sequence[str], seconds: float) -> Completed:
         in_unit = tuple(command[: len(UNCONFINED)]) == UNCONFINED
