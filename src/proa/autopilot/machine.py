@@ -26,6 +26,7 @@ from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.site import Report, Site
 from proa.machine.cloudconfig import examine
+from proa.wire import variant
 from proa.wire.errors import UserError
 from proa.wire.text import printable
 
@@ -150,6 +151,11 @@ class Guest:
             lambda remote: remote.run("cat /usr/share/proa/update.conf"), "answer"
         )
         return "SERVER=disabled" not in defaults.splitlines()
+
+    def knows_variants(self) -> bool:
+        """Return whether the running version can download another variant than the default."""
+        command = f"test -e {variant.FILE} && echo yes || echo no"
+        return "yes" in self._wait(lambda remote: remote.run(command), "answer").split()
 
     def update(self, group: str, version: str) -> tuple[str, str]:
         """Install and start a version. Return the machine's verdict and its reason."""

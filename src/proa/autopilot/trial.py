@@ -48,13 +48,15 @@ class _Inconclusive(_Worse):
 class Case:
     """An update from the version ``origin``, with the directories of its two variants.
 
-    ``variant`` names the new one if the release has several.
+    ``variant`` names the new one if the release has several. With ``must_choose``, the default
+    variant does not fit, so a machine that does not know variants cannot update.
     """
 
     origin: str
     old: Path
     new: Path
     variant: str
+    must_choose: bool
 
 
 def run(pilot: Pilot, job: Job, sources: tuple[str, ...]) -> Job:
@@ -80,17 +82,20 @@ def run(pilot: Pilot, job: Job, sources: tuple[str, ...]) -> Job:
 
 
 def plan(releases: Mapping[str, Path], base: str, new: Path) -> tuple[list[Case], list[str]]:
-    """Return the updates to test from some releases, and a note for each variant that has none."""
-    targets, cases = _variants(new), []
+    """Return the updates to test from some releases, and notes about what is left out."""
+    targets, cases, notes = _variants(new), [], []
+    default = manifest_of(new).variant
     for origin, release in releases.items():
         for name, old in _variants(release).items():
-            if old == release or (origin == base and name in targets):
-                target = variant.choose(name, targets)
-                cases.append(
-                    Case(origin, old, targets.get(target, new), target if len(targets) > 1 else "")
-                )
+            target = variant.choose(name, targets)
+            if old == release and not target and origin != base:
+                notes.append(f"not tested from {origin}: the new release lacks {name}")
+            elif old == release or (origin == base and name in targets):
+                label = target if len(targets) > 1 else ""
+                must_choose = bool(target) and not variant.choose(name, [default])
+                cases.append(Case(origin, old, targets.get(target, new), label, must_choose))
     untested = (name for name, one in targets.items() if all(one != case.new for case in cases))
-    return cases, [f"{name} is not tested: {base} does not have it" for name in untested]
+    return cases, [*notes, *(f"{name} is not tested: {base} does not have it" for name in untested)]
 
 
 def _variants(release: Path) -> dict[str, Path]:
@@ -153,6 +158,8 @@ class _Lab:
             self._keeping_log(guest),
         ):
             boot, broken = self._prepare(guest, origin)
+            if case.must_choose and not guest.knows_variants():
+                return self._skip(case)
             self._offer(version)
             try:
                 _update_and_return(guest, boot, origin, version, is_healthy=not broken)
@@ -173,6 +180,15 @@ class _Lab:
                 hint="What is already broken cannot be tested. Fix the test configuration.",
             )
         return boot, broken
+
+    def _skip(self, case: Case) -> str:
+        """Return the note for a version that no server would offer the release to."""
+        problem = f"it can only update to the default variant, not to {case.variant}"
+        if case.origin == self.job.base:
+            flavour = variant.flavour(case.variant)
+            hint = f'Ship one release with flavour = "{flavour}" below [kernel] in the recipe.'
+            raise UserError(f"cannot test an update from {case.origin}: {problem}", hint=hint)
+        return f"not tested from {case.origin}: {problem}"
 
     def _offer(self, version: str) -> None:
         with self.site.fleet() as fleet:

@@ -1,6 +1,10 @@
 """Which variants the autopilot builds and tests."""
 
+import contextlib
 from types import SimpleNamespace
+from unittest import mock
+
+import pytest
 
 from proa.autopilot import notice, trial, updates
 from proa.autopilot.pilot import manifest_of
@@ -8,6 +12,7 @@ from proa.autopilot.state import Kind
 from proa.factory import recipe
 from proa.factory.debian.lock import Lock, Locked
 from proa.server.fleet import machines
+from proa.wire.errors import UserError
 from support import fleet
 from support.releases import combine, edit, make_release
 
@@ -64,3 +69,31 @@ def test_other_variants_are_tested_from_the_channels_version(tmp_path):
     assert notes == []
     cases, notes = trial.plan({"1.1.0": cloud(tmp_path / "cloud")}, "1.1.0", new)
     assert (len(cases), notes) == (1, ["amd64-generic is not tested: 1.1.0 does not have it"])
+
+
+def test_a_version_whose_variant_is_not_built_does_not_fail_the_trial(tmp_path):
+    releases = {"1.1.0": cloud(tmp_path / "base"), "1.0.0": make_release(tmp_path / "generic")}
+    cases, notes = trial.plan(releases, "1.1.0", cloud(tmp_path / "new"))
+    assert [one.origin for one in cases] == ["1.1.0"]
+    assert notes == ["not tested from 1.0.0: the new release lacks amd64-generic"]
+
+
+def test_a_generic_version_that_knows_no_variants_does_not_fail_the_trial(tmp_path, monkeypatch):
+    releases = {"1.1.0": cloud(tmp_path / "base"), "1.0.0": make_release(tmp_path / "generic")}
+    (virtual, physical), _ = trial.plan(releases, "1.1.0", both(tmp_path / "new"))
+    assert (virtual.must_choose, physical.must_choose) == (False, True)
+    guest = mock.Mock(wait_for_boot=lambda: ("", ""), problems=list, knows_variants=lambda: False)
+    guest.log.return_value = ""
+    started = mock.Mock(started=lambda *_: contextlib.nullcontext(guest))
+    monkeypatch.setattr(trial, "machine", started)
+    monkeypatch.setattr(trial, "_reboots", lambda *_: True)
+    monkeypatch.setattr(trial, "set_channel", mock.Mock())
+
+    def result(base):
+        pilot = mock.MagicMock(directory=tmp_path, release=releases.get)
+        job = SimpleNamespace(version="1.2.0", base=base)
+        return trial._Lab(pilot, job, mock.MagicMock(), 0).test(physical)
+
+    assert result("1.1.0").startswith("not tested from 1.0.0: it can only update to the default")
+    with pytest.raises(UserError, match=r"cannot test an update from 1\.0\.0"):
+        result("1.0.0")
