@@ -9,6 +9,7 @@ from datetime import timedelta
 
 from sqlalchemy import Connection
 
+from proa.server.catalogue import Catalogue
 from proa.server.fleet import effects, membership, pace, policy, variants, waves
 from proa.server.fleet.context import Fleet
 from proa.server.fleet.waves import ByVariant, Tally, among
@@ -137,6 +138,7 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
         problems=_problems(db, counted, rollout),
         notes=[
             *_variant_notes(db, rollout, by_variant),
+            *_stranded(rollout, cells, fleet.catalogue()),
             *_notes(rollout, counted, unsigned, unapproved),
         ],
         effects=effects.of(rollout, counts, running, may_return) if rollout.current else {},
@@ -311,12 +313,30 @@ def _variant_notes(db: Connection, rollout: Rollout, by_variant: ByVariant) -> I
         if old and new and old != new:
             yield f"{count(number)} will change from the variant {old} to {new}, and keep that."
     scouted = waves.scouted(rollout, by_variant, (*waves.REACHABLE, Stage.SILENT))
+    behind = (one for one in cells if waves.is_older(one.version, rollout.version))
+    wanted = {waves.variant_of(one, rollout) for one in behind}
     for name in rollout.untried if rollout.current else ():
-        if name not in scouted and any(waves.variant_of(one, rollout) == name for one in cells):
+        if name in wanted and name not in scouted:
             yield (
                 f"No machine can try the variant {name} now, so the rollout does not wait for it. "
                 f"See `proa machines --variant {name}`."
             )
+
+
+def _stranded(rollout: Rollout, cells: Mapping[Cell, int], catalogue: Catalogue) -> Iterator[str]:
+    """Say which machines cannot return from a rollout that was taken back."""
+    release, found = catalogue.releases.get(rollout.previous), Counter[str]()
+    if rollout.state is not State.TAKEN_BACK or release is None:
+        return
+    for cell, number in cells.items():
+        is_due = cell.version == rollout.version and not cell.pin
+        if is_due and not variants.fits(cell, release.variants):
+            found[variants.obstacle(cell, release.version, release.variants)] += number
+    for reason, number in found.most_common(_MAX_UNFIT):
+        yield (
+            f"{count(number)} cannot return: {reason}. Choose another release for them with "
+            "`proa repo allow-back` and `proa machines pin --version`."
+        )
 
 
 def _notes(

@@ -191,6 +191,22 @@ def test_an_absent_variant_is_tried_on_one_machine_when_it_returns(server, join,
     assert len(server.listed(stage=Stage.BAD)) == sum(bool(one.failed) for one in physical) == 1
 
 
+def test_machines_that_were_installed_with_the_version_need_no_scout(server, join):
+    join(2, variant=CLOUD)
+    join(1, variant=GENERIC, version="1.1.0")
+    assert not any(GENERIC in note for note in start(server).notes)
+
+
+def test_the_owner_learns_which_machines_cannot_go_back(server, join):
+    publish(server, "1.0.0", CLOUD)
+    join(2, variant=CLOUD)
+    join(1, variant=GENERIC, version="0.9.0")
+    start(server)
+    run_until(server, State.DONE)
+    note = rollouts.take_back(server.fleet, "alpha").notes[0]
+    assert note.startswith(f"1 machine cannot return: 1.0.0 lacks the variant {GENERIC}.")
+
+
 def test_force_ends_the_wait_for_a_variant(server, join):
     virtual, _ = join(12, variant=CLOUD), join(1, variant=GENERIC, install_seconds=100 * HOUR)
     start(server, patience_seconds=100 * HOUR, silent_seconds=100 * HOUR)
