@@ -12,7 +12,15 @@ from pathlib import Path
 
 from proa.cli import options, progress, remote, tracker
 from proa.server import changes
-from proa.server.changes import Changes, Download, ExtensionChanges, Packages, Sizes, VariantChanges
+from proa.server.changes import (
+    Changes,
+    Download,
+    ExtensionChanges,
+    Packages,
+    Sizes,
+    Start,
+    VariantChanges,
+)
 from proa.server.fleet import releases
 from proa.server.vulnerabilities import fixes
 from proa.server.vulnerabilities.findings import CHANGELOG
@@ -113,7 +121,7 @@ def describe(
         "Packages:": count_packages(found.packages),
         "/usr:": _sizes(found.usr),
         "Download:": "" if is_built else download,
-        "Start:": f"{_STARTS[found.start.kind]}: {found.start.reason}",
+        "Start:": describe_start(found.start),
         "Fixes:": count_fixes(result.found) or ("none known" if result.note else "none"),
         "Reopens:": count_fixes(result.undone),
         "Note:": result.note,
@@ -137,9 +145,13 @@ def _variant(one: VariantChanges, found: Changes) -> list[str]:
     size = describe_download(one.download, found.old) or _sizes(one.usr)
     if one.start is None:
         return [f"{heading}: {size}; not in {found.old}"]
-    pairs = zip(vars(one.packages).values(), vars(found.packages).values(), strict=True)
-    own = Packages(*(tuple(p for p in mine if p not in shown) for mine, shown in pairs))
-    return [f"{heading}: {size}; {_STARTS[one.start.kind]}: {one.start.reason}", *_table(own)]
+    own = one.packages.without(found.packages)
+    return [f"{heading}: {size}; {describe_start(one.start)}", *_table(own)]
+
+
+def describe_start(start: Start) -> str:
+    """Say whether machines reboot, and why."""
+    return f"{_STARTS[start.kind]}: {start.reason}"
 
 
 def _extension(extension: ExtensionChanges, found: Changes, is_built: bool) -> list[str]:

@@ -18,7 +18,6 @@ from proa.factory.signing import keys, retention
 from proa.factory.signing.errors import RELEASE_EXIT
 from proa.factory.signing.targets import OPTIONAL_FILES
 from proa.server import review
-from proa.server.changes import Start
 from proa.server.fleet.publications import Submission
 from proa.server.model import Rules
 from proa.server.review import Review
@@ -167,16 +166,14 @@ def _facts(
     yield "Packages", changes.count_packages(found.system.packages)
     yield "Download", changes.describe_download(found.system.download, found.old)
     if found.start:
-        yield "Start", _start(found.start)
+        yield "Start", changes.describe_start(found.start)
     if fixed := found.fixes:
         count = changes.count_fixes(fixed.found) or ("none known" if fixed.note else "none")
         yield "Fixes", f"{count}. {fixed.note}" if fixed.note else count
     for other in found.variants:
         download = changes.describe_download(other.download, found.old)
-        yield (
-            "Variant",
-            f"{other.name}: {download}; {_start(other.start) if other.start else 'new'}",
-        )
+        start = changes.describe_start(other.start) if other.start else "new"
+        yield "Variant", f"{other.name}: {download}; {start}"
     for part in found.extensions:
         download = changes.describe_download(part.download, found.old)
         summary = f"{download}; packages: {changes.count_packages(part.packages)}"
@@ -184,10 +181,6 @@ def _facts(
     usual, proposed = vars(Rules()), vars(submission.rules).items()
     if rules := [f"{name} {json.dumps(one)[:200]}" for name, one in proposed if one != usual[name]]:
         yield "Rollout", f"with the build machine's rules: {', '.join(rules)}"
-
-
-def _start(start: Start) -> str:
-    return f"{'quiet update' if start.kind == 'quiet' else start.kind}: {start.reason}"
 
 
 def _notes(notes: str) -> str:

@@ -39,6 +39,11 @@ class Packages:
     removed: tuple[PackageChange, ...]
     changed: tuple[PackageChange, ...]
 
+    def without(self, shown: Packages) -> Packages:
+        """Return the changes that are not among those ``shown``."""
+        pairs = zip(vars(self).values(), vars(shown).values(), strict=True)
+        return Packages(*(tuple(one for one in own if one not in known) for own, known in pairs))
+
 
 @dataclass(frozen=True)
 class Download:

@@ -102,8 +102,7 @@ def _variant(
     candidate: Candidate, old: Manifest | None, new: Manifest, system: PartReview
 ) -> VariantReview:
     part = _part(candidate, "", old, new, new.variant)
-    pairs = zip(vars(part.packages).values(), vars(system.packages).values(), strict=True)
-    own = Packages(*(tuple(one for one in mine if one not in shown) for mine, shown in pairs))
+    own = part.packages.without(system.packages)
     lower = tuple(name for name in part.downgraded if name not in system.downgraded)
     return VariantReview(new.variant, own, lower, part.download, _start(old, new) if old else None)
 

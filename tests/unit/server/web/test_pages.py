@@ -2,12 +2,14 @@
 
 import hashlib
 import re
+from dataclasses import replace
 from urllib.parse import urljoin
 
 import pytest
 from starlette.testclient import TestClient
 
-from proa.server.fleet import autopilot, machines, rollouts, users
+from proa.server import changes
+from proa.server.fleet import autopilot, machines, releases, rollouts, users
 from proa.server.fleet.users import Role
 from proa.server.web import app
 from proa.server.web.dashboard import pages, render
@@ -115,6 +117,22 @@ def test_a_disk_problem_is_shown_as_text(server):
     for path in ("/machines?show=disks&variant=amd64-generic", "/machine?id=m1"):
         page = client.get(path).text
         assert "&lt;b&gt;lost a disk" in page and "<b>" not in page and "m2" not in page
+
+
+def test_the_page_of_releases_says_if_only_another_variant_reboots(server, monkeypatch):
+    microcode = changes.PackageChange("intel-microcode", "1", "2")
+    generic = changes.VariantChanges(
+        "amd64-generic",
+        changes.Packages((), (), (microcode,)),
+        changes.Download("delta", 1),
+        changes.Start("reboot", "the microcode changes"),
+        changes.Sizes(1, 1),
+    )
+    found = replace(releases.compare_releases(server.fleet, "1.0.0", "1.1.0"), variants=(generic,))
+    monkeypatch.setattr(releases, "compare_releases", lambda *_: found)
+    page = visit(server, "view").get("/releases").text
+    assert re.search("amd64-generic: .*a delta.* needs a reboot: the microcode changes", page)
+    assert "intel-microcode" in page
 
 
 def test_the_fleet_page_shows_the_last_run_of_the_autopilot_as_text(server):
