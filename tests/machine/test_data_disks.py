@@ -120,7 +120,7 @@ def test_docker_on_xfs_on_luks_on_raid_survives_updates_and_the_loss_of_a_disk(
         remote.run("sudo docker import - hello", stdin=actions.container_image(stage), timeout=600)
         run = "sudo docker run -d --restart=always --stop-signal=KILL -v named:/named"
         stage.run(f"{run} -v /srv/data:/data --name hello hello /bin/busybox sleep 1d", 600)
-        inside = "sudo docker exec hello /bin/busybox"
+        inside = "sudo docker exec -i hello /bin/busybox"
         write = f"{inside} tee -a /own /named/file /data/file"
         stage.run(f"echo before | {write}")
         started = "sudo docker inspect -f '{{.State.StartedAt}}' hello"

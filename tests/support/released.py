@@ -55,14 +55,18 @@ class OldSite(Site):
         return {**super()._environment(**options), "PYTHONPATH": str(sources(self.commit) / "src")}
 
 
-def release(site: OldSite) -> Path:
+def release(site: OldSite, recipe: str = "") -> Path:
     """Return the release that the site's commit builds. Build it if it is not in the cache."""
     packages = snapshot.current(archive.find_mirrors(), site.cache).key
-    key = hashlib.sha256(f"{packages} {site.commit} {site.root.read_text()}".encode()).hexdigest()
+    inputs = f"{packages} {site.commit} {site.root.read_text()}{recipe}"
+    key = hashlib.sha256(inputs.encode()).hexdigest()
     cached = site.cache / "releases" / key[:16]
     with cache.locked(cached.with_name(f".{cached.name}.lock")):
         if not cached.exists():
             options = ("--version", VERSION, "--root", site.root, "--compression", "lz4")
+            if recipe:
+                (site.home / "old.toml").write_text(recipe)
+                options += ("--recipe", site.home / "old.toml")
             site.proa("build", *options, "--out", cached, report=print)
     return cache.used(cached)
 
