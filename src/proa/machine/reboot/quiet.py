@@ -50,7 +50,7 @@ def obstacle(system: System) -> str:
         kernels = {pe.kernel(image) for image in images if image is not None}
     except (OSError, KeyError, pe.PeError) as error:
         return f"a boot image cannot be read: {error}"
-    return "" if len(kernels) == 1 else "the other version has a different kernel"
+    return "" if len(kernels) == 1 else "the other version has a different kernel or microcode"
 
 
 def main() -> int:
