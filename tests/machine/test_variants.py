@@ -7,6 +7,7 @@ import re
 import subprocess
 import time
 
+import httpx
 import pytest
 
 from proa import paths
@@ -17,6 +18,7 @@ from proa.lab.machines.qemu import Firmware
 from proa.lab.services.mirror import Mirror
 from proa.lab.site import Site
 from proa.lab.tours import actions, tour
+from support import nodes
 
 pytestmark = pytest.mark.machine
 
@@ -64,7 +66,7 @@ def test_a_generic_machine_updates_to_its_variant_with_a_small_delta():
         assert int(stage.run(INITRD_KIB)) > microcode >> 10
 
 
-def test_the_autopilot_builds_tests_and_ships_a_fix_for_both_variants(stage):
+def test_the_autopilot_ships_a_fix_for_the_variants_that_the_fleet_runs(stage):
     releases.make_keys(stage.site)
     old = releases.provide(stage.site, "1.0.0", print, RECIPE, [EXTENSION])
     stage.site.proa("publish", old, "--no-payloads")
@@ -76,19 +78,28 @@ def test_the_autopilot_builds_tests_and_ships_a_fix_for_both_variants(stage):
     variables = {"PROA_SERVER": f"http://127.0.0.1:{port}", "PROA_TOKEN": token}
     builder = Site(home, stage.site.cache, variables=mirror.environment() | variables)
     home.mkdir()
-    (home / "recipe.toml").write_text(RECIPE)
+    (home / "recipe.toml").write_text(actions.recipe("1.0.0"))  # only the cloud kernel
     (home / "autopilot.toml").write_text(f'channel = "alpha"\ntracker = "{mirror.tracker}"\n')
     stage.site.proa("keys", "builder", "--unattended", "--out", builder.keys)
     stage.site.proa("repo", "resign")
 
+    def check_in(progress=""):
+        """A rollout needs a machine that was seen recently."""
+        print(progress)
+        check = nodes.body_of("metal", variant="amd64-generic")
+        httpx.post(f"http://127.0.0.1:{port}/v1/update/", content=check, trust_env=False)
+
+    check_in()
+    stage.site.proa("machines", "approve", "metal")
+
     mirror.upload("expat", fixes=["CVE-2099-0001"])
     run = ("autopilot", "run", "--json", "--config", home / "autopilot.toml")
-    message = builder.proa(*run, report=print)
+    message = builder.proa(*run, report=check_in)
     changes = stage.site.proa("changes", "1.0.0", "1.0.1")
     print(message, changes, sep="\n")
     for name in ("amd64-cloud", "amd64-generic"):
         assert f"{name}: updated from 1.0.0, rebooted and rolled back" in message
-        assert name in changes
+    assert "amd64-generic" in changes
 
 
 def test_the_generic_variant_boots_from_the_network_with_1_gb(tmp_path):
