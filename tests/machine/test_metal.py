@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 import shutil
 import time
@@ -92,10 +93,13 @@ def test_the_monthly_check_leaves_the_mirror_complete(stage: Tour) -> None:
 def test_an_update_directly_after_the_source_has_failed(stage: Tour) -> None:
     metal.boot(stage, OLD, "disk1", "disk2")
     metal.wait_for_mirror(stage)
-    stage.run(f"{actions.STOP_TIMER}; sudo systemctl stop proa-mirror.timer")
+    stage.run(actions.STOP_TIMER)
+    stage.run("sudo systemctl stop proa-mirror.timer")
     stage.run("sudo mdadm /dev/md/root --fail /dev/$(cat /run/proa-mirror/source)8")
     stage.site.proa("channel", "set", up.CHANNEL, NEW)
     actions.run_update(stage)
+    (seen,) = json.loads(stage.site.proa("machines", "--json"))
+    assert "disk" in seen["disk_problem"]
     actions.reboot_into(stage, NEW)
     metal.wait_for_mirror(stage)
 
