@@ -60,7 +60,8 @@ def test_arguments_that_stop_the_initrd_roll_back(stage):
 def test_arguments_that_lose_the_network_roll_back(stage):
     stage.run("echo HEALTH_TIMEOUT=30 | sudo tee --append /etc/proa/update.conf")
     found = try_arguments(stage, "module_blacklist=virtio_net")
-    assert "no network" in found["reason"]
+    # On a slow host, systemd gives up on the network before the health check does.
+    assert found["reason"].startswith(("no network", "unit systemd-networkd-wait-online"))
     assert "nosmt" in running(stage)
     stage.run("sudo sed -i /HEALTH_TIMEOUT/d /etc/proa/update.conf")
 
