@@ -89,6 +89,7 @@ def server(stage: Tour, name: str, document: str) -> Iterator[metal.Metal]:
         print(*tour.serial_tail(stage, 80), sep="\n")
         with contextlib.suppress(ShellError):
             print(stage.run("lsblk -f; sudo journalctl -n 250 -o short-monotonic", 30, check=False))
+            print(stage.run("sudo find /run/containerd -name log.json -exec cat {} +", check=False))
         raise
     finally:
         tour.switch_off(stage)

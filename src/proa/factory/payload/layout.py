@@ -196,6 +196,9 @@ class Group:
     next: int = 0
     end: int = 0
     weight: int = 0
+    # What the format limits: held bytes that are written, and the plan's entries without its steps.
+    held_bytes: int = 0
+    entries: int = 0
 
     def add(self, lane: int, source: Source | None, sized_patch: patches.SizedPatch) -> None:
         """Append a patch to a lane."""
@@ -203,11 +206,24 @@ class Group:
         if source is not None:
             if source not in self.sources:
                 self.sources.append(source)
+                self.entries += 1 + len(source.extents)
             number = self.sources.index(source) + 1
         self.lanes[lane].append(Patch(number, sized_patch.size, len(sized_patch.patch.control)))
         for stream, data in zip(self.streams[lane], sized_patch.patch, strict=True):
             stream += data
         self.weight += sized_patch.weight
+        self.entries += 1
+
+    def has_room_for(self, part: Part) -> bool:
+        """Return whether the group can write one more part."""
+        if isinstance(part, Cluster) and (held := self.held.get((part.file.sha256, part.index))):
+            return self.held_bytes + held.length <= form.MAX_HELD_BYTES
+        if isinstance(part, Cluster) and self.has(part.file, part.index):
+            return True
+        # The rest is for the steps of the files that the group has begun.
+        if self.entries + len(self.steps) > form.MAX_ENTRIES // 2:
+            return False
+        return isinstance(part, Copy | Zero) or self.weight + len(self.meta) // 3 <= GROUP
 
     def has(self, file: File, index: int) -> bool:
         """Return whether the group has an extent of a file."""
@@ -241,6 +257,7 @@ class Group:
             self.next = index + 1
         else:
             held.taken = len(self.steps)
+            self.held_bytes += held.length
         if extent.algorithm == "raw":
             self.steps.append(Plain(FILES, extent.plain))
         else:
@@ -289,10 +306,7 @@ def make_groups(
     """
     group = Group()
     for part in parts:
-        in_group = isinstance(part, Copy | Zero)
-        if isinstance(part, Cluster):
-            in_group = group.has(part.file, part.index)
-        if not in_group and group.weight + len(group.meta) // 3 > GROUP:
+        if not group.has_room_for(part):
             yield group
             group = Group()
         match part:
@@ -302,7 +316,7 @@ def make_groups(
                 group.meta += new.read(start, end - start)
                 group.steps.append(Plain(META, end - start))
             case Cluster(file, index, padding):
-                if not in_group:
+                if not group.has(file, index):
                     group.begin(file, *patch_for(file, index))
                 if padding:
                     group.steps.append(Zero(padding))
