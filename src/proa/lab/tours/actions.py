@@ -87,7 +87,8 @@ def _start_container(tour: Tour, run: str) -> list[str]:
     try:
         tour.run(run, timeout=600)
     except ShellError as error:
-        # Under emulation, runc's child process sometimes dies at its first start, cause unknown.
+        # The likely cause: runc seals a copy of itself in memory, and on a slow machine that
+        # sometimes fails with EBUSY while the kernel compacts memory.
         if not (tour.emulated and "read init-p" in error.output):
             raise
         log = tour.run("sudo journalctl -n 20 _TRANSPORT=kernel + _COMM=dockerd + _PID=1")
