@@ -98,8 +98,8 @@ def test_an_update_directly_after_the_source_has_failed(stage: Tour) -> None:
     stage.run("sudo mdadm /dev/md/root --fail /dev/$(cat /run/proa-mirror/source)8")
     stage.site.proa("channel", "set", up.CHANNEL, NEW)
     actions.run_update(stage)
-    (seen,) = json.loads(stage.site.proa("machines", "--json"))
-    assert "disk" in seen["disk_problem"]
+    seen = json.loads(stage.site.proa("machines", "--json"))  # the installer has checked in, too
+    assert "the mirror has lost a disk" in [one["disk_problem"] for one in seen], seen
     actions.reboot_into(stage, NEW)
     metal.wait_for_mirror(stage)
 

@@ -56,17 +56,22 @@ class OldSite(Site):
 
 
 def release(site: OldSite, recipe: str = "") -> Path:
-    """Return the release that the site's commit builds. Build it if it is not in the cache."""
+    """Return the release that the site's commit builds. Build it if it is not in the cache.
+
+    Without a recipe, it is compressed with lz4, which builds quickly but makes deltas slow.
+    """
     packages = snapshot.current(archive.find_mirrors(), site.cache).key
     inputs = f"{packages} {site.commit} {site.root.read_text()}{recipe}"
     key = hashlib.sha256(inputs.encode()).hexdigest()
     cached = site.cache / "releases" / key[:16]
     with cache.locked(cached.with_name(f".{cached.name}.lock")):
         if not cached.exists():
-            options = ("--version", VERSION, "--root", site.root, "--compression", "lz4")
+            options = ("--version", VERSION, "--root", site.root)
             if recipe:
                 (site.home / "old.toml").write_text(recipe)
                 options += ("--recipe", site.home / "old.toml")
+            else:
+                options += ("--compression", "lz4")
             site.proa("build", *options, "--out", cached, report=print)
     return cache.used(cached)
 
