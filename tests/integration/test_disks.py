@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import stat
 import subprocess
 from collections.abc import Sequence
 from pathlib import Path
@@ -142,6 +143,21 @@ def test_an_existing_file_system_is_replaced_only_with_overwrite(
     assert disks.on("/dev/vdb")["LABEL"] == "mine"
     assert set(statuses(disks.apply(layout % ", overwrite: true")).values()) == {"done"}
     assert len(table(path)) == 1
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+def test_a_disk_that_the_kernel_has_claimed_is_in_use(disks: RealDisks, tmp_path: Path) -> None:
+    """Neither btrfs nor a mount in another namespace shows the device in mountinfo."""
+    node = disks.disk("vdb", size=32 * MIB)
+    image = node.rename(tmp_path / "image")
+    subprocess.run(["mkswap", "--quiet", image], check=True)
+    loop = subprocess.check_output(["losetup", "--find", "--show", image], text=True).strip()
+    with os.fdopen(os.open(loop, os.O_RDONLY | os.O_EXCL), "rb"):
+        subprocess.run(["losetup", "--detach", loop], check=True)  # takes effect when it is closed
+        os.mknod(node, stat.S_IFBLK | 0o600, Path(loop).stat().st_rdev)
+        outcome = disks.apply("fs_setup: [{device: vdb, filesystem: ext4, overwrite: true}]\n")
+        assert [*notes(outcome).values()] == ["vdb is in use"]
+        assert disks.on("/dev/vdb")["TYPE"] == "swap"
 
 
 def test_an_existing_partition_table_is_replaced_only_with_overwrite(disks: RealDisks) -> None:

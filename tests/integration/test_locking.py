@@ -180,6 +180,11 @@ def test_a_hold_covers_all_packages_of_a_source_after_debian_has_dropped_them(ow
     assert owner.lock("--from old.lock")["libssl"] == "1+b1"
 
 
+def test_a_hold_of_microcode_does_not_stop_a_lock_without_firmware(owner: Owner) -> None:
+    assert owner.lock("--hold intel-microcode=3") == system("1", "1", "1")
+    assert "intel-microcode is held at 3, but the release has no package" in owner.err
+
+
 @pytest.mark.slow
 def test_a_hold_that_cannot_be_satisfied_is_an_error(owner: Owner) -> None:
     owner.offer(web("2", needs="2"), *ssl("2"), *kernel("2"))

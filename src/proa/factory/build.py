@@ -19,7 +19,7 @@ from proa.factory.debian import archive, changelogs, dpkg, lock, sdk, store, tre
 from proa.factory.debian.lock import Lock
 from proa.factory.debian.locking import Locker
 from proa.factory.image import extensions, firmware, images, initrd, inventory, kernel, rootfs
-from proa.factory.progress import Report, with_time_left
+from proa.factory.progress import WARNING, Report, with_time_left
 from proa.factory.signing import secureboot
 from proa.wire import changelogs as changelogs_file
 from proa.wire import manifest
@@ -185,6 +185,8 @@ def build_from(
         report("making /usr")
         rootfs.make(root, plan, options.version, epoch, tools, own / "rootfs", options.root_json)
 
+        if more.firmware and (unknown := firmware.unknown(modules, plan.firmware_drivers)):
+            report(f"{WARNING}firmware.drivers: there is no driver {', '.join(unknown)}")
         added = firmware.add(root, more.firmware, modules, plan.firmware_drivers)
         by_name = {one.package.name: one for one in (*installed, *added.packages)}
         installed = tuple(by_name[name] for name in sorted(by_name))

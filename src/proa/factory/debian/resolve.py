@@ -21,6 +21,8 @@ from proa.wire.debian import order
 from proa.wire.errors import UserError
 
 HOLD_EXIT = 4
+# These source packages are in a part of Debian that is only read for a request with firmware.
+_FIRMWARE = ("amd64-microcode", "firmware-nonfree", "intel-microcode")
 
 Frozen = frozenset[str]
 
@@ -87,7 +89,8 @@ class Resolver:
         """Return a lock without a date, and the sources whose update a conflict has prevented."""
         request = self._request
         for source, version in request.holds.items():
-            self._check_hold(source, version)
+            if request.firmware or source not in _FIRMWARE:
+                self._check_hold(source, version)
         if unknown := [name for name in request.firmware if not self._named(name)]:
             message = f"the Debian mirror has no package {', '.join(unknown)}"
             raise UserError(message, hint=f"check the name; {NO_FIRMWARE_HINT}")

@@ -71,6 +71,12 @@ def add(tree: Path, debs: Iterable[Path], modules: Path, drivers: Sequence[str])
     return Added(tuple(packages), owners)
 
 
+def unknown(modules: Path, drivers: Iterable[str]) -> list[str]:
+    """Return those of the drivers that the kernel does not have."""
+    paths, _ = initrd.read_dependencies((modules / "modules.dep").read_text())
+    return [driver for driver in drivers if driver.replace("-", "_") not in paths]
+
+
 def declared(modules: Path, drivers: Iterable[str]) -> set[str]:
     """Return the firmware files that kernel modules ask for. Missing modules are skipped."""
     paths, _ = initrd.read_dependencies((modules / "modules.dep").read_text())

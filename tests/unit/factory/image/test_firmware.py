@@ -45,6 +45,7 @@ def test_only_the_files_of_the_chosen_drivers_are_copied(tmp_path):
     added = firmware.add(tree, debs, modules, ["nic", "removed"])
     assert [one.package.name for one in added.packages] == ["firmware-nic", "intel-microcode"]
     assert added.packages[0].licences == ("wired",)
+    assert firmware.unknown(modules, ["nic", "removed"]) == ["removed"]
     assert [path.name for path in tree.glob("usr/lib/firmware/*/*")] == ["fw.bin"]
     assert (tree / "usr/lib/firmware/nic/fw.bin").read_text() == "two"
     assert (tree / "usr/share/licenses/firmware-nic/copyright").read_text() == COPYRIGHT

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import re
 from collections.abc import Collection, Iterator, Mapping
@@ -171,9 +172,24 @@ def reject_if_used(machine: Machine, block: Block, besides: Collection[Block] = 
     users = {_by_number(machine, number) for _, number in mounted(machine)}
     users |= {Path(path).name for path in swaps(machine)}
     used = {name for user in users for name in below(machine, user)}
-    for part, holders in _holders(machine, block):
+    parts = list(_holders(machine, block))
+    for part, holders in parts:
         if part.name in used or holders - {other.name for other in besides}:
             raise FileProblem(f"{part.name} is in use")
+    for part, holders in parts[1:] or parts:
+        if not holders and _is_claimed(part):
+            settle(machine)  # the programs of udev claim a device for a moment
+            if _is_claimed(part):
+                raise FileProblem(f"{part.name} is in use")
+
+
+def _is_claimed(block: Block) -> bool:
+    """Ask the kernel, which also knows btrfs and the mounts of other namespaces."""
+    try:
+        os.close(os.open(block.path, os.O_RDONLY | os.O_EXCL | os.O_CLOEXEC))
+    except OSError as error:
+        return error.errno == errno.EBUSY
+    return False
 
 
 def arrays_on(machine: Machine, block: Block) -> list[Block]:
