@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
 import time
 from collections.abc import Mapping, Sequence
@@ -26,10 +27,11 @@ from proa.lab.tours import (
 from proa.wire.errors import UserError
 
 EPILOG = """\
-The tour needs root. It creates its own keys, releases and machine, and removes them at the end. The
-machine runs in systemd-nspawn on this host's kernel. With --qemu it has emulated hardware, once
-with UEFI and once with BIOS, which takes about ten times as long without KVM. The tours `install`,
-`takeover` and `metal` always have emulated hardware, and take ten minutes or more.
+The tour creates its own keys, releases and machine, and removes them at the end. The machine runs
+in systemd-nspawn on this host's kernel, which needs root. With --qemu it has emulated hardware,
+once with UEFI and once with BIOS, which takes about ten times as long without KVM. The tours
+`install`, `takeover` and `metal` always have emulated hardware; without KVM, each can take half an
+hour.
 
 examples:
   proa tour
@@ -64,6 +66,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "takeover": takeover.STEPS,
     "metal": metal.STEPS,
 }
+EMULATED = ("install", "takeover", "metal")
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -86,6 +89,9 @@ def run(args: argparse.Namespace) -> int:
         if args.qemu:
             raise UserError(f"--qemu does not work with `proa tour {args.topic}`", code=2)
         steps = TOPICS[args.topic]
+    if os.geteuid() != 0 and not (args.qemu or args.topic in EMULATED):
+        hint = 'run it with sudo, such as: sudo "$(command -v proa)" tour'
+        raise UserError("this tour needs root", hint=hint, code=2)
     with tour.stage(paths.cache_dir(), keep=args.keep, emulated=args.qemu) as new_tour:
         for step in steps:
             with progress.announced(step.title) as current:

@@ -37,6 +37,15 @@ def test_an_unknown_command_is_a_usage_error() -> None:
     assert raised.value.code == 2
 
 
+def test_a_tour_that_needs_root_says_so_before_it_builds(capsys, monkeypatch, tmp_path) -> None:
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setattr("proa.cli.host.missing", lambda args: [])
+    monkeypatch.setenv("PROA_CACHE", str(tmp_path))
+    assert cli.main(["tour", "cluster"]) == 2
+    assert "this tour needs root" in capsys.readouterr().err
+    assert not [*tmp_path.iterdir()]
+
+
 def test_a_user_error_is_shown_with_its_hint_and_no_traceback(
     capsys: pytest.CaptureFixture[str], tmp_path: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
