@@ -308,7 +308,9 @@ def wait_for_health_check(
         return True if counts and health == "active" else None
 
     what = f"committed {version}" if version else "good health"
-    guest.wait_until(remote, passed, what=what, timeout=timeout)
+    # Each question takes processor time from an emulated machine, which then needs longer.
+    pause = 4 if guest.record.accelerator is Accelerator.TCG else 0.5
+    guest.wait_until(remote, passed, what=what, timeout=timeout, pause=pause)
 
 
 def describe(record: Record) -> str:

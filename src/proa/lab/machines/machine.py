@@ -301,6 +301,7 @@ class Machine:
         *,
         what: str,
         timeout: float,
+        pause: float = 0.5,
     ) -> T:
         """Call ``probe`` until it returns a result, which is not None. The machine may reboot.
 
@@ -325,7 +326,7 @@ class Machine:
                     raise
                 last = error.output
             self.power_cycle_if_hung()
-            time.sleep(0.5)
+            time.sleep(pause)
         raise UserError(f"machine {self.record.name}: no {what} within {timeout:.0f} s ({last})")
 
 

@@ -201,7 +201,7 @@ def wait_for(
     seconds: float = 180,
 ) -> str:
     """Wait until the output of a command contains ``state`` on a machine, and return the output."""
-    end = time.monotonic() + seconds
+    end, pause = time.monotonic() + seconds, 0.2
     while True:
         try:
             output = machines.run(name, command, check=False)
@@ -212,4 +212,5 @@ def wait_for(
                 return output
         if time.monotonic() > end:
             raise StepFailed(f"{name}: no {state!r} within {seconds:.0f} s:\n{output}")
-        time.sleep(0.2)
+        time.sleep(pause)
+        pause = min(2.0, 1.5 * pause)  # most commands start Python, which would occupy a processor
