@@ -45,7 +45,7 @@ ORDER = (
     *(f"machine/test_{n}.py" for n in ("random_faults", "tour", "platforms", "groups", "cluster")),
     *(f"machine/test_{n}.py" for n in ("install", "workload", "power_cuts", "health_tour")),
     *(f"machine/test_{n}.py" for n in ("quiet", "copies", "extensions", "container_faults")),
-    *(f"machine/test_{n}.py" for n in ("released", "update")),
+    *(f"machine/test_{n}.py" for n in ("released", "update", "boot")),
     "integration/test_tour.py",
     "unit/test_static.py",
     "unit/machine/",

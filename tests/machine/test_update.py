@@ -1,4 +1,4 @@
-"""A machine on emulated hardware boots, updates itself and rolls back."""
+"""A machine on emulated hardware updates without stopping its containers, and rolls back."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from support import steps
 
 pytestmark = pytest.mark.machine
 
-STEPS = ("build-1.0.0", "boot-1.0.0", "read-only-usr", "idle", "container", "build-1.1.0")
+STEPS = ("build-1.0.0", "boot-1.0.0", "container", "build-1.1.0")
 
 
 @pytest.fixture(scope="module")

@@ -20,7 +20,7 @@ from proa.lab.tours import actions, tour
 
 EPILOG = """\
 Runs on all processors: static checks (ruff, mypy, import-linter), unit tests, real services, the
-tour on machines in systemd-nspawn, and one machine in QEMU that boots, updates and rolls back.
+tour on machines in systemd-nspawn, and one machine in QEMU that boots and updates.
 Arguments after -- go to pytest.
 
 Tests with random data use a fixed seed. --all chooses a random one and prints it; set PROA_SEED to
@@ -29,19 +29,14 @@ repeat it.
 examples:
   proa test
   proa test --quick                   only static checks and unit tests; needs no root
-  proa test --all                     everything, also power cuts, BIOS and every data source
+  proa test --all                     everything, also quiet updates, power cuts and BIOS
   proa test --quick -- -k omaha -x
   PROA_SEED=7 proa test --quick
 
 exit status: 0 everything passed; 1 something failed
 """
 
-TESTS = (
-    "tests/unit",
-    "tests/integration",
-    "tests/machine/test_update.py::test_step",
-    "tests/machine/test_update.py::test_an_update_does_not_stop_containers",
-)
+TESTS = ("tests/unit", "tests/integration", "tests/machine/test_boot.py")
 ALL = ("tests",)
 
 
