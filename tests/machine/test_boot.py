@@ -1,4 +1,4 @@
-"""A machine on emulated hardware boots, installs an update, and boots that."""
+"""A machine on emulated hardware boots, verifies /usr, and is healthy."""
 
 from __future__ import annotations
 
@@ -7,13 +7,13 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab.tours import actions, tour, updates
+from proa.lab.tours import tour, updates
 from proa.lab.tours.tour import Step, Tour
 from support import steps
 
 pytestmark = pytest.mark.machine
 
-STEPS = ("build-1.0.0", "boot-1.0.0", "read-only-usr", "idle", "build-1.1.0")
+STEPS = ("build-1.0.0", "boot-1.0.0", "read-only-usr", "idle")
 
 
 @pytest.fixture(scope="module")
@@ -27,13 +27,3 @@ def stage() -> Iterator[Tour]:
 )
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
-
-
-def test_the_boot_loader_starts_an_update(stage: Tour) -> None:
-    stage.site.proa("channel", "set", "alpha", "1.1.0")
-    print(*actions.run_update(stage), sep="\n")
-    status = actions.reboot_into(stage, "1.1.0")
-    assert status["slot"] == "b"
-    assert "delta" in status["transfer"]["way"]
-    assert stage.run("cat /usr/share/proa/greeting") == "Greetings from 1.1.0"
-    assert stage.run("systemctl --failed --no-legend --plain") == ""

@@ -20,7 +20,7 @@ from proa.lab.tours import actions, tour
 
 EPILOG = """\
 Runs on all processors: static checks (ruff, mypy, import-linter), unit tests, real services, the
-tour on machines in systemd-nspawn, and one machine in QEMU that boots and updates.
+tour on machines in systemd-nspawn, and one boot in QEMU.
 Arguments after -- go to pytest.
 
 Tests with random data use a fixed seed. --all chooses a random one and prints it; set PROA_SEED to
@@ -29,7 +29,7 @@ repeat it.
 examples:
   proa test
   proa test --quick                   only static checks and unit tests; needs no root
-  proa test --all                     everything, also quiet updates, power cuts and BIOS
+  proa test --all                     everything, also updates in QEMU, and power cuts
   proa test --quick -- -k omaha -x
   PROA_SEED=7 proa test --quick
 
