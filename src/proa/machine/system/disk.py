@@ -130,6 +130,20 @@ class Files:
         self.fsync_dir(path.parent)
 
 
+def read(path: Path) -> bytes | None:
+    """Return the content of a file, or None if it does not exist.
+
+    Every other error is raised, with the file's name: "cannot read" is not "empty".
+    """
+    try:
+        return path.read_bytes()
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except OSError as error:
+        error.filename = str(path)
+        raise
+
+
 def hidden(name: str) -> str:
     """Return how the temporary names of a file begin. It leaves room for an ending."""
     return f".{name.encode('utf-8', 'ignore')[:200].decode('utf-8', 'ignore')}."

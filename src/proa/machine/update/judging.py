@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -45,7 +46,26 @@ class Result:
 def at_boot(system: System, report: Report) -> Result:
     """Check the health of this boot. If its version is on trial, commit it or end the boot."""
     trial = Trial(system, report)
-    return _check(system, trial, report, settings.read(system).health_timeout)
+    try:
+        return _check(system, trial, report, settings.read(system).health_timeout)
+    except OSError as error:
+        return _cannot_judge(system, trial, error, report)
+
+
+def _cannot_judge(system: System, trial: Trial, error: OSError, report: Report) -> Result:
+    """End a boot on trial whose records cannot be read. In any other boot, raise the error."""
+    loaders, reason = Loaders(system), f"the health check cannot run: {error}"
+    try:
+        on_trial = trial.phase is Phase.ON_TRIAL
+    except OSError:
+        entry = loaders.entries().get(trial.slot)
+        on_trial = entry is not None and entry.left is not None
+    if on_trial:
+        return _fail(system, trial, (reason,), report)
+    if loaders.argument_tries() is not None and "proa.trial=" in system.text("/proc/cmdline"):
+        report(f"the kernel arguments are unhealthy: {reason}; rebooting")
+        return Result(trial.version, Phase.COMMITTED, (reason,), reboot=True)
+    raise error
 
 
 def _check(system: System, trial: Trial, report: Report, seconds: float) -> Result:
@@ -190,7 +210,8 @@ def _fail(
 ) -> Result:
     """Record why this boot failed, and ask for a reboot if there is another version to run."""
     reason, loaders = "; ".join(reasons), Loaders(system)
-    trial.advance(Trigger.UNHEALTHY, reason, last=last)
+    with contextlib.suppress(OSError):  # the boot loaders count the try without a record, too
+        trial.advance(Trigger.UNHEALTHY, reason, last=last)
     if last or system.updated_quietly:
         loaders.fail(trial.slot)
     entries = loaders.entries()
@@ -206,6 +227,13 @@ def _fail(
 def at_deadline(system: System, report: Report) -> Result:
     """End a trial whose health check does not begin, or does not finish."""
     trial = Trial(system, report)
+    try:
+        return _wait_for_verdict(system, trial, report)
+    except OSError as error:
+        return _cannot_judge(system, trial, error, report)
+
+
+def _wait_for_verdict(system: System, trial: Trial, report: Report) -> Result:
     timeout = max(settings.read(system).health_timeout, _TIMER_SECONDS)
     end = system.uptime - _TIMER_SECONDS + timeout
     arguments = _arguments(system, trial, report)

@@ -20,12 +20,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
+from proa.machine.system import disk
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import System
 from proa.wire.event import Event
 
 # Enough for weeks without a server. Then the oldest ones are dropped.
 _MAX_EVENTS = 50
+# All events must fit into one request, and the state into the reserve.
+_MAX_LOGS = 5
 MAX_REASON = 500
 # After so many killed runs without progress, the next payload is used.
 MAX_DEATHS = 2
@@ -277,11 +280,20 @@ class State:
         return dataclasses.replace(self, candidate=candidate, before="", after="")
 
     def with_events(self, *events: Event) -> State:
-        """Queue messages for the server. Only the newest log and comparison are kept."""
-        waiting = [dataclasses.replace(event, log=None) for event in self.events]
+        """Queue messages for the server. Only the newest comparison is kept.
+
+        In a full queue, events with a log are dropped last. Only newer logs replace a log.
+        """
+        queue = list(self.events)
         if any(event.compared for event in events):
-            waiting = [dataclasses.replace(event, compared=None) for event in waiting]
-        return dataclasses.replace(self, events=(*waiting, *events)[-_MAX_EVENTS:])
+            queue = [dataclasses.replace(event, compared=None) for event in queue]
+        queue += events
+        with_log = [index for index, event in enumerate(queue) if event.log]
+        for index in with_log[:-_MAX_LOGS]:
+            queue[index] = dataclasses.replace(queue[index], log=None)
+        while len(queue) > _MAX_EVENTS:
+            queue.remove(next(event for event in queue if not event.log))
+        return dataclasses.replace(self, events=tuple(queue))
 
     def allowing(self, version: str) -> State:
         """Forget that a version failed or was rolled back, so that it can be installed again."""
@@ -303,19 +315,23 @@ class Store:
         self.path = system.state_dir / "state.json"
 
     def load(self) -> State:
-        """Read the state. An unreadable file is set aside and replaced by an empty state.
+        """Read the state, or raise OSError. Without a file, it is empty.
 
-        The machine must still be able to update, and the boot entries show what is committed.
+        So it is if the content is damaged: the machine must still be able to update, and the boot
+        entries show what is committed. The next change keeps that file as ``state.unreadable``.
         """
+        return self._read() or State()
+
+    def _read(self) -> State | None:
+        """Return the state, or None if the content of the file is damaged."""
+        data = disk.read(self.path)
+        if data is None:
+            return State()
         try:
-            state: State = decode(json.loads(self.path.read_text()))
-            return self._with_repeated_check(state)
-        except OSError:
-            return State()
+            state: State = decode(json.loads(data))
         except (ValueError, TypeError):
-            with contextlib.suppress(OSError):
-                self._files.move(self.path, self.path.with_suffix(".unreadable"))
-            return State()
+            return None
+        return self._with_repeated_check(state)
 
     def _with_repeated_check(self, state: State) -> State:
         with contextlib.suppress(OSError, ValueError):
@@ -341,7 +357,10 @@ class Store:
         self._lock.parent.mkdir(parents=True, exist_ok=True)
         with self._lock.open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            before = self.load()
+            before = self._read()
+            if before is None:
+                self._files.move(self.path, self.path.with_suffix(".unreadable"))
+                before = State()
             after = change(before)
             if after != before:
                 self.path.parent.mkdir(parents=True, exist_ok=True)

@@ -16,6 +16,7 @@ from proa.machine.update.rollback import rollback
 from proa.machine.update.state import Store
 from proa.wire import pe
 from support.machine import Machine, PowerCut, make_release
+from support.read_errors import unreadable
 from support.staging import download, put
 
 SECURE_BOOT = "sys/firmware/efi/efivars/SecureBoot-8be4df61-93ca-11d2-aa0d-00e098032b8c"
@@ -183,6 +184,16 @@ def test_the_deadline_ends_a_trial_whose_health_check_does_not_start(machine):
     want(machine, "nosmt")
     machine.boot()
     assert judging.at_deadline(machine.system(), lambda line: None).reboot
+    machine.boot_until_stable()
+    assert machine.arguments == []
+
+
+def test_arguments_with_which_the_state_cannot_be_read_are_rolled_back(machine):
+    want(machine, "nosmt")
+    for _ in range(3):
+        machine.boot()
+        with unreadable(Store(machine.system()).path):
+            assert machine.check_health().reboot
     machine.boot_until_stable()
     assert machine.arguments == []
 

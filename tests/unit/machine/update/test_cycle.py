@@ -28,6 +28,7 @@ from proa.machine.update import judging, trial
 from proa.machine.update.rollback import rollback
 from proa.machine.update.state import Store
 from support.machine import Firmware, Machine, Nature, PowerCut, make_release
+from support.read_errors import unreadable
 from support.staging import download, put
 
 FIRMWARES: tuple[Firmware, ...] = ("uefi", "bios")
@@ -271,6 +272,34 @@ def test_a_full_disk_prevents_neither_commit_nor_rollback(
     assert verdict.reboot == (nature == "unhealthy")
     machine.boot_until_stable()
     assert machine.running.version == ("1.1.0" if nature == "good" else "1.0.0")
+
+
+@pytest.mark.parametrize("firmware", FIRMWARES)
+@pytest.mark.parametrize("check", [judging.at_boot, judging.at_deadline])
+def test_a_version_that_cannot_read_the_state_is_rolled_back(tmp_path, firmware, check):
+    machine = Machine(tmp_path, firmware, make_release("1.0.0"))
+    put(machine, make_release("1.1.0"))
+    store = Store(machine.system())
+    for _ in range(3):
+        assert machine.boot().version == "1.1.0"
+        with unreadable(store.path):
+            result = check(machine.system(), lambda line: None)
+        assert result.reboot
+        assert "Input/output error" in result.reasons[0]
+        machine.power_cut()
+    machine.boot_until_stable()
+    assert machine.running.version == "1.0.0"
+    assert list(store.load().failed) == ["1.1.0"]
+
+
+def test_a_read_error_does_not_reboot_a_committed_version(tmp_path):
+    machine = Machine(tmp_path, "uefi", make_release("1.0.0"))
+    put(machine, make_release("1.1.0"))
+    machine.boot_until_stable()
+    with unreadable(Store(machine.system()).path), pytest.raises(OSError, match="Input/output"):
+        machine.check_health()
+    machine.boot_until_stable()
+    assert machine.running.version == "1.1.0"
 
 
 # --- Quiet updates ------------------------------------------------------------------------------

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import errno
 import json
 from pathlib import Path
 
@@ -25,6 +26,7 @@ from proa.machine.update.state import (
     decode,
 )
 from proa.wire.event import Event
+from support.read_errors import unreadable
 
 FULL = State(
     aleph_version="1.0.0",
@@ -52,12 +54,23 @@ def test_unknown_fields_of_a_newer_version_are_ignored() -> None:
 
 
 @pytest.mark.parametrize("text", ["", "{", "[]", '{"check": 5}', '{"events": [{}]}', "null"])
-def test_an_unreadable_state_is_set_aside(tmp_path: Path, text: str) -> None:
+def test_a_damaged_state_is_set_aside(tmp_path: Path, text: str) -> None:
     store = Store(System(root=tmp_path))
     store.path.parent.mkdir(parents=True)
     store.path.write_text(text)
     assert store.load() == State()
+    assert store.update(trust="signed") == store.load() == State(trust="signed")
     assert store.path.with_suffix(".unreadable").read_text() == text
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.ENOMEM, errno.EMFILE, errno.EACCES])
+def test_a_read_error_does_not_destroy_the_state(tmp_path, number):
+    store = Store(System(root=tmp_path))
+    store.change(lambda _: FULL)
+    for use in (store.load, lambda: store.update(trust="signed")):
+        with unreadable(store.path, number=number), pytest.raises(OSError, match=r"state\.json"):
+            use()
+    assert store.load() == FULL
 
 
 @given(
@@ -80,6 +93,21 @@ def test_old_messages_to_the_server_are_dropped() -> None:
         state = state.with_events(Event(3, number))
     assert len(state.events) == 50
     assert state.events[-1].result == 199
+
+
+def test_a_failure_log_waits_for_the_server_however_many_events_follow():
+    failure = Event(3, 0, 44, log="kernel panic")
+    state = State().with_events(failure)
+    for number in range(200):
+        state = state.with_events(Event(13, number))
+    assert state.events == (failure, *(Event(13, number) for number in range(151, 200)))
+
+
+def test_the_logs_of_the_last_five_failures_are_kept():
+    state = State()
+    for log in "abcdefg":
+        state = state.with_events(Event(3, 0, 44, log=log))
+    assert [event.log for event in state.events] == [None, None, *"cdefg"]
 
 
 def test_a_comparison_waits_for_the_server_until_there_is_a_newer_one():
