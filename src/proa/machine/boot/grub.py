@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.boot.entry import TRIES, Entry
+from proa.machine.system import disk
 from proa.machine.system.disk import CHUNK
 from proa.machine.system.machine import System
 from proa.wire import pe
@@ -121,8 +122,9 @@ class Grub:
     def remove_argument_trial(self) -> None:
         if self.argument_tries() is not None:
             self._set(attempts="")
-        for path in self._directory.glob("[ab]/trial.cfg"):
-            self._files.remove(path)
+        for slot in ("a", "b"):
+            if (path := self._directory / slot / "trial.cfg").exists():
+                self._files.remove(path)
 
     def _text(self, slot: str, name: str) -> str:
         path = self._directory / slot / name
@@ -149,10 +151,7 @@ class Grub:
         return env.get("next") == slot != env.get("good")
 
     def _env(self) -> Mapping[str, str]:
-        try:
-            return load_env(self._env_path.read_bytes())
-        except OSError:
-            return {}
+        return load_env(disk.read(self._env_path) or b"")
 
     def _set(self, **changes: str) -> None:
         # In place, as GRUB does: the content fits in the first sector, which a disk writes

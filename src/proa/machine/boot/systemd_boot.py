@@ -17,7 +17,7 @@ from pathlib import Path
 
 from proa.machine.boot.entry import TRIES, Entry
 from proa.machine.system.assignments import assignments
-from proa.machine.system.disk import CHUNK
+from proa.machine.system.disk import CHUNK, listing
 from proa.machine.system.machine import System
 from proa.wire import pe
 
@@ -143,7 +143,7 @@ class SystemdBoot:
 
     def _find(self, slot: str) -> list[BootImage]:
         images = []
-        for path in sorted(self._directory.glob(f"proa-{slot}*")):
+        for path in listing(self._directory, f"proa-{slot}*"):
             if match := _NAME.fullmatch(path.name):
                 left = None if match["left"] is None else int(match["left"])
                 images.append(BootImage(match["slot"], path, left, int(match["done"] or 0)))

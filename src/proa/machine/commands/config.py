@@ -182,7 +182,9 @@ def _status(system: System, options: argparse.Namespace) -> int:
     if not report:
         hint = "see: journalctl -b -u proa-cloudinit"
         raise MachineError(Code.UNEXPECTED, "there is no status of this boot", hint)
-    report["trial_until"] = _json_object(system, trial.MANIFEST).get("until")
+    report["trial_until"] = None
+    with contextlib.suppress(PermissionError):  # only root sees a trial
+        report["trial_until"] = _json_object(system, trial.MANIFEST).get("until")
     report["applied"] = _json_object(system, APPLIED) or None
     _print(options, report, status_text(report))
     return OK

@@ -356,7 +356,7 @@ def _judge(system: System, options: argparse.Namespace) -> int:
         signal.signal(signal.SIGTERM, signal.SIG_IGN)  # the reboot stops this program
         # After a quiet update, the previous version can start without a reboot, too.
         quietly = options.boot and system.updated_quietly
-        manager.after_failed_boot(system, settings.read(system), quietly=quietly)
+        manager.after_failed_boot(system, settings.for_trial(system), quietly=quietly)
     phase = result.phase.value
     situation = _SITUATIONS.get(phase, phase)
     action = "restarting" if result.reboot else "committed" if result.committed else ""

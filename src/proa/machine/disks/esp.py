@@ -10,6 +10,7 @@ from collections.abc import Hashable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from proa.machine.system import disk
 from proa.machine.system.disk import CHUNK, Files
 from proa.machine.system.machine import System
 
@@ -93,9 +94,13 @@ def copy(files: Files, source: Path, target: Path, without: str = "") -> bool:
 
 def _list(esp: Path) -> Listing:
     listing: dict[str, Hashable] = {}
-    for path in esp.rglob("*"):
+    waiting = disk.listing(esp)  # rglob would take a directory that it cannot read for empty
+    while waiting:
+        path = waiting.pop()
         name, facts = path.relative_to(esp).as_posix(), path.stat()
-        if path.is_file() and not _OWN.fullmatch(name):
+        if path.is_dir():
+            waiting += path.iterdir()
+        elif not _OWN.fullmatch(name):
             is_small = facts.st_size <= _SMALL
             listing[name] = path.read_bytes() if is_small else (facts.st_size, int(facts.st_mtime))
     return listing

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
@@ -239,7 +240,9 @@ def _lxc(system: System) -> Iterator[tuple[str, Finding]]:
     """Yield the running containers of LXC."""
     for group in system.path("/sys/fs/cgroup").glob("lxc.payload.*"):
         name = group.name.removeprefix("lxc.payload.")
-        config = system.text(f"/var/lib/lxc/{name}/config")
+        config = ""
+        with contextlib.suppress(PermissionError):  # it belongs to the container's user
+            config = system.text(f"/var/lib/lxc/{name}/config")
         role = Role.PERMANENT if re.search(r"(?m)^lxc.start.auto *= *1", config) else Role.TEMPORARY
         yield f"LXC container {name}", Finding(State.RUNNING, "", role)
 

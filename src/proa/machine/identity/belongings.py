@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from proa.machine.identity import neighbours
-from proa.machine.system import etcd_settings
+from proa.machine.system import disk, etcd_settings
 from proa.machine.system.machine import System
 from proa.machine.update import REPORT_KEY
 
@@ -54,7 +54,7 @@ def memberships(system: System) -> list[str]:
 
 def _etcd(system: System) -> list[Path]:
     home = system.path("/var/lib/etcd")
-    data = {home, *home.glob("*"), *_configured(system, etcd_settings.FILES, "data.dir")}
+    data = {home, *disk.listing(home), *_configured(system, etcd_settings.FILES, "data.dir")}
     logs = _configured(system, etcd_settings.FILES, "wal.dir")
     return sorted({directory / "member" for directory in data} | logs)
 
@@ -66,6 +66,7 @@ def _docker_roots(system: System) -> list[Path]:
 
 def _configured(system: System, patterns: tuple[str, ...], setting: str) -> set[Path]:
     """Return the paths that files give as the value of an option, a variable or a JSON key."""
-    found = (file for pattern in patterns for file in system.root.glob(pattern))
+    places = (system.root / pattern for pattern in patterns)
+    found = (file for place in places for file in disk.listing(place.parent, place.name))
     text = "\n".join(system.text(str(file.relative_to(system.root))) for file in found)
     return {*map(system.path, re.findall(rf"""(?i){setting}["'\s:=]+(/[^"'\s]+)""", text))}

@@ -6,7 +6,7 @@ import json
 import os
 from pathlib import Path
 
-from proa.machine.system import files
+from proa.machine.system import disk, files
 from proa.machine.system.record import asdict, dataclass
 
 RECORD = "/var/lib/proa/identity.json"
@@ -49,7 +49,8 @@ def observe(root: Path, instance: str) -> Signs:
     }
     in_container = (root / "run/systemd/container").exists()  # it sees the board of its host
     board = "" if in_container else _text(root / "sys/class/dmi/id/product_uuid").lower()
-    return Signs(instance, _text(root / "etc/hostname"), board, tuple(sorted(cards - {""})))
+    hostname = (disk.read(root / "etc/hostname") or b"").decode(errors="replace").strip()
+    return Signs(instance, hostname, board, tuple(sorted(cards - {""})))
 
 
 def updated(old: Signs, new: Signs) -> Signs:
@@ -77,6 +78,7 @@ def save(root: Path, record: Record, path: str = RECORD) -> None:
 
 
 def _text(path: Path) -> str:
+    """Return a value in /sys, or "" if the device has none."""
     try:
         return path.read_bytes().decode(errors="replace").strip()
     except OSError:

@@ -13,6 +13,7 @@ import contextlib
 import os
 import stat
 from collections.abc import Iterator
+from fnmatch import fnmatchcase
 from pathlib import Path
 
 CHUNK = 1 << 20  # bytes held in memory at once, everywhere in the updater
@@ -142,6 +143,17 @@ def read(path: Path) -> bytes | None:
     except OSError as error:
         error.filename = str(path)
         raise
+
+
+def listing(directory: Path, pattern: str = "*") -> list[Path]:
+    """Return the entries of a directory that match, in order, or none if it does not exist.
+
+    Unlike ``Path.glob``, this raises every other error.
+    """
+    try:
+        return sorted(path for path in directory.iterdir() if fnmatchcase(path.name, pattern))
+    except (FileNotFoundError, NotADirectoryError):
+        return []
 
 
 def hidden(name: str) -> str:

@@ -8,6 +8,7 @@ the file in the open directory.
 from __future__ import annotations
 
 import contextlib
+import errno
 import os
 import stat
 import time
@@ -86,7 +87,7 @@ def read(root: Path, path: str, limit: int) -> Found | None:
     except FileNotFoundError:
         return None
     except OSError as error:
-        if is_link(root, path):
+        if error.errno == errno.ELOOP:
             raise FileProblem(f"{path} is a symbolic link, which is not followed") from None
         raise FileProblem(f"{path}: {error.strerror}") from None
     status = os.fstat(descriptor)
@@ -106,24 +107,27 @@ def read(root: Path, path: str, limit: int) -> Found | None:
 
 
 def is_link(root: Path, path: str) -> bool:
-    return target_of(root, path) is not None
+    status = _status(root, path)
+    return status is not None and stat.S_ISLNK(status.st_mode)
 
 
 def target_of(root: Path, path: str) -> str | None:
     """Return the target of the symbolic link at ``path``, or None if there is no link."""
-    try:
-        with _parent(root, path) as (folder, name):
-            return os.readlink(name, dir_fd=folder)
-    except (OSError, FileProblem):
+    if not is_link(root, path):
         return None
+    with _naming_errors(path), _parent(root, path) as (folder, name):
+        return os.readlink(name, dir_fd=folder)
 
 
 def _status(root: Path, path: str) -> os.stat_result | None:
+    """Return None if nothing is at ``path``. Raise :class:`FileProblem` if that is unknown."""
     try:
         with _parent(root, path) as (folder, name):
             return os.stat(name, dir_fd=folder, follow_symlinks=False)
-    except (OSError, FileProblem):
+    except (FileNotFoundError, FileProblem):
         return None
+    except OSError as error:
+        raise FileProblem(f"{path}: {error.strerror}") from None
 
 
 def exists(root: Path, path: str) -> bool:

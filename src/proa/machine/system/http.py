@@ -247,11 +247,18 @@ def proxy_host(url: str) -> str:
 def _proxy_for(parts: SplitResult) -> tuple[str, bool]:
     """Return the proxy for a URL or "", and whether it is only for servers that need one."""
     root = Path(os.environ.get("PROA_ROOT", "/"))
-    settings = proxies.of_program(root)
-    if settings.keys() & proxies.PROXIES:
-        return proxies.choose(settings, *_server(parts)), False
+    try:
+        settings = proxies.of_program(root)
+        if settings.keys() & proxies.PROXIES:
+            return proxies.choose(settings, *_server(parts)), False
+        of_updater = proxies.of_updater(root)
+    except PermissionError:
+        raise  # the command continues with sudo
+    except OSError as error:
+        reason = f"cannot read the proxy settings in {error.filename}: {error.strerror}"
+        raise FetchError(reason, place=_shown(parts), temporary=True) from None
     # The owner has set it for the updater alone, so it may not reach the servers of other programs.
-    return proxies.choose({**proxies.of_updater(root), **settings}, *_server(parts)), True
+    return proxies.choose({**of_updater, **settings}, *_server(parts)), True
 
 
 def _open_proxy(

@@ -6,6 +6,7 @@ files instead of ``/``.
 
 from __future__ import annotations
 
+import errno
 import os
 import pickle
 import platform
@@ -35,6 +36,8 @@ UNCONFINED = ("systemd-run", "--quiet", "--collect", "--pipe", "--wait")
 
 # By the output of uname -m. Release manifests have Debian's names.
 _ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
+
+_SHORTAGES = (errno.ENOMEM, errno.EMFILE, errno.ENFILE)
 
 
 @dataclass(frozen=True)
@@ -148,11 +151,22 @@ class System:
         return _ARCHITECTURES.get(self.hardware, self.hardware)
 
     def text(self, absolute: str, default: str = "") -> str:
-        """Return the content of a small file without the last newline, or ``default``."""
+        """Return the content of a small file without the last newline.
+
+        A missing file gives ``default``, and any other error raises OSError.
+        """
+        path = self.path(absolute)
         try:
-            return self.path(absolute).read_text("utf-8", "replace").rstrip("\n")
-        except OSError:
+            return path.read_text("utf-8", "replace").rstrip("\n")
+        except (FileNotFoundError, NotADirectoryError):
             return default
+        except OSError as error:
+            # With errors of all kinds, the kernel says that a device or a process has no value.
+            of_kernel = any(path.is_relative_to(self.root / top) for top in ("sys", "proc"))
+            if of_kernel and error.errno not in _SHORTAGES:
+                return default
+            error.filename = str(path)
+            raise
 
     def output(self, *command: str) -> str:
         """Run a command and return its output, or raise :class:`MachineError`."""

@@ -12,7 +12,7 @@ from ipaddress import ip_address, ip_network
 from pathlib import Path
 from urllib.parse import SplitResult, quote, unquote_to_bytes, urlsplit
 
-from proa.machine.system import PROXY_CONF, conf, unitfile
+from proa.machine.system import PROXY_CONF, conf, disk, unitfile
 
 PROXIES = ("http_proxy", "https_proxy")
 KEYS = (*PROXIES, "all_proxy", "no_proxy")
@@ -35,8 +35,8 @@ _UPDATERS = ("update-engine.service", "proa-update.timer", "proa-update.service"
 def of_machine(root: Path) -> dict[str, str]:
     """Return the settings in the machine's file."""
     try:
-        return _settings(conf.parse((root / PROXY_CONF.lstrip("/")).read_bytes(), KEYS)[0])
-    except OSError:  # users who may not read it have the variables of their login
+        return _settings(conf.parse(disk.read(root / PROXY_CONF.lstrip("/")) or b"", KEYS)[0])
+    except PermissionError:  # users who may not read it have the variables of their login
         return {}
 
 

@@ -7,6 +7,7 @@ import re
 from collections.abc import Iterable
 from pathlib import Path
 
+from proa.machine.system import disk
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import raise_if_sudo_helps
 
@@ -47,7 +48,7 @@ def environment(root: Path, unit: str) -> dict[str, str]:
     drop_ins = {
         path.name: path
         for folder in ("usr/lib", "run", "etc")
-        for path in (root / folder / "systemd/system" / f"{unit}.d").glob("*.conf")
+        for path in disk.listing(root / folder / "systemd/system" / f"{unit}.d", "*.conf")
     }
     if not drop_ins:
         return {}
@@ -68,7 +69,7 @@ def environment(root: Path, unit: str) -> dict[str, str]:
 
 def _text(path: Path) -> str:
     try:
-        return path.read_text("utf-8", "replace")
-    except OSError as error:
+        return (disk.read(path) or b"").decode("utf-8", "replace").replace("\r\n", "\n")
+    except PermissionError as error:  # a confined unit must not read another unit's secrets
         raise_if_sudo_helps(error)
         return ""

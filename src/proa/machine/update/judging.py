@@ -45,27 +45,38 @@ class Result:
 
 def at_boot(system: System, report: Report) -> Result:
     """Check the health of this boot. If its version is on trial, commit it or end the boot."""
-    trial = Trial(system, report)
+    seconds = settings.for_trial(system).health_timeout
     try:
-        return _check(system, trial, report, settings.read(system).health_timeout)
+        return _check(system, Trial(system, report), report, seconds)
     except OSError as error:
-        return _cannot_judge(system, trial, error, report)
+        return _cannot_judge(system, error, report)
 
 
-def _cannot_judge(system: System, trial: Trial, error: OSError, report: Report) -> Result:
+def _cannot_judge(system: System, error: OSError, report: Report) -> Result:
     """End a boot on trial whose records cannot be read. In any other boot, raise the error."""
-    loaders, reason = Loaders(system), f"the health check cannot run: {error}"
-    try:
-        on_trial = trial.phase is Phase.ON_TRIAL
-    except OSError:
-        entry = loaders.entries().get(trial.slot)
-        on_trial = entry is not None and entry.left is not None
-    if on_trial:
-        return _fail(system, trial, (reason,), report)
-    if loaders.argument_tries() is not None and "proa.trial=" in system.text("/proc/cmdline"):
-        report(f"the kernel arguments are unhealthy: {reason}; rebooting")
-        return Result(trial.version, Phase.COMMITTED, (reason,), reboot=True)
-    raise error
+    version, reason = str(running(system).version), f"the health check cannot run: {error}"
+    has_marker = "proa.trial=" in system.text("/proc/cmdline")
+    if _seems_on_trial(system, version):
+        phase = Phase.ON_TRIAL
+        with contextlib.suppress(OSError):
+            return _fail(system, Trial(system, report), (reason,), report)
+    elif has_marker and Loaders(system).argument_tries() is not None:
+        phase = Phase.COMMITTED
+    else:
+        raise error
+    report(f"{reason}; rebooting")
+    return Result(version, phase, (reason,), reboot=True)
+
+
+def _seems_on_trial(system: System, version: str) -> bool:
+    """Ask the boot entries and the state, or else the one of them that can be read."""
+    with contextlib.suppress(OSError):
+        return Trial(system).phase is Phase.ON_TRIAL
+    with contextlib.suppress(OSError):
+        entry = Loaders(system).entries().get(slot.find(system).running)
+        return entry is not None and entry.left is not None
+    new = Store(system).load().candidate
+    return new is not None and new.version == version and new.passed_in != system.boot_id
 
 
 def _check(system: System, trial: Trial, report: Report, seconds: float) -> Result:
@@ -226,15 +237,14 @@ def _fail(
 
 def at_deadline(system: System, report: Report) -> Result:
     """End a trial whose health check does not begin, or does not finish."""
-    trial = Trial(system, report)
     try:
-        return _wait_for_verdict(system, trial, report)
+        return _wait_for_verdict(system, Trial(system, report), report)
     except OSError as error:
-        return _cannot_judge(system, trial, error, report)
+        return _cannot_judge(system, error, report)
 
 
 def _wait_for_verdict(system: System, trial: Trial, report: Report) -> Result:
-    timeout = max(settings.read(system).health_timeout, _TIMER_SECONDS)
+    timeout = max(settings.for_trial(system).health_timeout, _TIMER_SECONDS)
     end = system.uptime - _TIMER_SECONDS + timeout
     arguments = _arguments(system, trial, report)
     while (phase := trial.phase) in (Phase.ON_TRIAL, Phase.RETURNED) or (

@@ -54,9 +54,16 @@ def _timers(system: System) -> tuple[bool, list[str]]:
     active = {unit.get("Id", ""): unit for unit in units if unit.get("ActiveState") == "active"}
     main = active.get(TIMER, {})
     # A drop-in for CoreOS's update-engine.service ends up here too, and may only set a proxy.
-    changed = any("[Timer]" in system.text(path) for path in main.get("DropInPaths", "").split())
+    changed = any(_sets_timer(system, path) for path in main.get("DropInPaths", "").split())
     is_default = main.get("FragmentPath", "").startswith("/usr/lib/") and not changed
     return is_default, [name for name in active if name.startswith((_EVERY, _ONCE))]
+
+
+def _sets_timer(system: System, drop_in: str) -> bool:
+    try:
+        return "[Timer]" in system.text(drop_in)
+    except OSError:
+        return True  # it may have the owner's schedule
 
 
 def _properties(block: str) -> list[tuple[str, str]]:

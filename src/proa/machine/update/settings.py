@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from proa.machine.system import defaults, etcd_settings, unitfile
-from proa.machine.system.errors import raise_if_sudo_helps
+from proa.machine.system.errors import Code, MachineError, raise_if_sudo_helps
 from proa.machine.system.machine import System
 from proa.machine.update import conf
 from proa.wire.text import printable
@@ -103,6 +103,14 @@ def read(system: System) -> Config:
     )
 
 
+def for_trial(system: System) -> Config:
+    """Read the settings, or return the defaults: a trial must end even if they are unreadable."""
+    try:
+        return read(system)
+    except (MachineError, OSError):
+        return Config()
+
+
 def _collect(system: System) -> tuple[dict[str, str], dict[str, str], list[str]]:
     """Return the value and the place of each key, and warnings about what is ignored."""
     values: dict[str, str] = {}
@@ -118,7 +126,9 @@ def _collect(system: System) -> tuple[dict[str, str], dict[str, str], list[str]]
                 continue
             except OSError as error:
                 raise_if_sudo_helps(error)
-                found, ignored = {}, [f"cannot be read: {error.strerror}"]
+                hint = "check that root owns it, and look for I/O errors with `journalctl -k`"
+                message = f"cannot read {place}: {error.strerror}"
+                raise MachineError(Code.UNEXPECTED, message, hint) from None
             warnings += (f"{place}: {text}" for text in ignored)
         values |= found
         places |= dict.fromkeys(found, place)

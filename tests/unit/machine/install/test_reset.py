@@ -47,6 +47,14 @@ def test_only_the_chosen_files_remain(tmp_path: Path) -> None:
     assert (tmp_path / "srv/data/empty").exists()
 
 
+def test_nothing_is_deleted_if_the_list_of_kept_files_cannot_be_read(tmp_path: Path) -> None:
+    create(tmp_path, "srv/data")
+    (tmp_path / ".reset").symlink_to("/proc/self/mem")  # reading its first bytes fails with EIO
+    with pytest.raises(subprocess.CalledProcessError):
+        boot(tmp_path)
+    assert files(tmp_path) == {".reset", "srv/data"}
+
+
 def test_wrong_paths_are_rejected(tmp_path: Path) -> None:
     for path in ("srv", "/"):
         with pytest.raises(MachineError, match="not the absolute path of a file"):

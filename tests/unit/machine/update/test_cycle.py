@@ -274,15 +274,23 @@ def test_a_full_disk_prevents_neither_commit_nor_rollback(
     assert machine.running.version == ("1.1.0" if nature == "good" else "1.0.0")
 
 
-@pytest.mark.parametrize("firmware", FIRMWARES)
+@pytest.mark.parametrize(
+    ("firmware", "path"),
+    [
+        ("uefi", "/var/lib/proa/update/state.json"),
+        ("bios", "/var/lib/proa/update/state.json"),
+        ("uefi", "/boot/EFI/Linux"),
+        ("bios", "/boot/grub/grubenv"),
+    ],
+)
 @pytest.mark.parametrize("check", [judging.at_boot, judging.at_deadline])
-def test_a_version_that_cannot_read_the_state_is_rolled_back(tmp_path, firmware, check):
+def test_a_version_that_cannot_read_its_records_is_rolled_back(tmp_path, firmware, path, check):
     machine = Machine(tmp_path, firmware, make_release("1.0.0"))
     put(machine, make_release("1.1.0"))
     store = Store(machine.system())
     for _ in range(3):
         assert machine.boot().version == "1.1.0"
-        with unreadable(store.path):
+        with unreadable(machine.system().path(path)):
             result = check(machine.system(), lambda line: None)
         assert result.reboot
         assert "Input/output error" in result.reasons[0]
@@ -290,6 +298,14 @@ def test_a_version_that_cannot_read_the_state_is_rolled_back(tmp_path, firmware,
     machine.boot_until_stable()
     assert machine.running.version == "1.0.0"
     assert list(store.load().failed) == ["1.1.0"]
+
+
+def test_a_trial_ends_although_the_settings_cannot_be_read(tmp_path):
+    machine = Machine(tmp_path, "uefi", make_release("1.0.0"))
+    put(machine, make_release("1.1.0", "unhealthy"))
+    machine.boot()
+    with unreadable(machine.system().path("/etc/proa/update.conf")):
+        assert machine.check_health().reboot
 
 
 def test_a_read_error_does_not_reboot_a_committed_version(tmp_path):
