@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from proa.factory.cache import scratch
-from proa.factory.debian import archive, install, snapshot
+from proa.factory.debian import install, snapshot
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
 from proa.factory.debian.snapshot import Snapshot
@@ -113,8 +113,7 @@ def test_old_lists_are_used_with_a_warning_while_the_mirror_is_unreachable(debia
         current(debian, cache, refresh=True)
 
 
-def test_expired_lists_get_a_warning_even_if_apt_accepts_them(debian, tmp_path, monkeypatch):
-    monkeypatch.setattr(archive, "apt_options", lambda: ['Acquire::Check-Valid-Until "false";'])
+def test_expired_lists_get_a_warning(debian, tmp_path):
     debian.publish("1.0", f"{MONDAY}\nValid-Until: {TUESDAY}")
     for _ in ("fetched", "cached"):
         assert "expired on 2026-11-24" in current(debian, tmp_path / "cache").warning

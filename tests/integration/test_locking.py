@@ -110,7 +110,7 @@ def owner(tmp_path, monkeypatch, capsys) -> Iterator[Owner]:
             monkeypatch.setenv(name, value)
         monkeypatch.delenv("PROA_ACCEPT_EXPIRED", raising=False)
         monkeypatch.setattr(sdk, "PACKAGES", ("tool",))
-        options = ['Acquire::Check-Valid-Until "false";', 'Acquire::Retries "0";']
+        options = [*archive.apt_options(), 'Acquire::Retries "0";']
         monkeypatch.setattr(archive, "apt_options", lambda: options)
         monkeypatch.chdir(tmp_path)
         one = Owner(tmp_path, debian, capsys)

@@ -13,6 +13,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from proa import paths
 from proa.factory.signing import repository
+from proa.lab.services.upstream import Upstream
 from proa.server.store import machines
 from support import nodes
 from support.nodes import ROLLED_BACK, Signer
@@ -149,12 +150,11 @@ def promtool(tmp_path_factory):
     """Return a function that runs Debian's promtool. Unpacking the package starts no service."""
     program = Path(shutil.which("promtool") or paths.cache_dir() / "promtool")
     directory = tmp_path_factory.mktemp("promtool")
-    for package in ("promtool", "prometheus"):  # Debian 13 has split it off
-        download = ["apt-get", "-qq", "download", package]
-        if not program.exists() and not subprocess.run(download, cwd=directory).returncode:
-            subprocess.run(["dpkg-deb", "-x", *directory.glob("*.deb"), directory], check=True)
-            program.parent.mkdir(parents=True, exist_ok=True)
-            shutil.move(directory / "usr/bin/promtool", program)
+    if not program.exists():
+        debian = Upstream(paths.cache_dir())
+        [package] = (one for one in debian.binaries("prometheus") if one.name == "promtool")
+        subprocess.run(["dpkg-deb", "-x", debian.download(package), directory], check=True)
+        shutil.move(directory / "usr/bin/promtool", program)
 
     def run(*arguments, text: str = "") -> None:
         done = subprocess.run([program, *arguments], input=text, capture_output=True, text=True)

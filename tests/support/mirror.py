@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from proa.factory.debian import archive
 from proa.lab.services import openpgp
-from proa.lab.services.mirror import INDEX, release_file
+from proa.lab.services.mirror import INDEX, release_file, without_proxy
 
 
 @dataclass(frozen=True)
@@ -71,7 +71,7 @@ class Mirror:
     def environment(self) -> dict[str, str]:
         """Return the variables that make Proa use this archive."""
         urls = dict.fromkeys(("PROA_MIRROR", "PROA_SECURITY_MIRROR"), self.url)
-        return {**urls, "PROA_MIRROR_KEYRING": self.keyring}
+        return {**urls, "PROA_MIRROR_KEYRING": self.keyring, **without_proxy()}
 
     def _stanza(self, package: Package) -> str:
         name = f"pool/{package.name}_{package.version.rpartition(':')[2]}_all.deb"

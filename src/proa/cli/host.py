@@ -17,13 +17,17 @@ from proa.wire.errors import UserError
 
 MISSING_EXIT = 3
 
+_APT = (
+    *("env", "DEBIAN_FRONTEND=noninteractive", "LC_ALL=C", "apt-get", "-qq", "-y"),
+    *("-o", "DPkg::Lock::Timeout=120", "-o", "Dpkg::Use-Pty=0"),
+)
+
 # Debian packages, each with a file or program that only this package has.
-_BUILD = {
-    "mmdebstrap": "mmdebstrap",
+_LOCK = {
+    "apt": "apt-get",
     "debian-archive-keyring": "/usr/share/keyrings/debian-archive-keyring.gpg",
-    "util-linux": "unshare",
-    "mount": "mount",
 }
+_BUILD = _LOCK | {"mmdebstrap": "mmdebstrap", "util-linux": "unshare", "mount": "mount"}
 _SSH = {"openssh-client": "ssh"}
 # Programs that the tests compare our own code with.
 _TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk"}
@@ -33,7 +37,7 @@ NEEDS = {
     "build": _BUILD,
     "image": _BUILD,
     "install": _SSH,
-    "lock": {"debian-archive-keyring": _BUILD["debian-archive-keyring"]},
+    "lock": _LOCK,
     "ssh": _SSH,
     "test": _BUILD | _SSH | _TEST,
     "tour": _BUILD | _SSH,
@@ -61,22 +65,35 @@ def provide(packages: Sequence[str]) -> None:
     """Install packages if root has run the launcher. Otherwise, raise an error with the command."""
     if not packages:
         return
-    is_root = os.geteuid() == 0
-    install = ["install", "--no-install-recommends", *packages]
-    typed = f"{'' if is_root else 'sudo '}apt-get {' '.join(install)}"
+    if "apt" in packages:
+        raise UserError(
+            "this command needs Debian 12, Debian 13 or Ubuntu 24.04, because it uses their apt",
+            hint="Run it in a virtual machine or in a privileged container with one of them.",
+            code=MISSING_EXIT,
+        )
     message = f"these system packages are missing: {', '.join(packages)}"
     if shutil.which("apt-get") is None:
-        hint = f"Install them with your package manager. On Debian and Ubuntu:\n    {typed}"
+        hint = "These are Debian's names. Install them with your package manager."
         raise UserError(message, hint=hint, code=MISSING_EXIT)
-    if not is_root or "PROA_COMMAND" not in os.environ:
-        raise UserError(message, hint=f"Install them with:\n    {typed}", code=MISSING_EXIT)
+    sudo = "" if os.geteuid() == 0 else "sudo "
+    install = ["install", "--no-install-recommends", *packages]
+    typed = f"{sudo}apt-get {' '.join(install)}"
+    if sudo or "PROA_COMMAND" not in os.environ:
+        # New cloud servers and containers have no package lists.
+        hint = f"Install them with:\n    {sudo}apt-get update\n    {typed}"
+        raise UserError(message, hint=hint, code=MISSING_EXIT)
     print(f"▸ Installing {' '.join(packages)} with apt-get …", file=sys.stderr, flush=True)
-    apt = ["env", "DEBIAN_FRONTEND=noninteractive", "apt-get", "-qq", "-y"]
-    apt += ["-o", "DPkg::Lock::Timeout=120", "-o", "Dpkg::Use-Pty=0"]
-    if _run([*apt, *install]).returncode:
-        # The package lists are missing or outdated.
-        _run([*apt, "update"])
-        run_installer([*apt, *install], "apt-get failed", f"Fix this, and run: {typed}")
+    if _run([*_APT, *install]).returncode:
+        _update_lists()  # they are missing or outdated
+        run_installer([*_APT, *install], "apt-get failed", f"Fix this, and run: {typed}")
+
+
+def _update_lists() -> None:
+    """Update the host's package lists. A source that fails may not be needed."""
+    if " is expired " in _run([*_APT, "update"]).stdout:
+        warning = "the mirror's package lists have expired. The packages may lack security fixes."
+        print(f"warning: {warning}", file=sys.stderr, flush=True)
+        _run([*_APT, "-o", "Acquire::Check-Valid-Until=false", "update"])
 
 
 def run_installer(command: Sequence[str], failure: str, hint: str | None = None) -> None:

@@ -15,6 +15,7 @@ from pathlib import Path
 
 from proa import paths
 from proa.cli import progress
+from proa.factory.debian import archive, snapshot
 from proa.lab import releases
 from proa.lab.tours import actions, tour
 
@@ -73,6 +74,8 @@ def run(args: argparse.Namespace) -> int:
 def _building(cache: Path) -> Iterator[None]:
     """Build the releases that the tests share, while pytest starts and runs the unit tests."""
     with tour.stage(cache, keep=False) as stage:
+        if warning := snapshot.current(archive.find_mirrors(), cache).warning:
+            progress.warn(f"warning: {warning}")
         releases.make_keys(stage.site)
         recipes = {version: actions.recipe(version) for version in actions.RELEASES}
         stage.helper = releases.build_ahead(stage.site, recipes)

@@ -10,10 +10,21 @@ import getpass
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 from proa.wire.errors import UserError
 
 _USER_NAMESPACE = ("--user", "--map-root-user", "--map-auto")
+
+# Kernel settings with the value that forbids user namespaces, and one that allows them. Ubuntu
+# 24.04 sets the first by default.
+_SWITCHES = {
+    "kernel.apparmor_restrict_unprivileged_userns": ("1", "0"),
+    "kernel.unprivileged_userns_clone": ("0", "1"),
+    "user.max_user_namespaces": ("0", "15000"),
+}
+_SYSCTL = Path("/proc/sys")
+_SYSCTL_FILE = "/etc/sysctl.d/99-user-namespaces.conf"
 
 
 def unshare_options() -> tuple[str, ...]:
@@ -55,7 +66,22 @@ def _hint(problem: str) -> str:
     if "/etc/sub" in problem:
         ids = "--add-subuids 100000-165535 --add-subgids 100000-165535"
         return f"give yourself a range of user IDs: sudo usermod {ids} {getpass.getuser()}"
+    for name, (forbidding, allowing) in _SWITCHES.items():
+        if _setting(name) == forbidding:
+            return (
+                "user namespaces are restricted; run the command with sudo, or allow them:\n"
+                f"    echo {name}={allowing} | sudo tee {_SYSCTL_FILE}\n"
+                f"    sudo sysctl --load {_SYSCTL_FILE}"
+            )
     return (
-        "this machine does not allow user namespaces; run the command with sudo, or allow them:\n"
-        "    sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0    (Ubuntu)"
+        "this machine does not allow user namespaces; run the command with sudo, "
+        "and if this is a container, start it with --privileged"
     )
+
+
+def _setting(name: str) -> str:
+    """Return the value of a kernel setting, or "" if this kernel lacks it."""
+    try:
+        return (_SYSCTL / name.replace(".", "/")).read_text().strip()
+    except OSError:
+        return ""

@@ -38,7 +38,8 @@ def test_wrong_arguments_install_nothing(proa, apt):
 
 def test_other_users_get_the_command(proa, apt, monkeypatch):
     monkeypatch.setattr(os, "geteuid", lambda: 1000)
-    assert "sudo apt-get install --no-install-recommends one two\n" in proa("down").err
+    commands = "sudo apt-get update\n    sudo apt-get install --no-install-recommends one two\n"
+    assert commands in proa("down").err
 
 
 def test_an_installed_proa_installs_nothing(proa, apt, monkeypatch):
@@ -49,7 +50,15 @@ def test_an_installed_proa_installs_nothing(proa, apt, monkeypatch):
 
 def test_systems_without_apt_get_the_names(proa, apt, monkeypatch):
     monkeypatch.setenv("PATH", "/nowhere")
-    assert "two\n  Install them with your package manager" in proa("down").err
+    assert "two\n  These are Debian's names. Install them with your" in proa("down").err
+
+
+@pytest.mark.parametrize("command", ["up", "test", "lock --out a.lock"])
+def test_systems_without_apt_cannot_build(proa, monkeypatch, command):
+    monkeypatch.setenv("PATH", "/nowhere")
+    result = proa(command)
+    assert result.status == 3
+    assert "needs Debian 12, Debian 13 or Ubuntu 24.04" in result.err
 
 
 def test_apts_errors_are_shown(proa, apt):

@@ -16,28 +16,6 @@ from proa.wire.manifest import Package
 from proa.wire.version import parse
 
 
-def test_the_hosts_own_mirrors_are_used() -> None:
-    sources = [
-        ("http://other.example/apt", "cloud-sdk-bookworm"),
-        ("http://mirror.example/debian/", "bookworm"),
-        ("http://second.example/debian", "trixie"),
-        ("http://mirror.example/debian-security", "bookworm-security"),
-    ]
-    chosen = archive.choose_mirrors(sources)
-    assert chosen.archive == "http://mirror.example/debian"
-    assert chosen.security == "http://mirror.example/debian-security"
-    assert "deb http://mirror.example/debian trixie main\n" in chosen.sources_list()
-    assert (
-        "deb http://mirror.example/debian-security trixie-security main\n" in chosen.sources_list()
-    )
-
-
-def test_a_host_without_a_debian_mirror_gets_a_hint() -> None:
-    with pytest.raises(UserError) as caught:
-        archive.choose_mirrors([("http://mirror.example/ubuntu", "noble")])
-    assert "PROA_MIRROR" in (caught.value.hint or "")
-
-
 def test_the_environment_can_select_a_mirror() -> None:
     chosen = archive.find_mirrors({"PROA_MIRROR": "http://near.example/debian/"})
     assert chosen.archive == "http://near.example/debian"

@@ -33,6 +33,24 @@ def test_the_error_says_how_to_make_builds_possible(
     assert advice in (raised.value.hint or "")
 
 
+@pytest.mark.parametrize(
+    ("name", "value", "remedy"),
+    [("apparmor_restrict_unprivileged_userns", 1, 0), ("unprivileged_userns_clone", 0, 1)],
+)
+def test_the_remedy_for_restricted_user_namespaces_outlasts_a_reboot(
+    name, value, remedy, tmp_path, monkeypatch
+):
+    (tmp_path / "kernel").mkdir()
+    (tmp_path / "kernel" / name).write_text(f"{value}\n")
+    failed = subprocess.CompletedProcess([], 1, "", "unshare: Permission denied\n")
+    monkeypatch.setattr(privileges, "_SYSCTL", tmp_path)
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(subprocess, "run", lambda *_, **__: failed)
+    with pytest.raises(UserError) as raised:
+        privileges.check()
+    assert f"echo kernel.{name}={remedy} | sudo tee /etc/sysctl.d/" in raised.value.hint
+
+
 def test_an_ordinary_user_starts_the_same_command_in_a_user_namespace(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -30,9 +30,18 @@ def run(
             check=False,
         )
     except FileNotFoundError:
-        raise UserError(
-            "apt-get is not installed", hint="build on Debian or Ubuntu, or install apt"
-        ) from None
+        hint = "build on Debian 12 or 13 or Ubuntu 24.04"
+        raise UserError("apt-get is not installed", hint=hint) from None
+
+
+def download(
+    files: Iterable[tuple[str, Path, str]], mirrors: archive.Mirrors, work: Path
+) -> subprocess.CompletedProcess[str]:
+    """Download files from these mirrors. Each is given as its URL, its target and its sha256."""
+    # apt resolves a URL such as mirror+file:/etc/apt/mirrors/debian.list only through its source.
+    (work / "sources.list").write_text(mirrors.sources_list())
+    words = (word for url, target, sha256 in files for word in (url, target, f"SHA256:{sha256}"))
+    return run(["/usr/lib/apt/apt-helper", "-qq", "download-file", *words], work, {})
 
 
 def write_local_index(lists: Path, stanzas: Iterable[str]) -> None:
@@ -45,20 +54,22 @@ def write_local_index(lists: Path, stanzas: Iterable[str]) -> None:
 
 
 def tail(output: str, lines: int = 8) -> str:
-    """Return the last lines of a program's output, indented and without control characters."""
+    """Return the last lines of a program's output, indented, and safe to show."""
+    output = re.sub(r"://[^/@\s]*@", "://", output)  # apt prints the passwords in URLs
     shown = [line for line in output.splitlines() if line.strip()][-lines:]
     return "\n".join("  " + re.sub(r"[\x00-\x1f\x7f-\x9f]", " ", line) for line in shown)
 
 
 def _environment(work: Path, more: Mapping[str, str | Path]) -> dict[str, str]:
-    settings = {
+    settings: dict[str, str | Path] = {
+        # The host's keys are not trusted. apt 3 would warn about Dir::Etc::trusted.
+        "Dir::Etc": work,
         "Dir::Etc::main": "/dev/null",
         "Dir::Etc::parts": "/dev/null",
         "Dir::Etc::sourcelist": work / "sources.list",
         "Dir::Etc::sourceparts": "/dev/null",
         "Dir::Etc::preferences": "/dev/null",
         "Dir::Etc::preferencesparts": "/dev/null",
-        "Dir::Etc::trusted": "/dev/null",
         "Dir::State": work,
         "Dir::State::status": "/dev/null",
         "Dir::Cache": work,
@@ -71,9 +82,12 @@ def _environment(work: Path, more: Mapping[str, str | Path]) -> dict[str, str]:
         "Acquire::Languages": "none",
         "Acquire::Retries": "2",
         "APT::Install-Recommends": "false",
-        **more,
     }
-    lines = [f'{name} "{value}";' for name, value in settings.items()]
+    lines = [*_lines(settings), *archive.apt_options(), *_lines(more)]
     file = work / "apt.conf"
-    file.write_text("\n".join([*lines, *archive.apt_options()]) + "\n")
+    file.write_text("\n".join(lines) + "\n")
     return {**os.environ, "APT_CONFIG": str(file), "LC_ALL": "C.UTF-8"}
+
+
+def _lines(settings: Mapping[str, str | Path]) -> list[str]:
+    return [f'{name} "{value}";' for name, value in settings.items()]

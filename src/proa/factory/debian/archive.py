@@ -1,18 +1,19 @@
 """Find the Debian mirrors to download packages from.
 
-Proa uses the mirrors and the proxy of the host's apt. :mod:`proa.factory.debian.snapshot` decides
-which state of the mirrors a build uses.
+Proa uses the Debian mirrors of the host's apt, or else Debian's default ones.
+:mod:`proa.factory.debian.snapshot` decides which state of the mirrors a build uses.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import subprocess
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
 from pathlib import Path
 
+from proa.factory.debian import host_apt
+from proa.factory.debian.host_apt import Source
 from proa.wire.errors import UserError
 
 SUITE = "trixie"
@@ -21,19 +22,10 @@ ARCHITECTURE = "amd64"
 FIRMWARE = "non-free-firmware"
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
-# Suites that only Debian mirrors have.
-_DEBIAN = re.compile(
-    r"(bullseye|bookworm|trixie|forky|sid|stable|oldstable|testing|unstable)(-updates)?"
-)
-_SECURITY = re.compile(r"[a-z]+(-security|/updates)")
-
-# The host's apt settings that Proa uses too.
-_INHERITED = (
-    "Acquire::http::Proxy",
-    "Acquire::https::Proxy",
-    "Acquire::Check-Valid-Until",
-    "Acquire::Check-Date",
-)
+# Vendors use the names of Debian's releases too.
+_RELEASE = "(bullseye|bookworm|trixie|forky|duke|sid|(old)*stable|testing|unstable)"
+_DEBIANS_OWN = re.compile(r"https?://([^/]+\.)?debian\.org(/debian(-security)?)?")
+_LOCAL = ("cdrom:", "file:", "copy:")
 
 
 @dataclass(frozen=True)
@@ -58,15 +50,19 @@ class Mirrors:
         return "".join(f"deb {url} {suite} {components}\n" for url, suite in self.suites())
 
 
-def find_mirrors(environ: Mapping[str, str] = os.environ) -> Mirrors:
-    """Return the mirrors in ``PROA_MIRROR``, or those of the host's apt.
+DEFAULT = Mirrors("http://deb.debian.org/debian", "http://deb.debian.org/debian-security")
 
-    Raises :class:`UserError` if the host's apt has no Debian mirror, for example on Ubuntu.
-    """
+
+def find_mirrors(environ: Mapping[str, str] = os.environ) -> Mirrors:
+    """Return the mirrors in ``PROA_MIRROR``, those of the host's apt, or Debian's default ones."""
+    security = environ.get("PROA_SECURITY_MIRROR", "").rstrip("/")
     if url := environ.get("PROA_MIRROR", "").rstrip("/"):
-        security = environ.get("PROA_SECURITY_MIRROR", "").rstrip("/")
         return Mirrors(url, security or f"{url}-security")
-    return choose_mirrors(_configured_sources())
+    sources = host_apt.sources(ARCHITECTURE)
+    if environ.get("PROA_MIRROR_KEYRING"):  # a mirror with its own key can have its own origin
+        sources = [replace(one, origin="") if one.origin != "Debian" else one for one in sources]
+    chosen = choose_mirrors(sources)
+    return Mirrors(chosen.archive, security or chosen.security)
 
 
 def own_keyring(environ: Mapping[str, str] = os.environ) -> bytes:
@@ -81,41 +77,45 @@ def own_keyring(environ: Mapping[str, str] = os.environ) -> bytes:
         ) from None
 
 
-def choose_mirrors(sources: Iterable[tuple[str, str]]) -> Mirrors:
-    """Return the first mirror of each kind among (URL, suite) pairs."""
-    archive = security = ""
-    for url, suite in sources:
-        if _SECURITY.fullmatch(suite) and "debian" in url:
-            security = security or url.rstrip("/")
-        elif _DEBIAN.fullmatch(suite):
-            archive = archive or url.rstrip("/")
-    if not archive:
-        raise UserError(
-            "apt on this machine has no Debian mirror",
-            hint="choose one: export PROA_MIRROR=http://deb.debian.org/debian"
-            " (and PROA_SECURITY_MIRROR, unless it has the same URL with '-security' added)",
-        )
-    return Mirrors(archive, security or f"{archive}-security")
+def choose_mirrors(sources: Sequence[Source]) -> Mirrors:
+    """Return the mirrors among these sources that are most certainly Debian's, or the default."""
+    signs = {
+        source: _signs(source, sources)
+        for source in sources
+        if re.fullmatch(_RELEASE, source.suite) and source.origin in ("", "Debian")
+    }
+    best = max(signs, key=signs.__getitem__, default=None)
+    if best is None or not any(signs[best]):
+        return DEFAULT
+    securities = (
+        source.url
+        for source in sources
+        if re.fullmatch(f"{_RELEASE}-security", source.suite)
+        and source.origin in ("", "Debian")
+        and (_is_from_debian(source) or source.file == best.file or source.site == best.site)
+    )
+    return Mirrors(best.url, next(securities, DEFAULT.security))
 
 
-def _configured_sources() -> list[tuple[str, str]]:
-    # apt would take a second to read all its package lists.
-    unread = ["--no-release-info", "-oDir::State::lists=/nonexistent"]
-    unread += ["-oDir::State::status=/dev/null", "-oDir::Cache=/nonexistent"]
-    lines = _lines("apt-get", "indextargets", *unread, "--format", "$(REPO_URI) $(RELEASE)")
-    return [(fields[0], fields[1]) for line in lines if len(fields := line.split()) == 2]
+def _signs(source: Source, sources: Sequence[Source]) -> tuple[bool, bool, bool]:
+    """Return the signs that a source is a mirror of Debian, the strongest first."""
+    updates = {(one.url, one.suite) for one in sources if one.suite.endswith("-updates")}
+    # An installer's disc is from Debian too, but has only one release.
+    is_remote = not source.url.startswith(_LOCAL)
+    # Vendors add files of their own. Another distribution, such as Ubuntu, would have updates.
+    is_the_systems = source.file == "sources.list" or source.file.startswith("debian.")
+    return (
+        (source.url, f"{source.suite}-updates") in updates,
+        is_remote and _is_from_debian(source),
+        is_remote and is_the_systems and not updates,
+    )
+
+
+def _is_from_debian(source: Source) -> bool:
+    return source.origin == "Debian" or bool(_DEBIANS_OWN.fullmatch(source.url))
 
 
 def apt_options() -> list[str]:
-    """Return the host's apt settings for its mirrors, as ``Key "value";`` lines."""
-    return [line for line in _lines("apt-config", "dump") if line.split(" ", 1)[0] in _INHERITED]
-
-
-def _lines(*command: str) -> list[str]:
-    """Return the lines that a command of apt prints, or none if it fails."""
-    try:
-        return subprocess.run(
-            command, check=True, capture_output=True, text=True
-        ).stdout.splitlines()
-    except (FileNotFoundError, subprocess.CalledProcessError):
-        return []
+    """Return the settings with which apt reads the mirrors, as ``Key "value";`` lines."""
+    # Proa checks the dates itself: some commands only warn about expired lists.
+    return [*host_apt.transport(), 'Acquire::Check-Valid-Until "false";']

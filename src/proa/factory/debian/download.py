@@ -66,15 +66,17 @@ def _download(
     packages: Sequence[Locked], directory: Path, caches: Path, index: Index, report: Report
 ) -> None:
     located = [index.find(package) or package for package in packages]
-    urls = {suite: url for url, suite in archive.find_mirrors().suites()}
+    mirrors = archive.find_mirrors()
+    urls = {suite: url for url, suite in mirrors.suites()}
     report(STAGE)
     with cache.scratch(caches) as work:
         for start in range(0, len(located), _BATCH):
-            batch, command = located[start : start + _BATCH], ["download-file"]
+            batch = located[start : start + _BATCH]
+            files = []
             for one in batch:
-                url = f"{urls.get(one.suite, urls[archive.SUITE])}/{one.filename}"
-                command += [url, str(store.path(work, one)), f"SHA256:{one.sha256}"]
-            output = apt.run(["/usr/lib/apt/apt-helper", "-qq", *command], work, {}).stderr
+                url = f"{urls.get(one.suite, mirrors.archive)}/{one.filename}"
+                files.append((url, store.path(work, one), one.sha256))
+            output = apt.download(files, mirrors, work).stderr
             failed = _lacking(batch, lambda one: store.path(work, one))
             for one in {*batch} - {*failed}:
                 deb.place(store.path(work, one), caches / "downloads/apt" / deb.file_name(one))

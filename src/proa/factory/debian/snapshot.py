@@ -37,6 +37,7 @@ _UNREACHABLE = re.compile(
     r"|Invalid response from proxy|  (408|429|5\d\d) |does not have a Release file"
     r"|Some index files failed"
 )
+_REJECTED = re.compile(r"  (401|403|407) ")
 
 # For callers that retry later, when the mirror accepts connections but does not answer.
 _IMPATIENT = {
@@ -45,7 +46,10 @@ _IMPATIENT = {
     "Acquire::https::Timeout": "10",
 }
 
-FETCH_HINT = "check the network, and that `apt-get update` works on this machine"
+FETCH_HINT = (
+    "check the network, and that `apt-get update` works on this machine; "
+    "or set PROA_MIRROR to the URL of another mirror of Debian 13"
+)
 
 NO_FIRMWARE_HINT = (
     f"use a PROA_MIRROR with {archive.FIRMWARE}, or set microcode = false and network = false "
@@ -198,7 +202,6 @@ def load(directory: Path) -> Snapshot:
     has_firmware = f" {archive.FIRMWARE}\n" in (directory / "sources.list").read_text()
     for suite in archive.SUITES:
         release = _list(directory, f"_dists_{suite}_InRelease").read_text("utf-8", "replace")
-        # The host's apt can be set to accept expired lists.
         until = re.search(r"^Valid-Until: (.+)$", release, re.MULTILINE)
         if until and (end := parsedate_to_datetime(until[1]).timestamp()) < time.time():
             warning = f"the package lists of {suite} expired on {day(end)}"
@@ -284,25 +287,37 @@ def _update(work: Path, keyring: str, settings: Mapping[str, str]) -> None:
     command = ["apt-get", "update", "--error-on=any", "-qq"]
     result = apt.run(command, work, {**settings, "Dir::Etc::trustedparts": trusted})
     if result.returncode != 0:
-        tail = apt.tail(result.stderr)
-        problems = re.findall(r"^[EW]: .*", result.stderr, re.MULTILINE)
-        if problems and all(map(_UNREACHABLE.search, problems)):
-            raise Unreachable(f"cannot read the Debian mirror:\n{tail}", hint=FETCH_HINT)
-        if problems and f"/{archive.FIRMWARE}/" in result.stderr and " 404 " in result.stderr:
-            raise MirrorError(
-                f"the Debian mirror lacks the component {archive.FIRMWARE}:\n{tail}",
-                hint=NO_FIRMWARE_HINT,
-            )
-        if re.search("Hash Sum mismatch|unexpected size", result.stderr):
-            raise MirrorError(
-                "cannot verify the package lists of the Debian mirror: they differ from the signed "
-                "ones",
-                hint="the mirror may be in the middle of an update: try again later",
-            )
-        raise MirrorError(
-            f"cannot verify the package lists of the Debian mirror:\n{tail}",
-            hint="update debian-archive-keyring, check the clock, or use another PROA_MIRROR",
+        raise _failure(result.stderr)
+
+
+def _failure(output: str) -> MirrorError:
+    """Return the error for the output of a failed ``apt-get update``."""
+    tail = apt.tail(output)
+    # Warnings are about the host, such as a file that this user cannot read.
+    errors = re.findall(r"^E: .*", output, re.MULTILINE)
+    if errors and all(map(_UNREACHABLE.search, errors)):
+        return Unreachable(f"cannot read the Debian mirror:\n{tail}", hint=FETCH_HINT)
+    if f"/{archive.FIRMWARE}/" in output and " 404 " in output:
+        return MirrorError(
+            f"the Debian mirror lacks the component {archive.FIRMWARE}:\n{tail}",
+            hint=NO_FIRMWARE_HINT,
         )
+    if _REJECTED.search(output):
+        return MirrorError(
+            f"the Debian mirror or the proxy denies access:\n{tail}",
+            hint="if it needs a password, this user must be able to read it in /etc/apt; "
+            "or set PROA_MIRROR to the URL of another mirror of Debian 13",
+        )
+    if re.search("Hash Sum mismatch|unexpected size", output):
+        return MirrorError(
+            "cannot verify the package lists of the Debian mirror: they differ from the signed "
+            "ones",
+            hint="the mirror may be in the middle of an update: try again later",
+        )
+    return MirrorError(
+        f"cannot verify the package lists of the Debian mirror:\n{tail}",
+        hint="update debian-archive-keyring, check the clock, or use another PROA_MIRROR",
+    )
 
 
 def prune_downloads(caches: Path) -> None:

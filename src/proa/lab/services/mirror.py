@@ -82,16 +82,14 @@ class Mirror:
 
     def environment(self) -> dict[str, str]:
         """Return the variables that make Proa's commands use this mirror."""
-        variables = {
+        return {
             "PROA_MIRROR": self._upstream.mirrors.archive,
             "PROA_SECURITY_MIRROR": f"http://127.0.0.1:{self._server.server_port}",
             "PROA_MIRROR_KEYRING": str(self._directory / "keyring.gpg"),
             # The real mirror may be a frozen copy.
             "PROA_ACCEPT_EXPIRED": "1",
+            **without_proxy(),
         }
-        if "http_proxy" in os.environ or any("Proxy" in line for line in archive.apt_options()):
-            variables["no_proxy"] = f"127.0.0.1,{os.environ.get('no_proxy', '')}".rstrip(",")
-        return variables
 
     def upload(
         self,
@@ -146,7 +144,13 @@ class Mirror:
         try:
             return (self._directory / name).read_bytes()
         except FileNotFoundError:
-            return self._upstream.mirrors.security + path
+            real = self._upstream.mirrors.security
+        if re.match("https?://[^@]+$", real):
+            return real + path
+        # apt follows no redirect to a file or to a list of mirrors, and drops a password.
+        stanzas = suite.index.split("\n\n")
+        stanza = next(one for one in stanzas if field(one, "Filename") == name)
+        return self._upstream.download(Binary(stanza, real)).read_bytes()
 
     def _next_upload(self, real: Sequence[Binary], fixes: Sequence[str], date: int) -> Upload:
         source, version = real[0].source
@@ -175,6 +179,11 @@ class Mirror:
         self._fixed[source] = version, fixed
         document = {name: _issues(*known) for name, known in self._fixed.items() if known[1]}
         atomic.write(self.tracker, json.dumps(document, indent=2).encode())
+
+
+def without_proxy() -> dict[str, str]:
+    """Return the variable that keeps apt from using a proxy for the loopback interface."""
+    return {"no_proxy": f"127.0.0.1,{os.environ.get('no_proxy', '')}".rstrip(",")}
 
 
 def release_file(suite: str, index: str, date: str) -> str:

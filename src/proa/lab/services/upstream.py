@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 
 from proa.factory import atomic, cache
-from proa.factory.debian import archive, snapshot
+from proa.factory.debian import apt, archive, snapshot
 from proa.lab.services.repack import field
 from proa.wire.errors import UserError
 
@@ -76,23 +75,15 @@ class Upstream:
             if file.exists() and atomic.digest(file).sha256 == sha256:
                 return file
         with cache.scratch(self._caches) as work:
-            _fetch(f"{binary.mirror}/{path}", work / target.name, sha256)
+            file = work / target.name
+            result = apt.download([(f"{binary.mirror}/{path}", file, sha256)], self.mirrors, work)
+            if result.returncode != 0:
+                message = f"cannot download {target.name}:\n{apt.tail(result.stderr)}"
+                raise UserError(message, hint=snapshot.FETCH_HINT)
             target.parent.mkdir(parents=True, exist_ok=True)
-            return (work / target.name).rename(target)
-
-
-def _fetch(url: str, target: Path, sha256: str) -> None:
-    """Download a file with the settings of the host's apt."""
-    helper = ["/usr/lib/apt/apt-helper", "-o", "APT::Sandbox::User=root", "download-file"]
-    result = subprocess.run(
-        [*helper, url, target, f"SHA256:{sha256}"], capture_output=True, text=True, check=False
-    )
-    if result.returncode != 0:
-        reason = re.sub(r"\s+", " ", result.stderr).strip()
-        raise UserError(
-            f"cannot download {target.name}: {reason}",
-            hint="check that `apt-get update` works on this machine",
-        )
+            # For a mirror on this host, apt only makes a link.
+            atomic.write(target, file.read_bytes())
+            return target
 
 
 def _is_newer(one: str, other: str) -> bool:

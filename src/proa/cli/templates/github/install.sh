@@ -18,7 +18,4 @@ python3 -m venv "$RUNNER_TEMP/venv"
 "$RUNNER_TEMP/venv/bin/pip" install --quiet --requirement "$requirements"
 
 echo "$RUNNER_TEMP/venv/bin" >> "$GITHUB_PATH"
-{
-  echo "PROA_HOME=$RUNNER_TEMP/proa"
-  echo "PROA_MIRROR=${PROA_MIRROR:-http://deb.debian.org/debian}"
-} >> "$GITHUB_ENV"
+echo "PROA_HOME=$RUNNER_TEMP/proa" >> "$GITHUB_ENV"
