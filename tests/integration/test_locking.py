@@ -164,7 +164,7 @@ def test_an_update_never_goes_to_a_lower_version(owner: Owner) -> None:
     assert owner.lock("--from old.lock --hold ssl=1") == system("2", "1", "2")
     shutil.rmtree(owner.store)
     shutil.rmtree("cache")
-    assert owner.try_lock("--from old.lock") == 1
+    assert owner.try_lock("--from old.lock") == 4
     assert "neither the Debian mirror nor" in owner.err
 
 

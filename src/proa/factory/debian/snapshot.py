@@ -295,6 +295,9 @@ def _failure(output: str) -> MirrorError:
     tail = apt.tail(output)
     # Warnings are about the host, such as a file that this user cannot read.
     errors = re.findall(r"^E: .*", output, re.MULTILINE)
+    # apt also calls a suite unsigned if the mirror answers with an error of its own.
+    for suite in re.findall(r"/dists/(\S+)/InRelease  (?:408|429|5\d\d) ", output):
+        errors = [line for line in errors if f" {suite} InRelease' is not signed" not in line]
     if errors and all(map(_UNREACHABLE.search, errors)):
         return Unreachable(f"cannot read the Debian mirror:\n{tail}", hint=FETCH_HINT)
     if f"/{archive.FIRMWARE}/" in output and " 404 " in output:
