@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 import re
-import tomllib
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
@@ -14,11 +13,11 @@ import pydantic
 from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, ValidationInfo
 
 from proa.autopilot.state import Kind
-from proa.factory import digest, recipe
+from proa.factory import digest, recipe, toml
 from proa.server.model import Rules
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME
-from proa.wire.text import printable
+from proa.wire.text import plain, printable
 
 FILE = "autopilot.toml"
 EXAMPLE = """\
@@ -65,7 +64,8 @@ class Weekly:
 
 
 def _weekly(text: object) -> Weekly:
-    match = re.fullmatch(r"([a-z]{3,}) +([01]?[0-9]|2[0-3]):([0-5][0-9])", str(text).lower())
+    words = plain(str(text)).strip().lower()
+    match = re.fullmatch(r"([a-z]{3,}) +([01]?[0-9]|2[0-3]):([0-5][0-9])", words)
     days = [number for number, day in enumerate(_DAYS) if match and day.startswith(match[1])]
     if not match or not days:
         raise ValueError('write a day and a time in UTC, like "Tue 06:00"')
@@ -73,7 +73,7 @@ def _weekly(text: object) -> Weekly:
 
 
 def _seconds(text: object) -> int:
-    if not (match := re.fullmatch(r"([0-9]{1,4})([smhd])", str(text))):
+    if not (match := re.fullmatch(r"([0-9]{1,4})([smhd])", plain(str(text)).strip())):
         raise ValueError('write a duration like "90s", "15m" or "2h"')
     return int(match[1]) * _SECONDS[match[2]]
 
@@ -161,28 +161,46 @@ def load(file: Path) -> Settings:
     try:
         with file.open("rb") as stream:
             data = stream.read(_MAX_BYTES + 1)
-        if len(data) > _MAX_BYTES:
-            raise UserError(f"{file} is larger than 1 MiB", code=2)
-        document = tomllib.loads(data.decode("utf-16" if data[:2] == b"\xff\xfe" else "utf-8-sig"))
-        return Settings.model_validate(document, context=file.absolute().parent)
     except FileNotFoundError:
         hint = "Create it with `proa init`, or name another file with --config."
         raise UserError(f"{file} does not exist", hint=hint, code=2) from None
+    if len(data) > _MAX_BYTES:
+        raise UserError(f"{file} is larger than 1 MiB", code=2)
+    text = toml.text_of(data)
+    try:
+        return Settings.model_validate(toml.parse(text), context=file.absolute().parent)
     except pydantic.ValidationError as error:
-        problems = "\n  ".join(map(_problem, error.errors()))
+        problems = "\n  ".join(_located(one, text) for one in error.errors())
         raise UserError(f"{file} is invalid:\n  {problems}", code=2) from None
-    except (ValueError, RecursionError) as error:
-        raise UserError(f"{file} is not valid TOML in UTF-8: {error}", code=2) from None
+    except ValueError as error:
+        raise UserError(f"{file} is not valid TOML: {error}", code=2) from None
 
 
-def _problem(error: Any) -> str:
+_TABLES: dict[str, type[_Table]] = {"": Settings, "test": Test, "rollout": Rollout}
+
+
+def _located(error: Any, text: str) -> str:
+    """Describe one of pydantic's errors with its line and its key."""
     names = [part for part in error["loc"] if isinstance(part, str)]
-    text = error["msg"].removeprefix("Value error, ").replace("Input should be", "must be")
-    if error["type"] == "extra_forbidden":
-        tables: dict[str, type[_Table]] = {"test": Test, "rollout": Rollout}
-        table = tables.get(names[0], Settings)
-        text = f"unknown key; known are {', '.join(table.model_fields)}"
-    text = {"tuple_type": "must be a list", "model_type": "must be a table"}.get(
-        error["type"], text
-    )
-    return printable(f"{'.'.join(names)}: {text}")
+    table, key = ["", *names][-2:]
+    is_table = isinstance(error["input"], dict) and error["type"] == "extra_forbidden"
+    line = toml.line_of(text, *((".".join(names), "") if is_table else (table, key)))
+    problem = _problem(error, table, key)
+    if odd := toml.odd_character(str(error["input"])):
+        problem += f"; {odd}"
+    return printable(f"line {line}: {'.'.join(names)}: {problem}")
+
+
+def _problem(error: Any, table: str, key: str) -> str:
+    match error["type"]:
+        case "extra_forbidden":
+            for name, model in _TABLES.items():
+                if key in model.model_fields:
+                    return f"belongs below [{name}]" if name else "belongs above the first table"
+            kind = "table" if isinstance(error["input"], dict) else "key"
+            return toml.unknown(kind, key, list(_TABLES[table].model_fields))
+        case "tuple_type":
+            return "must be a list"
+        case "model_type":
+            return "must be a table"
+    return str(error["msg"]).removeprefix("Value error, ").replace("Input should be", "must be")

@@ -33,8 +33,8 @@ def test_the_example_has_the_defaults(load, tmp_path, encoding):
 @pytest.mark.parametrize(
     ("text", "problem"),
     [
-        ("chanel = 'x'", "chanel: unknown key; known are recipe, channel"),
-        ("[test]\nconfg = 'x'", "test.confg: unknown key; known are config"),
+        ("x = 1", "x: no such key; known are recipe, channel"),
+        ("[test]\nconfg = 'x'", "test.confg: no such key; did you mean 'config'?"),
         ("[test]\nconfig = 'missing.yaml'", "missing.yaml is not a file"),
         ("at_once = ['kernel']", "at_once: must be 'security', 'reboot' or 'other'"),
         ("at_once = 'security'", "at_once: must be a list"),
@@ -43,6 +43,14 @@ def test_the_example_has_the_defaults(load, tmp_path, encoding):
         ("[rollout]\nhealthy_for = 15", "rollout.healthy_for: write a duration"),
         ("test = 3", "test: must be a table"),
         ("channel = ", "is not valid TOML"),
+        ("channel\u00a0= 'a'", "has a no-break space"),
+        ("channel = \u201ca\u201d", "has a left double quotation mark"),
+        ("channel = 'a\u200b'", "has a zero width space"),
+        ("```toml\nchannel = 'a'\n```", "remove the ``` of Markdown"),
+        ("\n\nchanel = 'a'", "line 3: chanel: no such key; did you mean 'channel'?"),
+        ("\n[rollouts]", "line 2: rollouts: no such table; did you mean 'rollout'?"),
+        ("canaries = []", "canaries: belongs below [rollout]"),
+        ("[test]\nweekly = 'Tue 06:00'", "line 2: test.weekly: belongs above the first table"),
         ("#" * (2 << 20), "larger than 1 MiB"),
     ],
     ids=lambda text: text[:24],
@@ -52,6 +60,12 @@ def test_invalid_settings_name_the_key(load, text, problem):
         load(text)
     assert problem in error.value.message
     assert error.value.code == 2
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "cp1252"])
+def test_a_file_is_read_as_editors_save_it(load, encoding):
+    text = '# caf\u00e9\rweekly = "Wed\u00a007:00 "\r\n'
+    assert load(text, encoding).weekly == Weekly(2, 7 * 60)
 
 
 @given(st.integers(0, 6), st.integers(0, 1439), st.integers(0, 10**8))
