@@ -49,7 +49,8 @@ def image(tmp_path_factory):
     for name, text in ACCOUNTS.items():
         (root / name).parent.mkdir(parents=True, exist_ok=True)
         (root / name).write_text(text)
-    (root / "usr/bin/systemctl").chmod(0o755)
+    for path in (root, root / "usr/bin/systemctl"):
+        path.chmod(0o755)
     (root / "dev/stdin").symlink_to("/proc/self/fd/0")
     for name in ("proc", ".etc/upper", "etc/sudoers.d"):
         (root / name).mkdir(parents=True)

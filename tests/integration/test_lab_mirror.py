@@ -20,12 +20,14 @@ from support import mirror
 
 pytestmark = pytest.mark.skipif(not shutil.which("apt-get"), reason="needs apt")
 
+DATE = "Mon, 23 Nov 2020 08:00:00 UTC"
+
 
 @pytest.fixture
 def lab(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Mirror]:
     """A lab mirror in front of an archive with the package ``tiny``."""
     with mirror.create(tmp_path / "debian") as debian:
-        debian.publish("1.0", "Mon, 23 Nov 2020 08:00:00 UTC")
+        debian.publish("1.0", DATE)
         monkeypatch.setenv("PROA_MIRROR", debian.url)
         monkeypatch.setenv("PROA_SECURITY_MIRROR", debian.url)
         monkeypatch.setenv("PROA_MIRROR_KEYRING", debian.keyring)
@@ -92,3 +94,18 @@ def test_an_upload_names_a_package_that_does_not_exist(lab: Mirror, tmp_path: Pa
     with pytest.raises(UserError, match="tiny has no package libtiny"):
         lab.upload("tiny", files={"libtiny": {}})
     assert not tracker.load(str(lab.tracker), tmp_path).record("tiny").entries
+
+
+def test_packages_are_passed_on_from_a_list_of_mirrors(tmp_path, monkeypatch) -> None:
+    """Debian's cloud images have such a list, and apt follows no redirect to it."""
+    with mirror.create(tmp_path / "debian") as debian:
+        debian.offer([mirror.Package("tiny", "1.0", suite="trixie-security")], DATE)
+        (tmp_path / "mirrors").write_text(debian.url)
+        urls = dict.fromkeys(
+            ("PROA_MIRROR", "PROA_SECURITY_MIRROR"), f"mirror+file:{tmp_path}/mirrors"
+        )
+        for name, value in (debian.environment() | urls).items():
+            monkeypatch.setenv(name, value)
+        with Mirror(tmp_path / "lab", tmp_path / "cache") as running:
+            content = running.answer("/pool/tiny_1.0_all.deb")
+        assert content == (debian.root / "pool/tiny_1.0_all.deb").read_bytes()
