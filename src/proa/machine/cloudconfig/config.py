@@ -23,6 +23,7 @@ from proa.machine.cloudconfig.keys.accounts import (
     Group,
     Unclaimed,
     check_owners,
+    check_sudo,
     merged,
 )
 from proa.machine.cloudconfig.keys.etcd import ETCD, ETCD2, Etcd, combined
@@ -170,6 +171,7 @@ def _config(top: TopKeys) -> Config:
     listed, own = passwords(top.chpasswd, default_user, top.at("password"))
     for password in listed:
         top.whole.problems.survey.account(top.at("chpasswd").advise, password.user)
+    check_sudo(top.at("users" if top.users else "user"), users, {p.user for p in (*listed, *own)})
     has_keys, has_imports, has_password = map(
         top.reaches_default_user, ("ssh_authorized_keys", "ssh_import_id", "password")
     )

@@ -66,6 +66,50 @@ def test_what_runs_elsewhere_or_is_brought_along_causes_no_warning(script):
     assert warnings_for(script) == []
 
 
+@pytest.mark.parametrize(
+    ("script", "warning"),
+    [
+        ("curl -fsSL https://tailscale.com/install.sh | sh", "uses the installer of tailscale.com"),
+        ("curl -s install.zerotier.com | sudo bash", "uses the installer of install.zerotier.com"),
+        ("curl https://deb.nodesource.com/setup_22.x | sudo -E bash -", "of deb.nodesource.com"),
+        ("curl -o /tmp/a https://get.netdata.cloud/kickstart.sh; sh /tmp/a", "of get.netdata"),
+        ("curl get.docker.com | sh", "docker is installed already"),
+        ("curl https://u:secret@a.example/install.sh?secret | bash -s v1", "from a.example,"),
+        ('sh -c "$(curl -fsSL https://get.a.example)"', "runs an installer from get.a.example"),
+        ("bash <(curl -s https://a.example/agent/install)", "runs an installer from a.example"),
+        ("curl https://a.example/install 2>/dev/null | A=b sh", "runs an installer"),
+        ("tailscale up --authkey=secret", "uses tailscale"),
+        ("curl -O https://a.example/tailscale.gpg; systemctl start tailscaled", "uses tailscaled"),
+        ("zerotier-cli join 1234", "uses zerotier-cli"),
+        ("sudo -iu app dockerd-rootless-setuptool.sh install", "add podman"),
+        ("runuser -u app -- dockerd-rootless-setuptool.sh install", "add podman"),
+        ("machinectl shell app@ /usr/bin/dockerd-rootless-setuptool.sh install", "add podman"),
+    ],
+)
+def test_installers_and_the_programs_of_vendors_cause_a_warning(script, warning):
+    (found,) = warnings_for(script)
+    assert warning in found and "secret" not in found
+
+
+@pytest.mark.parametrize(
+    "script",
+    [
+        "curl -sfL https://get.k3s.io | sh -s - server",
+        "curl -LsSf https://astral.sh/uv/install.sh | sh",
+        "curl https://config.example/web.sh | sh; tailscale up",
+        "curl -o /opt/install.sh https://a.example/install.sh; sh /opt/install.sh",
+        "curl https://a.example/install.sh | docker run -i debian sh",
+        "curl https://a.example/install.sh | sha256sum",
+        "curl -X POST https://a.example/installed; sh -c 'echo done'",
+        "docker exec tailscale tailscale up",
+        "curl https://pkgs.tailscale.com/stable/tailscale_1.80.0_amd64.tgz | tar xz; tailscale up",
+        "ln -s /opt/a.raw /etc/extensions/tailscale.raw; systemctl start tailscaled; tailscale up",
+    ],
+)
+def test_downloads_that_can_work_cause_no_warning(script):
+    assert warnings_for(script) == []
+
+
 CLOUD = "#cloud-config\n"
 BUTANE = "variant: flatcar\nversion: 1.0.0\n"
 SCRIPT = 'write_files: [{path: /opt/a.sh, content: "#!/bin/sh\\nwget x"}]\n'
@@ -118,6 +162,7 @@ def unit(line):
             "use the name core",
         ),
         (CLOUD + AUTHORITY, "ca_certs"),
+        (CLOUD + "users: [{name: a, groups: sudo, sudo: 'ALL=(root) /bin/id'}]", "add NOPASSWD:"),
     ],
 )
 def test_a_document_that_relies_on_another_system_is_told_the_alternative(document, alternative):
@@ -131,6 +176,8 @@ def test_a_document_that_relies_on_another_system_is_told_the_alternative(docume
     [
         CLOUD + "runcmd: [git pull]\nwrite_files: [{path: /usr/local/bin/git, content: a}]",
         CLOUD + "runcmd: [usermod -aG docker ubuntu]\nuser: ubuntu",
+        CLOUD + "user: {name: a, sudo: 'ALL=(ALL) ALL'}\npassword: $6$a$b",
+        BUTANE + "storage: {files: [{path: /a, user: {id: 1000}}, {path: /b, user: {id: 999}}]}",
         CLOUD + "runcmd: [useradd -m admin, passwd -l admin, systemctl stop sshd]",
         CLOUD + "coreos: {units: [{name: update-engine.service, mask: true}]}",
         CLOUD + AUTHORITY + "coreos: {etcd2: {trusted_ca_file: /etc/ssl/certs/a.pem}}",
@@ -144,7 +191,30 @@ def test_a_document_that_brings_what_it_uses_gets_no_warning(document):
     assert plan(document.encode()).problems == ()
 
 
+@pytest.mark.parametrize(
+    ("accounts", "owner", "reason"),
+    [
+        ("users: [{name: app, uid: 1000}]", "user: {id: 1000}", "1000 is the ID of core"),
+        ("users: [{name: app, uid: 1000}]", "user: {name: app}", "app is not created"),
+        ("groups: [{name: app, gid: 1000}]", "group: {id: 1000}", "1000 is the ID of core"),
+        ("users: [{name: core, uid: 1001}]", "user: {id: 1001}", "core keeps the ID 1000"),
+        ("users: [{name: a, uid: 2000}, {name: b, uid: 2000}]", "user: {id: 2000}", "ID of a"),
+    ],
+)
+def test_each_owner_that_is_not_created_causes_a_warning(accounts, owner, reason):
+    document = (
+        f"{BUTANE}passwd: {{{accounts}}}\nstorage:\n"
+        f"  files: [{{path: /opt/a, {owner}}}, {{path: /opt/b}}]\n"
+        f"  directories: [{{path: /opt/c, {owner}}}]\n"
+        f"  links: [{{path: /opt/d, target: a, {owner}}}]\n"
+    )
+    problems = [problem for problem in plan(document.encode()).problems if problem.line > 3]
+    assert [problem.line for problem in problems] == [5, 6, 7]
+    assert all(reason in problem.message for problem in problems)
+
+
 PIECES = [*"'\"\\()`<>;&|#\n $=@/", "case a in", "sh -c ", "cp ", "sudo -u", "#!", "git", "<<"]
+PIECES += ["curl http://install", "\x1b", "| sh", "runuser -- ", "machinectl shell "]
 
 
 @given(st.lists(st.sampled_from(PIECES)).map("".join))

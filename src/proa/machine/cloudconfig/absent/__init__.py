@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import pairwise
 
-from proa.machine.cloudconfig.absent import lists, shell
+from proa.machine.cloudconfig.absent import installers, lists, shell
 
 Warn = Callable[[str], object]
 """Reports a warning. Its text continues a sentence that starts with the key."""
@@ -22,6 +22,7 @@ _LOOK_UPS = ("command", "which", "type", "hash", "function", "test", "[", "[[")
 _READ_NOTHING = ("chmod", "chown", "mkdir", "touch", "rm", "echo", "sed")
 _READ_ONLY = ("/usr/", "/bin/", "/sbin/", "/lib/")
 _BUNDLE = "/etc/ssl/certs/ca-certificates.crt"
+_ARCHIVES = (".raw", ".tgz", ".tar", ".gz", ".xz", ".zst", ".zip")
 _MAX_PATH = 1024
 
 
@@ -41,6 +42,12 @@ class Survey:
         self._extensions: set[str] = set()
         self._scripts: dict[str, tuple[Warn, bytes]] = {}
         self._executed: list[str] = []
+        self._downloads: list[str] = []
+        """URLs and files that may contain programs."""
+        self._runs_unknown_script = False
+        self._owners: list[tuple[Warn, str]] = []
+        self._uncreated: dict[str, tuple[str, str]] = {}
+        """For ``~users`` and ``%groups``, also by ID: why the document lacks them, and advice."""
 
     def script(self, warn: Warn, text: str) -> None:
         """Note a line for /bin/sh, or a whole script in any language."""
@@ -117,6 +124,14 @@ class Survey:
         """Note a user that the document creates."""
         self._settled.update((f"~{name}", f"%{name}"))
 
+    def owner(self, warn: Warn, owner: str) -> None:
+        """Note the ``user:group`` of a file, a directory or a link."""
+        self._owners.append((warn, owner))
+
+    def uncreated(self, account: str, reason: str, advice: str) -> None:
+        """Note a ``~user`` or ``%group``, by name or ID, that will not be as the document says."""
+        self._uncreated[account] = reason, advice
+
     def extension(self, name: str) -> None:
         """Note an extension that the document enables."""
         self._extensions.add(lists.extension(name))
@@ -135,13 +150,32 @@ class Survey:
             if found := self._scripts.pop(self._executed.pop(), None):
                 self.script(found[0], found[1].decode(errors="replace"))
         for (warn, name), (message, advice) in self._missing.items():
-            if self._settled.isdisjoint(_with_parents(name)) and advice not in self._extensions:
+            if not self._is_brought(name) and advice not in self._extensions:
                 warn(f"{message}: {advice}")
         self._missing.clear()
+        for warn, owner in self._owners:
+            user, _, group = owner.partition(":")
+            for kind, account in (("owner", f"~{user}"), ("group", f"%{group}")):
+                if account in self._uncreated:
+                    reason, advice = self._uncreated[account]
+                    warn(f"has the {kind} {account[1:]}, but {reason}: {advice}")
+                    break
+        self._owners.clear()
+
+    def _is_brought(self, name: str) -> bool:
+        for vendor in filter(name.startswith, lists.VENDORS):
+            if self._runs_unknown_script or any(vendor in one for one in self._downloads):
+                return True
+        return not self._settled.isdisjoint(_with_parents(name))
 
     def _commands(self, warn: Warn, commands: Iterable[list[str]]) -> None:
+        urls: list[str] = []  # those of the last command
         for path, *arguments in commands:
             folder, _, program = path.rpartition("/")
+            if urls and shell.runs_input([path, *arguments]):
+                self._runs_download(warn, urls[0])
+            if program != shell.WRITES or arguments != ["/dev/null"]:
+                urls = self._download(warn, arguments) if program in ("curl", "wget") else []
             if folder in _SYSTEM_FOLDERS:
                 self._uses(warn, program, lists.PROGRAMS.get(program))
             elif folder == "/etc/init.d":
@@ -152,6 +186,22 @@ class Survey:
             self._executed.append(_real(path) if folder else f"/var/usrlocal/bin/{program}")
             self._arguments(warn, program, arguments)
             self._accounts(warn, program, [word for word in arguments if word[:1] != "-"])
+
+    def _download(self, warn: Warn, arguments: list[str]) -> list[str]:
+        """Note the arguments of curl or wget, and return the URLs among them."""
+        urls = [one for one in arguments if one.startswith("http") or installers.advice_for(one)]
+        urls = [url for url in urls if not url.startswith(("/", "."))]
+        for url in urls:
+            self._uses(warn, f"the installer of {installers.site(url)}", installers.advice_for(url))
+        self._downloads += filter(installers.may_bring_programs, urls)
+        return urls
+
+    def _runs_download(self, warn: Warn, url: str) -> None:
+        self._runs_unknown_script |= not installers.advice_for(url)
+        if installers.is_doubtful(url):
+            message = f"runs an installer from {installers.site(url)}, and most need packages"
+            instead = "if it needs none, save it to a file and run that"
+            self._note(warn, message, message, f"{lists.INSTEAD}; {instead}")
 
     def _arguments(self, warn: Warn, program: str, arguments: list[str]) -> None:
         if program in shell.SHELLS:
@@ -167,8 +217,6 @@ class Survey:
         elif program == "proactl" and arguments[:2] == ["extension", "enable"]:
             for name in arguments[2:]:
                 self.extension(name)
-        elif program in ("curl", "wget") and any("get.docker.com" in a for a in arguments):
-            self._uses(warn, "get.docker.com", "docker is installed already; remove this command")
         elif program in ("usermod", "useradd"):
             for option, groups in pairwise(arguments):
                 for group in groups.split(",") if option.endswith(("G", "--groups")) else ():
@@ -199,6 +247,8 @@ class Survey:
     def _writes(self, warn: Warn, path: str, message: str) -> None:
         path = _real(path)
         folder, _, name = path.rpartition("/")
+        if folder.endswith("/extensions") or name.endswith((*_ARCHIVES, "*")):
+            self._downloads.append(name)
         if folder.endswith(("bin", "/systemd/system", "/init.d")):
             self._settled.add(_template(name))
         elif folder.endswith("/extensions"):

@@ -36,7 +36,19 @@ def _rows(*rows: tuple[str, str]) -> dict[str, str]:
     return {name: advice for names, advice in rows for name in names.split()}
 
 
+# Software that only its vendor has. A document brings it with a download that has such a name.
+VENDORS = (
+    *("tailscale", "zerotier", "netbird", "cloudflared", "warp-cli", "datadog-agent", "netdata"),
+    *("gitlab-runner", "microk8s", "ollama", "nvidia-ctk", "salt-", "puppet", "chef-", "cscli"),
+)
+_ROOTLESS = f"Docker runs as root; for containers without root, {extension('podman')}"
+
 PROGRAMS = _rows(
+    ("tailscale tailscaled zerotier-cli zerotier-one netbird cloudflared warp-cli", INSTEAD),
+    ("datadog-agent gitlab-runner microk8s ollama nvidia-ctk cscli", INSTEAD),
+    ("salt-call salt-minion puppet chef-client chef-solo", INSTEAD),
+    ("dockerd-rootless-setuptool.sh dockerd-rootless.sh rootlesskit", _ROOTLESS),
+    ("containerd-rootless-setuptool.sh containerd-rootless.sh", _ROOTLESS),
     ("apt apt-get apt-key apt-mark apt-cache aptitude add-apt-repository", _PACKAGES),
     ("apt-add-repository dpkg dpkg-reconfigure debconf-set-selections snap apk zypper", _PACKAGES),
     ("yum yum-config-manager dnf rpm rpm-ostree amazon-linux-extras pacman emerge", _PACKAGES),
@@ -146,6 +158,7 @@ UNITS = _rows(
     ("systemd-journal-upload systemd-journal-remote.socket", _package("systemd-journal-remote")),
     ("apparmor fail2ban sssd irqbalance kdump tcsd polkit systemd-oomd nvidia", INSTEAD),
     ("nginx apache2 httpd haproxy mysql mariadb postgresql redis-server postfix", INSTEAD),
+    ("tailscaled zerotier-one netbird cloudflared datadog-agent netdata gitlab-runner", INSTEAD),
     ("waagent walinuxagent amazon-ssm-agent google-guest-agent", INSTEAD),
     ("podman podman.socket podman-restart podman-auto-update.timer", extension("podman")),
     ("open-vm-tools vmtoolsd", extension("open-vm-tools")),

@@ -18,7 +18,7 @@ _KEYWORDS = ("if", "then", "elif", "else", "while", "until", "do", "!", "{")
 # Programs that run their arguments, and their options that take a value.
 _WRAPPERS = {
     **dict.fromkeys(("exec", "nohup", "time", "setsid", "timeout", "nice"), ()),
-    "sudo": ("-u", "-g", "--user", "--group"),
+    "sudo": ("-u", "-iu", "-Hu", "-Eu", "-g", "--user", "--group"),
     "env": ("-u", "-C"),
     "xargs": ("-I",),
 }
@@ -59,6 +59,25 @@ def unwrap(words: Sequence[str], depth: int = 0) -> Iterator[list[str]]:
         for option, script in zip(words[start:], words[start + 1 :], strict=False):
             if option.startswith("-") and option.endswith("c"):
                 yield from commands(script, depth + 1)
+    if depth > _MAX_DEPTH:
+        return
+    if name == "runuser" and "--" in words[start:]:
+        yield from unwrap(words[words.index("--", start) + 1 :], depth + 1)
+    elif name == "machinectl" and "shell" in words[start + 1 : start + 2]:
+        yield from unwrap(words[start + 3 :], depth + 1)
+
+
+def runs_input(words: Sequence[str]) -> bool:
+    """Return whether a command is a shell that runs the output of the command before it."""
+    name, *arguments = words
+    if name.rpartition("/")[2] not in SHELLS:
+        return False
+    for argument in arguments:
+        if not argument.startswith("-"):
+            return argument.startswith(("$(", "`", "/dev/stdin"))
+        if argument == "-" or (not argument.startswith("--") and "s" in argument):
+            return True
+    return True
 
 
 def _split(script: str) -> Iterator[list[str]]:

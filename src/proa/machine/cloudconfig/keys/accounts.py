@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from typing import Any, TypeVar
 
 from proa.machine.cloudconfig.changes import Password, User, WriteFile
@@ -101,6 +101,9 @@ def _groups(value: Value, items: tuple[list[Group], ...]) -> tuple[Group, ...]:
             value.advise(
                 f"cannot create {group.name}: {CORE} has the ID {CORE_ID}; use another one"
             )
+            reason = f"{group.name} is not created, and {CORE_ID} is the ID of {CORE}"
+            for account in (group.name, CORE_ID):
+                value.problems.survey.uncreated(f"%{account}", reason, "give it another ID")
         for member in group.members:
             value.problems.survey.account(value.advise, member)
         if group.name == "wheel" and group.members:  # meant as the group of administrators
@@ -160,10 +163,42 @@ class AccountKeys(Section):
 
 
 def check_owners(value: Value, files: Iterable[WriteFile], users: Iterable[User]) -> None:
-    """Warn about files of users that only other systems have."""
+    """Warn about files of users that only other systems have, or that do not get their ID."""
+    _note_wrong_ids(value, users)
     owners = dict.fromkeys(file.owner or "" for file in files)
     for owner in owners:
         value.problems.survey.account(value.advise, owner.partition(":")[0])
     if f"{_COREOS_ID}:{_COREOS_ID}" in owners and all(user.uid != _COREOS_ID for user in users):
         reason = f"has the owner {_COREOS_ID}, but {CORE} has the ID {CORE_ID} on Proa"
         value.advise(f"{reason}; use the name {CORE}")
+
+
+def _note_wrong_ids(value: Value, users: Iterable[User]) -> None:
+    survey, existing = value.problems.survey, {"root": 0, CORE: CORE_ID}
+    taken = {uid: name for name, uid in existing.items()}
+    for user in users:
+        if user.uid is None or user.uid == existing.get(user.name):
+            continue
+        if user.name in existing:
+            reason = f"{user.name} keeps the ID {existing[user.name]}"
+            if user.uid not in taken:
+                survey.uncreated(f"~{user.uid}", reason, f"use the name {user.name}")
+        elif (other := taken.setdefault(user.uid, user.name)) != user.name:
+            reason = f"{user.name} is not created, and {user.uid} is the ID of {other}"
+            for account in filter(None, (user.name, user.uid)):  # 0 is the default owner
+                survey.uncreated(f"~{account}", reason, f"give {user.name} another ID, and use it")
+
+
+def check_sudo(value: Value, users: Iterable[User], with_password: Collection[str]) -> None:
+    """Warn about rules that ask a member of sudo for a password that it does not have."""
+    for user in users:
+        is_member = user.name == CORE or "sudo" in (*user.groups, user.primary_group)
+        if not is_member or user.passwd or user.plain_text_passwd or user.name in with_password:
+            continue
+        for rule in reversed(user.sudo):  # the last one that matches counts
+            if rule.replace(" ", "").endswith("NOPASSWD:ALL"):
+                break
+            if "NOPASSWD" not in rule and "!" not in rule:
+                reason = f"overrides the group sudo, and {user.name} has no password to give"
+                value.advise(f"has a sudo rule for {user.name} that {reason}; add NOPASSWD:")
+                break

@@ -32,9 +32,11 @@ _ENCODED = (b"IyEv", b"LS0tLS1CRUdJT", b"H4sI")
 """How scripts, PEM files and gzip data start in base64."""
 
 
-OWNER = matching(rf"{NAME}(:({NAME})?)?", "a user or user:group").then(
-    lambda _, owner: owner if ":" in owner else f"{owner}:0"  # as chown(1) leaves a file of root
-)
+@matching(rf"{NAME}(:({NAME})?)?", "a user or user:group").then
+def OWNER(value: Value, text: str) -> str:
+    owner = text if ":" in text else f"{text}:0"  # as chown(1) leaves a file of root
+    value.problems.survey.owner(value.advise, owner)
+    return owner
 
 
 def is_usual(mode: int) -> bool:

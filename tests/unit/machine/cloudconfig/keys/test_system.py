@@ -70,7 +70,11 @@ def test_a_command_that_installs_software_causes_a_warning() -> None:
 @pytest.mark.parametrize(
     ("command", "program", "advice"),
     [
-        ("curl -fsSL https://get.docker.com | sh", "get.docker.com", "installed already"),
+        (
+            "curl -fsSL https://get.docker.com | sh",
+            "the installer of get.docker.com",
+            "installed already",
+        ),
         ("ufw allow 22; ufw enable", "ufw", "nft"),
         ("true || sudo apt-get install -y jq", "apt-get", "run it in a container"),
     ],
