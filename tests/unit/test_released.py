@@ -298,3 +298,18 @@ def test_a_default_user_that_now_gets_fewer_groups_keeps_its_changed_password(tm
     (tmp_path / "a/etc/shadow").write_text("anna:$y$own:20000::::::\n")
     for release in (released.CHECKOUT, old, released.CHECKOUT):
         assert lasting(boot_all(release, tmp_path)) == []
+
+
+@pytest.mark.parametrize("commit", released.COMMITS)
+def test_a_document_that_was_rejected_for_one_part_harms_no_machine_in_use(tmp_path, commit):
+    files = "write_files: [{path: /etc/a, content: new}, {path: /etc/b, content: new}]\n"
+    parts = [HARMFUL + files, "#part-handler", "#!/bin/sh\necho a"]
+    install(tmp_path / "a", f"#cloud-config-archive\n{json.dumps(parts)}")
+    for kind in ("ed25519", "ecdsa", "rsa"):
+        (tmp_path / f"a/etc/ssh/ssh_host_{kind}_key").write_text("a host key")
+    boot_all(released.sources(commit), tmp_path, ("refused",))
+    (tmp_path / "a/etc/a").write_text("the owner's")
+    for release in (released.CHECKOUT, released.sources(commit), *[released.CHECKOUT] * 2):
+        assert lasting(boot_all(release, tmp_path, ANY_STATE)) == []
+        assert (tmp_path / "a/etc/a").read_text() == "the owner's"
+    assert (tmp_path / "a/etc/b").read_text() == "new"

@@ -208,7 +208,9 @@ def _notice_update(boot: Boot) -> None:
     if updated or history.held:
         from proa.machine.cloudconfig.apply.updated import correct_modes, hold_back
 
-        boot.changes, history, held = hold_back(boot.changes, history, updated=updated)
+        boot.changes, history, held = hold_back(
+            boot.machine, boot.changes, history, updated=updated
+        )
         status.results += held
         if held:
             boot.inputs = None  # the next boot needs the whole plan

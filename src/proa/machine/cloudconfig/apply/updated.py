@@ -23,22 +23,24 @@ from proa.machine.cloudconfig.changes import (
     Storage,
     WriteFile,
     fingerprint,
+    grants_access,
 )
 from proa.machine.cloudconfig.changes.disks import Part, PartitionTable
 from proa.machine.cloudconfig.history import History
-from proa.machine.cloudconfig.machine import Machine
+from proa.machine.cloudconfig.machine import MAX_FILE, Machine
 from proa.machine.system import files
 from proa.machine.system.record import replace
 
 
 def hold_back(
-    plan: Sequence[Change], history: History, *, updated: bool
+    machine: Machine, plan: Sequence[Change], history: History, *, updated: bool
 ) -> tuple[list[Change], History, list[Result]]:
     """Return the changes that a boot may make, the new history, and results for the others."""
     held = set(history.held)
     for change in plan:
         name = change.identity or ""
-        if not _could_harm(change, history.fingerprints):
+        replaces = _replaces_file(machine, change, plan, history.fingerprints)
+        if not replaces and not _could_harm(change, history.fingerprints):
             held.discard(name)
         elif updated and name not in history.scheduled:
             held.add(name)
@@ -65,6 +67,21 @@ def _could_harm(change: Change, record: Mapping[str, str]) -> bool:
         case RunScript(only_once=True) | ChangePower() | DeleteHostKeys() | SetMounts():
             return change.identity not in record
     return False
+
+
+def _replaces_file(
+    machine: Machine, change: Change, plan: Sequence[Change], record: Mapping[str, str]
+) -> bool:
+    """Return whether a change would replace a file that no document has written."""
+    if not isinstance(change, WriteFile) or change.append or not change.overwrite:
+        return False
+    if change.identity in record or grants_access(change.identity) or change.path[:5] == "/run/":
+        return False
+    try:
+        found = files.read(machine.root, change.path, MAX_FILE)
+    except files.FileProblem:  # too large to compare, or a link
+        return files.exists(machine.root, change.path)
+    return bool(found and found.content != change.content and not has_made(change, plan, record))
 
 
 def _overwrites(part: Part) -> bool:

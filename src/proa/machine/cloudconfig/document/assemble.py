@@ -66,6 +66,8 @@ class Assembled:
     problems: tuple[Problem, ...] = ()
     needs_network: bool = False
     """Something has to be downloaded first, so this is incomplete."""
+    may_lack_access: bool = False
+    """A part of the user-data was skipped that may have been meant to grant access."""
     once: Mapping[str, bytes] = field(default_factory=dict, repr=False)
     """Downloaded documents to pass as ``kept`` at later boots of this instance."""
 
@@ -120,6 +122,7 @@ def assemble(
         butane=user.others.get("butane"),
         problems=(*user.problems, *problems),
         needs_network=user.splitter.needs_network or vendor.splitter.needs_network,
+        may_lack_access=user.splitter.may_lack_access,
         once={**vendor.splitter.once, **user.splitter.once},
     )
 
@@ -168,7 +171,7 @@ class _Collector:
     def read(self, data: bytes, name: str = "", prefix: str = "") -> None:
         """Read documents. Problems begin with ``name``, and names of scripts with ``prefix``."""
         self.prefix = prefix
-        self.splitter.document(Part(data, Place(name), whole=True))
+        self.splitter.split(Part(data, Place(name), whole=True))
         for number, part in enumerate(self.splitter.parts, 1):
             part = replace(part, name=self._name(part.name or f"part-{number:03}"))
             try:

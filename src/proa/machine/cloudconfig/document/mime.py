@@ -31,7 +31,7 @@ class Leaf:
 
     ``head_line`` is the line on which the part begins, counted from 1. ``lines_before`` is the
     number of lines before the content; ``None`` if the content was encoded, because its lines are
-    not lines of the message.
+    not lines of the message. With an ``error``, the content could not be decoded.
     """
 
     content_type: str
@@ -41,6 +41,7 @@ class Leaf:
     content: bytes = field(default=b"", repr=False)
     merge_type: str = ""
     launch_index: str = ""
+    error: Refused | None = None
 
 
 def is_mime(data: bytes) -> bool:
@@ -87,9 +88,12 @@ def split(data: bytes, before: int = 0, around: tuple[bytes, ...] = ()) -> Itera
     if not leaf.content_type.startswith("multipart/"):
         if around:  # the line end before a boundary belongs to the boundary (RFC 2046, 5.1.1)
             content = content.removesuffix(b"\n").removesuffix(b"\r")
-        content = _decoded(content, encoding, before + 1)
         lines_before = before if encoding in _PLAIN_ENCODINGS else None
-        yield replace(leaf, content=content, lines_before=lines_before)
+        try:
+            leaf = replace(leaf, content=_decoded(content, encoding, before + 1))
+        except Refused as refused:  # no matter, if the part is skipped
+            leaf = replace(leaf, error=refused)
+        yield replace(leaf, lines_before=lines_before)
         return
     if not boundary:
         raise Refused("the multipart header has no boundary", line)

@@ -20,7 +20,9 @@ A Butane config has a line ``variant: …``. Any document may be compressed with
 As in cloud-init, and unlike CoreOS: white space before the first line is skipped, other text after
 ``#cloud-config`` is allowed, and a whole document may be in base64.
 
-Unlike cloud-init: an unknown document is an error, a script without a ``#!`` line runs with
+As in cloud-init, a part of an unknown or unsupported kind is skipped with a warning.
+
+Unlike cloud-init: it is an error if no other part is left, a script without a ``#!`` line runs with
 ``/bin/sh`` and a warning, and a document that begins with ``## template: jinja`` is a template
 whatever its MIME type is.
 
@@ -107,6 +109,10 @@ class Part:
         return Part(content, place, wrappings=wrappings, addresses=self.addresses)
 
 
+class Unusable(Refused):
+    """A part is of an unknown or unsupported kind."""
+
+
 # Formats.
 
 _COMMENTS: Mapping[str, Kind | Wrapping] = {
@@ -129,6 +135,7 @@ _TEMPLATE = rb"(?i)##[ \t]*template:[ \t]*(\S*)[ \t\r]*$"
 _BUTANE = rb"(?m)^variant[ \t]*:"
 _BASE64 = rb"[A-Za-z0-9+/=\r\n]{16,}"
 _IGNITION = rb'"ignition(?:Version)?"\s*:'
+_ACCESS = rb"(?i)ssh_?(authorized|import)|ssh-(authorized|import)|users[\"']?\s*:"
 _BLANK = re.compile(rb"(?:\xef\xbb\xbf)?\s*")
 
 
@@ -139,7 +146,7 @@ def _first_line(data: bytes) -> bytes:
 def kind_of(data: bytes) -> Kind | Wrapping | None:
     """Return the kind of a document that does not begin with white space; ``None`` if unknown.
 
-    Raise :class:`Refused` if the format is known but not supported.
+    Raise :class:`Unusable` if the format is known but not supported.
     """
     first = _first_line(data)
     words = first.decode("utf-8", "replace").split()
@@ -149,10 +156,10 @@ def kind_of(data: bytes) -> Kind | Wrapping | None:
     if word in _COMMENTS:
         return _COMMENTS[word]
     if word in _REFUSED_WORDS:
-        raise Refused(f"this is {_REFUSED_WORDS[word]}", 1, 1)
+        raise Unusable(f"this is {_REFUSED_WORDS[word]}", 1, 1)
     if template := re.match(_TEMPLATE, first):
         if template[1].lower() != b"jinja":
-            raise Refused("only jinja templates are supported", 1, 1)
+            raise Unusable("only jinja templates are supported", 1, 1)
         return "template"
     if first.startswith(b"{"):  # its reader checks the rest
         return "ignition" if re.search(_IGNITION, data) else None
@@ -163,9 +170,12 @@ def kind_of(data: bytes) -> Kind | Wrapping | None:
     return "butane" if re.search(_BUTANE, data) else None
 
 
-def _unknown(data: bytes) -> Refused:
+def _unknown(data: bytes) -> Unusable:
     """Return an error for a document of unknown kind."""
-    check_not_utf16(data)
+    try:
+        check_not_utf16(data)
+    except Refused as refused:
+        return Unusable(refused.problem.message, refused.problem.line, refused.problem.column)
     first = _first_line(data)
     if first[:14].lower().startswith((b"<!doctype html", b"<html")):
         message = "this is a web page (HTML), not user-data"
@@ -189,7 +199,7 @@ def _unknown(data: bytes) -> Refused:
         message = 'unknown format: the first line is not "#cloud-config"'
         if re.search(_LIKE_BUTANE, data[:10_000]):
             message += '; for Butane (formerly Container Linux Config), add "variant: flatcar"'
-    return Refused(message, 1, 1)
+    return Unusable(message, 1, 1)
 
 
 # MIME types, from cloud-init's documentation.
@@ -216,6 +226,10 @@ _GENERAL_TYPE = re.compile(
 )
 
 
+def _is_known(content_type: str) -> bool:
+    return content_type in _TYPES or bool(_GENERAL_TYPE.fullmatch(content_type))
+
+
 class Splitter:
     """Splits documents into parts, and enforces the limits.
 
@@ -232,8 +246,21 @@ class Splitter:
         """Some parts are missing, because they cannot be downloaded yet."""
         self.once: dict[str, bytes] = {}
         """Valid documents from ``#include-once`` by URL."""
+        self.may_lack_access = False
+        """A skipped part may have been meant to grant access, which must not be revoked."""
+        self.unusable: list[Problem] = []
         self.total = 0
         self.fetches = 0
+
+    def split(self, whole: Part) -> None:
+        """Split all of the user-data or vendor-data."""
+        self.document(whole)
+        for problem in self.unusable:
+            if self.parts or self.needs_network:
+                message = f"{problem.message}; this part is ignored"
+                self.problems.append(replace(problem, level="warning", message=message))
+            else:
+                self.problems.append(problem)
 
     def document(self, part: Part) -> None:
         """Split one document. Never raises: an error becomes a problem, and the rest is read."""
@@ -243,14 +270,28 @@ class Splitter:
             part = replace(part, place=replace(part.place, before=part.place.before + lines))
         try:
             self._check_limits(part)
-            if skipped < len(part.content):
+            if skipped == len(part.content):
+                return
+            if part.content_type in _REFUSED_TYPES:
+                raise Unusable(f"this is {_REFUSED_TYPES[part.content_type]}", 1)
+            if _is_known(part.content_type):
                 indent = _indent(part.content, skipped)
                 self._open(replace(part, content=part.content[skipped:]), indent)
+            else:
+                self._unknown_type(part)
+        except Unusable as unusable:
+            self.unusable.append(part.place.locate(unusable.problem))
+            # In place of an included document, a proxy may send its error page.
+            if part.addresses or re.search(_ACCESS, part.content.replace(b"\0", b"")):
+                self.may_lack_access = True
         except Refused as refused:
             self.problems.append(part.place.locate(refused.problem))
 
     def warn(self, part: Part, message: str, line: int = 0) -> None:
         self.problems.append(part.place.locate(Problem("warning", message, line)))
+
+    def _unknown_type(self, part: Part) -> None:
+        self.warn(part, f"unknown type {printable(part.content_type)}; this part is ignored")
 
     def _check_limits(self, part: Part) -> None:
         if part.wrappings > MAX_WRAPPINGS:
@@ -273,22 +314,14 @@ class Splitter:
             return
         if b"\n" not in part.content:  # the line ends of classic Mac OS
             part = replace(part, content=part.content.replace(b"\r", b"\n"))
-        if part.content_type in _REFUSED_TYPES:
-            raise Refused(f"this is {_REFUSED_TYPES[part.content_type]}", 1)
-        general = _GENERAL_TYPE.fullmatch(part.content_type)
-        kind = _declared_kind(part.content, part.content_type)
-        if kind is None and general:
-            kind = part.otherwise
+        kind = _declared_kind(part.content, part.content_type) or part.otherwise
         if part.rendered and kind not in (None, "cloud-config", "script", "boothook"):
             raise Refused(f'a template must render to a cloud-config or a script, not "{kind}"')
         if kind in ("cloud-config", "butane", "archive"):
             part = replace(part, content=indent + part.content)
         match kind:
-            case None if general:
-                raise _unknown(part.content)
             case None:
-                type_name = printable(part.content_type)
-                self.warn(part, f"unknown type {type_name}; this part is ignored")
+                raise _unknown(part.content)
             case "base64":
                 content = unbase64(part.content.decode("ascii")) or b""
                 self.document(replace(part, content=content, wrappings=part.wrappings + 1))
@@ -344,7 +377,12 @@ class Splitter:
             )
             if leaf.launch_index:
                 self.warn(inner, "Launch-Index is ignored: every machine gets this part")
-            self.document(inner)
+            if not leaf.error:
+                self.document(inner)
+            elif _is_known(leaf.content_type):
+                raise leaf.error
+            else:
+                self._unknown_type(inner)
 
     def _archive(self, part: Part) -> None:
         root = load(decode(part.content))
@@ -370,7 +408,7 @@ class Splitter:
                 content_type=texts.get("type", "").strip().lower(),
                 name=file_name(texts.get("filename", "")),
                 merge_type=texts.get("merge_type", ""),
-                otherwise="cloud-config",  # as in cloud-init
+                otherwise="cloud-config" if _may_be_mapping(content) else None,  # as in cloud-init
             )
             if "launch_index" in texts:
                 self.warn(inner, "launch-index is ignored: every machine gets this part")
@@ -406,12 +444,20 @@ class Splitter:
                 answer = self.fetch(url)
             except FetchError as error:
                 raise Refused(f"{public_url(url)} could not be fetched: {error}") from None
-        problems = len(self.problems)
+        problems, parts, unusable = len(self.problems), len(self.parts), len(self.unusable)
         inner = part.inside(answer, public_url(url), None, line)
         self.document(replace(inner, addresses=(*part.addresses, url)))
         valid = all(problem.level != "error" for problem in self.problems[problems:])
-        if once and valid and answer:
+        is_skipped = len(self.unusable) > unusable and len(self.parts) == parts
+        if once and valid and answer and not is_skipped:
             self.once[url] = answer
+
+
+def _may_be_mapping(data: bytes) -> bool:
+    """Return whether YAML could be a mapping, or nothing but comments."""
+    words = (line.strip() for line in data.splitlines())
+    lines = [line for line in words if line and not line.startswith((b"#", b"---", b"..."))]
+    return not lines or data[:2] == b"\x1f\x8b" or any(b":" in x or b"{" in x for x in lines)
 
 
 def _indent(data: bytes, start: int) -> bytes:
@@ -431,8 +477,6 @@ def _declared_kind(data: bytes, content_type: str) -> Kind | Wrapping | Literal[
         return kind_of(data)
     if declared is not None:
         return declared
-    if not _GENERAL_TYPE.fullmatch(content_type):
-        return None
     kind = kind_of(data)
     if kind is None and re.fullmatch(_BASE64, data):
         inner = unbase64(data.decode("ascii"))

@@ -210,10 +210,11 @@ def test_a_disk_that_has_left_the_system_mirror_is_not_changed(fake) -> None:
 
 
 @pytest.mark.parametrize(("option", "held"), [("", ()), (", overwrite: true", ("storage",))])
-def test_an_update_holds_back_what_an_earlier_release_rejected(option, held) -> None:
+def test_an_update_holds_back_what_an_earlier_release_rejected(option, held, tmp_path) -> None:
+    machine = FakeMachine(tmp_path).machine()
     changes = plan(f"#cloud-config\n{LUKS % option}".encode()).changes
-    assert hold_back(changes, History("", {}), updated=True)[1].held == held
-    assert hold_back(changes, History("", {"luks:a": "1"}), updated=True)[1].held == ()
+    assert hold_back(machine, changes, History("", {}), updated=True)[1].held == held
+    assert hold_back(machine, changes, History("", {"luks:a": "1"}), updated=True)[1].held == ()
 
 
 def test_a_new_partition_gets_the_largest_free_space() -> None:

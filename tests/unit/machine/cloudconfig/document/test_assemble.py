@@ -19,6 +19,7 @@ from proa.machine.cloudconfig.document.assemble import Assembled, assemble
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.document.parse import Items, Node, Table, Text
 from proa.machine.system import FetchError
+from support.cloudconfig import plan
 
 METADATA = Metadata(instance_id="i-1", addresses={"private_ipv4": "10.0.0.1"}, region="here")
 
@@ -374,3 +375,14 @@ def test_the_corpus_of_the_fuzzer_raises_no_exception() -> None:
         documents.run_input(file.read_bytes()) for file in sorted(documents.CORPUS.iterdir())
     }
     assert results == {"refused", "waits", "taken"}
+
+
+@pytest.mark.parametrize(
+    ("part", "keeps"), [("notes", False), ("# cloud-config\nssh_authorized_keys: []", True)]
+)
+def test_a_skipped_part_revokes_no_key_that_it_may_list(part: str, keeps: bool) -> None:
+    parts = f"--X\n\n#cloud-config\nhostname: a\n--X\n\n{part}\n--X--\n"
+    document = f"Content-Type: multipart/mixed; boundary=X\n\n{parts}"
+    made = plan(document.encode(), remembered=["keys:core"])
+    assert not made.refused
+    assert any(change.identity == "keys:core" for change in made.changes) != keeps

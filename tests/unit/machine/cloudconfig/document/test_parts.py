@@ -37,7 +37,7 @@ def split(
 ) -> Splitter:
     """Split data whose templates have no variables."""
     splitter = Splitter(lambda source: (source, ()), fetch, kept)
-    splitter.document(Part(data, whole=True))
+    splitter.split(Part(data, whole=True))
     return splitter
 
 
@@ -365,12 +365,44 @@ def test_a_part_with_an_unknown_type_is_ignored_with_a_warning() -> None:
     )
 
 
-def test_an_error_in_a_part_has_its_line_in_the_whole_message() -> None:
+UNUSABLE = [
+    ("Content-Type: text/plain", b"Managed by Terraform. Do not edit."),
+    ("Content-Disposition: attachment; filename=notes", b"Managed by Terraform."),
+    ("Content-Type: text/x-not-multipart", b"<powershell>\ndir\n</powershell>"),
+    ("Content-Type: application/json", b'{"role": "web"}'),
+    ("Content-Type: application/octet-stream", b"\xff\xfe\x00\x01"),
+    ("Content-Type: application/gzip", gzip.compress(b"ustar", mtime=0)),
+    ("Content-Type: application/x-tgz", b"\x1f\x8b damaged"),
+    ("Content-Type: application/node.eks.aws", b"kind: NodeConfig"),
+    ("Content-Type: image/png\nContent-Transfer-Encoding: x-uuencode", b"begin 644 a"),
+    ("Content-Type: text/part-handler", b"def list_types(): pass"),
+    ("Content-Type: text/upstart-job", b"start on runlevel [2]"),
+    ("Content-Type: text/cloud-config-jsonp", b"[]"),
+    ("Content-Type: text/x-shellscript", b"#part-handler\n"),
+    ("Content-Type: text/plain", b"## template: basic\n#!/bin/sh"),
+    ("Content-Type: text/jinja2", b"## template: jinja\nhello"),
+    ("Content-Type: text/cloud-config-archive", b"- '#upstart-job'"),
+    ("Content-Type: text/cloud-config-archive", b"- {type: text/plain, content: hello}"),
+    ("Content-Type: text/x-include-once-url", b"http://a.example/readme"),
+]
+
+
+@pytest.mark.parametrize("unusable", UNUSABLE, ids=range(len(UNUSABLE)))
+def test_an_unusable_part_is_skipped_and_the_others_are_kept(unusable) -> None:
+    splitter = split(message(("", CONFIG), unusable, ("", SCRIPT)), lambda _: b"<html>")
+    assert [part.kind for part in splitter.parts] == ["cloud-config", "script"]
+    (problem,) = splitter.problems
+    assert problem.level == "warning"
+    assert problem.message.startswith("part 2") and problem.message.endswith("part is ignored")
+    assert splitter.once == {}
+
+
+def test_a_problem_in_a_part_has_its_line_in_the_whole_message() -> None:
     data = message(
         ("Content-Type: text/cloud-config", b"hostname: a"),
         ("Content-Disposition: attachment; filename=web.sh", b"\n#part-handler\n"),
     )
-    assert str(split(data).problems[0]).startswith("line 12: error: part 2 (web.sh): this is")
+    assert str(split(data).problems[0]).startswith("line 12: warning: part 2 (web.sh): this is")
 
 
 @pytest.mark.parametrize(
@@ -381,7 +413,7 @@ def test_an_error_in_a_part_has_its_line_in_the_whole_message() -> None:
         ("text/cloud-config-jsonp", "try merge_how"),
     ],
 )
-def test_a_part_with_an_unsupported_type_rejects_the_message(
+def test_a_message_with_only_an_unsupported_part_is_rejected(
     content_type: str, complaint: str
 ) -> None:
     assert complaint in refusal(message((f"Content-Type: {content_type}", b"a")))
