@@ -24,16 +24,24 @@ coreos:
     - {name: b.service, command: start}
 bootcmd: [echo boot >> /opt/log]
 runcmd: [echo runcmd >> /opt/log]
+mounts: [[tmpfs, /var/mnt/a, tmpfs], [tmpfs, /mnt/b, tmpfs]]
 """
 UNIT = "[Service]\nExecStart=touch /opt/started\n[Install]\nWantedBy=multi-user.target\n"
 IGNITION = {
     "ignition": {"version": "2.2.0"},
     "passwd": {"users": [{"name": "cleo"}]},
     "systemd": {"units": [{"name": "old.service", "enable": True, "contents": UNIT}]},
+    "storage": {
+        "files": [
+            {"filesystem": "root", "path": path, "mode": 420, "contents": {"source": "data:,a"}}
+            for path in ("/var/home/core/.ssh/config", "/var/mnt/a/file", "/mnt/b/file")
+        ]
+    },
 }
 PARTS = [
     "#cloud-boothook\n#!/bin/sh\necho hook >> /opt/hook\nreboot\n",
     CONFIG,
+    "#part-handler\n",
     json.dumps(IGNITION),
     "#!/bin/sh\necho first >> /opt/log\nreboot\n",
     "#!/bin/sh\necho second >> /opt/log\nreboot -f\n",
@@ -79,6 +87,12 @@ def test_each_missing_unit_is_reported(run):
 def test_ignition_2_creates_users_and_starts_units(run):
     assert run("getent passwd cleo").endswith(":/bin/bash")
     assert run("ls /opt/started") == "/opt/started"
+
+
+def test_the_paths_of_fedora_coreos_lead_to_the_same_files(run):
+    assert run("cat ~/.ssh/config /var/home/core/.ssh/config /mnt/a/file /var/mnt/b/file") == "aaaa"
+    assert run("stat -fc %T /mnt/a /var/mnt/b").split() == ["tmpfs", "tmpfs"]
+    assert run("systemctl is-enabled var-home.mount") == "enabled"
 
 
 def test_one_proxy_reaches_logins_docker_and_the_owners_checks(run):

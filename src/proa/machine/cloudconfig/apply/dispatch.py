@@ -129,6 +129,10 @@ def make(machine: Machine, change: changes.Change, context: Context) -> tuple[St
             from proa.machine.cloudconfig.apply import mounting
 
             return mounting.mount(machine, change, context)
+        case changes.BindDirectory():
+            from proa.machine.cloudconfig.apply import binding
+
+            return binding.bind(machine, change)
         case changes.SetMounts():
             from proa.machine.cloudconfig.apply import mounting
 

@@ -27,6 +27,7 @@ from proa.machine.cloudconfig.changes.base import BaseChange, FileChange, Stage
 from proa.machine.cloudconfig.changes.disks import (
     WHOLE,
     Array,
+    BindDirectory,
     Disk,
     FileSystem,
     MountLine,
@@ -73,14 +74,61 @@ from proa.machine.cloudconfig.document.values import digest
 from proa.machine.system.record import fields, is_dataclass
 
 __all__ = [
-    "ACCOUNT_FILES", "CLUSTER_CONF", "ENVIRONMENT", "ONCE", "SSHD", "SUDOERS", "UPDATE_CONF",
-    "WHOLE", "WORKSPACE", "Array", "AuthorizeKeys", "Change", "ChangePower", "CommandUnit",
-    "CommandUnits", "DeleteHostKeys", "Directory", "Disk", "EnableUnit", "EnsureGroup",
-    "EnsureUser", "FileChange", "FileSystem", "Frequency", "Home", "ImportKeys", "Link",
-    "MakeHostKey", "MaskUnit", "MountLine", "Partition", "PartitionTable", "Password", "PhoneHome",
-    "Power", "PrintHostKeys", "PrintMessage", "RemoveFile", "RevokePassword", "RunScript",
-    "SeedRandom", "SetHostname", "SetHosts", "SetMounts", "SetVariables", "Stage", "StartScript",
-    "Storage", "SwapFile", "Trust", "User", "Volume", "WriteFile", "host_key_path",
+    "ACCOUNT_FILES",
+    "CLUSTER_CONF",
+    "ENVIRONMENT",
+    "ONCE",
+    "SSHD",
+    "SUDOERS",
+    "UPDATE_CONF",
+    "WHOLE",
+    "WORKSPACE",
+    "Array",
+    "AuthorizeKeys",
+    "BindDirectory",
+    "Change",
+    "ChangePower",
+    "CommandUnit",
+    "CommandUnits",
+    "DeleteHostKeys",
+    "Directory",
+    "Disk",
+    "EnableUnit",
+    "EnsureGroup",
+    "EnsureUser",
+    "FileChange",
+    "FileSystem",
+    "Frequency",
+    "Home",
+    "ImportKeys",
+    "Link",
+    "MakeHostKey",
+    "MaskUnit",
+    "MountLine",
+    "Partition",
+    "PartitionTable",
+    "Password",
+    "PhoneHome",
+    "Power",
+    "PrintHostKeys",
+    "PrintMessage",
+    "RemoveFile",
+    "RevokePassword",
+    "RunScript",
+    "SeedRandom",
+    "SetHostname",
+    "SetHosts",
+    "SetMounts",
+    "SetVariables",
+    "Stage",
+    "StartScript",
+    "Storage",
+    "SwapFile",
+    "Trust",
+    "User",
+    "Volume",
+    "WriteFile",
+    "host_key_path",
 ]  # fmt: skip
 
 Change = (
@@ -88,7 +136,7 @@ Change = (
     | EnsureGroup | EnsureUser | Password | AuthorizeKeys | ImportKeys | DeleteHostKeys
     | MakeHostKey | PrintHostKeys | MaskUnit | EnableUnit | CommandUnit | CommandUnits | RunScript
     | StartScript | SeedRandom | PhoneHome | PrintMessage | ChangePower | Disk | FileSystem
-    | MountLine | SetMounts | SwapFile | RevokePassword | Storage
+    | MountLine | SetMounts | SwapFile | RevokePassword | Storage | BindDirectory
 )  # fmt: skip
 
 

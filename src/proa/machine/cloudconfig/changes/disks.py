@@ -203,6 +203,23 @@ class MountLine(BaseChange):
 
 
 @dataclass(frozen=True)
+class BindDirectory(BaseChange):
+    """Show the directory ``source`` at ``path`` too, unless that has files of its own."""
+
+    path: str
+    source: str
+    reversible = False
+    can_rehearse = False
+
+    def describe(self) -> str:
+        return f"mount {self.source} at {self.path}"
+
+    @property
+    def unit(self) -> str:
+        return f"{self.path[1:].replace('/', '-')}.mount"
+
+
+@dataclass(frozen=True)
 class SetMounts(BaseChange):
     """Write our section of /etc/fstab."""
 

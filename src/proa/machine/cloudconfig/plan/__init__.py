@@ -34,7 +34,7 @@ from proa.machine.cloudconfig.document.assemble import Script
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.document.values import is_hostname, keys_in
 from proa.machine.cloudconfig.keys.names import short_and_full
-from proa.machine.cloudconfig.plan import access, coreos, files, workload
+from proa.machine.cloudconfig.plan import access, coreos, files, ostree, workload
 from proa.machine.cloudconfig.understand import Given as Given
 from proa.machine.cloudconfig.understand import understand
 from proa.machine.system.record import dataclass, field, replace
@@ -76,7 +76,7 @@ def plan_for(given: Given) -> Plan:
         warnings.append(Problem("warning", message))
     network, network_problems = _network(given.metadata)
     # A typo must not lock its author out. On a copied disk, the keys belong to another machine.
-    keep = login_only and not given.copied
+    keep = (login_only or assembled.may_lack_access) and not given.copied
     applied = () if keep else given.remembered
     system, instance_id = config.system, given.metadata.instance_id
     early = tuple(_early_changes(system, config.proa.storage, instance_id))
@@ -107,6 +107,8 @@ def plan_for(given: Given) -> Plan:
         *(() if login_only else _scripts(assembled.scripts, "final", instance_id)),
         *(_final_changes(system, instance_id) if system else ()),
     )
+    binds, bind_warnings = ostree.second_names(changes, assembled)
+    changes, warnings = (*binds, *changes), warnings + bind_warnings
     if any(map(_may_reboot, changes)):
         from proa.machine.cloudconfig.plan import reboots  # few documents have such a word
 
