@@ -231,12 +231,16 @@ SYSTEMS = {
         DEFAULT,
     ),
 }
+COMMONEST = ("cloud image", "installer", "Ubuntu")
 
 
 @pytest.mark.parametrize(
     "lists", ["without lists", pytest.param("updated", marks=pytest.mark.slow)]
 )
-@pytest.mark.parametrize("system", SYSTEMS)
+@pytest.mark.parametrize(
+    "system",
+    [name if name in COMMONEST else pytest.param(name, marks=pytest.mark.slow) for name in SYSTEMS],
+)
 def test_the_first_build_needs_no_setting(host, system, lists):
     files, mirrors = SYSTEMS[system]
     host.write(files | VENDORS)
@@ -247,6 +251,7 @@ def test_the_first_build_needs_no_setting(host, system, lists):
     assert host.build() == expected | {"warnings": [], "error": ""}
 
 
+@pytest.mark.slow
 def test_the_lists_tell_a_lone_mirror_from_a_vendor(host):
     vendor = "deb http://vendor.example/debian bookworm main\n"
     host.write({"sources.list": vendor, "sources.list.d/z.list": f"deb {NEAR[0]} bookworm main\n"})
@@ -254,6 +259,7 @@ def test_the_lists_tell_a_lone_mirror_from_a_vendor(host):
     assert host.build()["mirrors"] == [NEAR[0], DEFAULT[1]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "settings",
     [
@@ -268,6 +274,14 @@ def test_the_hosts_proxy_is_used(host, settings):
     files = {"apt.conf.d/01proxy": settings, "detect": "#!/bin/sh\necho PROXY\n"}
     host.write(files | {"sources.list": lines(*NEAR)})
     assert host.build()["packages"] == ["a", "b"]
+
+
+def test_the_hosts_certificates_are_passed_on_but_not_its_exceptions(host):
+    authority = 'Acquire::https::near.example::CaInfo "/srv/ca.pem";'
+    host.write({"apt.conf": f'{authority} Acquire::AllowInsecureRepositories "true";'})
+    program = "from proa.factory.debian import archive; print(*archive.apt_options())"
+    options = host.shell(f'python -c "{program}"')
+    assert authority in options and "Insecure" not in options
 
 
 def test_a_mirror_that_is_exempt_from_the_proxy_is_read_directly(host):

@@ -16,7 +16,7 @@ from proa import paths
 from proa.factory import build, recipe
 from support import small_tree
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
 ROOTFS = Path(__file__).parents[2] / "os/rootfs"
 TOOLS = "sh sudo cvtsudoers sed grep tr timeout install sync mv chmod rm true id setpriv"
