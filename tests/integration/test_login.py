@@ -231,7 +231,7 @@ def test_a_server_can_be_below_a_path_of_a_proxy_with_a_private_authority(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["52f391b", "d5325f6"])
+@pytest.mark.parametrize("commit", released.BEFORE_0_2_0)
 def test_a_released_server_needs_an_upgrade(proa, commit):
     command = [sys.executable, "-m", "proa.cli", "serve", "--listen", "127.0.0.1:0"]
     environment = os.environ | {"PYTHONPATH": str(released.sources(commit) / "src")}

@@ -1,4 +1,4 @@
-"""Machines of the last released commit and of this checkout obey the revocation of a key."""
+"""Machines of released commits and of this checkout obey the revocation of a key."""
 
 from __future__ import annotations
 
@@ -58,8 +58,8 @@ def trust_then_revoke(stage, release, version, planted):
     stage.run("sudo proactl update --allow-downgrade")
 
 
-def test_old_and_new_machines_install_a_builders_release_until_its_key_is_revoked(release):
-    commit = released.COMMITS[-1]
+@pytest.mark.parametrize("commit", released.COMMITS[1:])
+def test_old_and_new_machines_install_a_builders_release_until_its_key_is_revoked(release, commit):
     released.sources(commit)
     with tour.stage(paths.cache_dir(), keep=False) as stage:
         releases.make_keys(stage.site)

@@ -99,7 +99,7 @@ def test_wrong_options_are_explained(host, options, reason):
     assert (result.status, reason in result.err) == (2, True)
 
 
-@pytest.mark.parametrize("commit", released.COMMITS)
+@pytest.mark.parametrize("commit", released.BEFORE_0_2_0)
 def test_an_updated_server_shows_nothing_without_a_login(commit, host, small_repository):
     shutil.copytree(small_repository, host.repository)
     (host.home / "keys/online").mkdir(parents=True)

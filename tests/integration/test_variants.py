@@ -182,9 +182,10 @@ for name in ("usr/share/proa", "etc/proa"):
     shutil.copytree(world / "machine" / name, machine.root / name)
 machine.verity = lambda command: Completed(0, "")
 assert proactl.main(["update"], machine.system()) == 0
-assert list(catalogue.load(world / "repository").releases) == ["1.1.0"]
+assert list(catalogue.load(world / "repository").releases) == ["1.0.0", "1.1.0"]
 options = ["--repo", str(world / "repository"), "--keys", str(world / "keys")]
-assert main.main(["repo", "withdraw", "1.1.0", *options]) == 0
+for version in ("1.0.0", "1.1.0"):
+    assert main.main(["repo", "withdraw", version, *options]) == 0
 """
 
 
@@ -192,6 +193,9 @@ assert main.main(["repo", "withdraw", "1.1.0", *options]) == 0
 @pytest.mark.parametrize("commit", released.COMMITS[1:])
 def test_released_programs_install_the_default_variant_and_withdraw_all(world, commit):
     install_kernel(world, "cloud")
+    # If a machine reports no variant, the server takes it from the release that the machine runs.
+    running = releases.edit(releases.make_release(world.path / "1.0.0"), kernel=KERNELS["cloud"])
+    repository.publish(running, world.repository, world.path / "keys", world.now)
     ship(world, "cloud")
     old = released.sources(commit)
     released.python(old, "-c", _OLD_MACHINE, old / "tests", world.path)

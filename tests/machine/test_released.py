@@ -80,7 +80,7 @@ def test_the_kernel_keeps_its_defaults_and_gets_the_settings_of_the_owner(stage,
     assert stage.run("systemctl --failed --no-legend") == ""
 
 
-@pytest.mark.parametrize("commit", released.COMMITS[-1:])
+@pytest.mark.parametrize("commit", released.BEFORE_0_2_0[-1:])
 def test_a_generic_machine_gets_its_first_microcode_with_a_delta(stage, commit):
     site = stage.site
     old = released.release(released.OldSite(site.home, site.cache, commit), GENERIC)

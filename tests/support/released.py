@@ -23,6 +23,9 @@ CHECKOUT = Path(__file__).parents[2]
 COMMITS = (CHECKOUT / "tests/released.txt").read_text().split()
 """The oldest comes first."""
 
+BEFORE_0_2_0 = COMMITS[:2]
+"""These have no dashboard, no API, no variants and no keys for build machines."""
+
 VERSION = "0.9.0"
 """Lower than 1.0.0, the release of this checkout that other tests build anyway."""
 
