@@ -26,6 +26,13 @@ def cluster(release: Path, tmp_path: Path) -> Iterator[real.Etcd]:
         yield cluster
 
 
+@pytest.fixture(scope="module")
+def alone(release: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[real.Etcd]:
+    """Return a single member. It never loses an election, which would fail a request."""
+    with real.running(release, tmp_path_factory.mktemp("etcd"), size=1) as cluster:
+        yield cluster
+
+
 def run(cluster: real.Etcd, work: Callable[[Etcd], Awaitable[None]]) -> None:
     async def main() -> None:
         client = Etcd(cluster.urls)
@@ -42,7 +49,7 @@ def in_use(cluster: real.Etcd, client: Etcd) -> int:
     return cluster.urls.index(client.urls[0])
 
 
-def test_keys_can_be_set_compared_and_deleted(cluster: real.Etcd) -> None:
+def test_keys_can_be_set_compared_and_deleted(alone: real.Etcd) -> None:
     async def work(client: Etcd) -> None:
         await client.put("/a/name", "häagen")
         entry = await client.get("/a/name")
@@ -54,20 +61,23 @@ def test_keys_can_be_set_compared_and_deleted(cluster: real.Etcd) -> None:
         with pytest.raises(EtcdError, match="key is not provided"):
             await client.call("/v3/kv/range", {"key": ""})
 
-    run(cluster, work)
+    run(alone, work)
 
 
-def test_a_key_disappears_with_its_lease(cluster: real.Etcd) -> None:
+def test_a_key_disappears_with_its_lease(alone: real.Etcd) -> None:
     async def work(client: Etcd) -> None:
-        lease = await client.lease(2)
-        await client.put("/a/here", "1", lease)
+        lease = await client.lease(600)
+        await client.put("/lease/here", "1", lease)
         assert await client.renew(lease)
-        async for state in client.follow("/a/"):
-            if not state:
-                break
+        granted = await client.call("/v3/lease/timetolive", {"ID": str(lease)})
+        assert granted["grantedTTL"] == "600"
+        async with contextlib.aclosing(client.follow("/lease/")) as states:
+            assert list(await anext(states)) == ["/lease/here"]
+            await client.call("/v3/lease/revoke", {"ID": str(lease)})
+            assert await anext(states) == {}
         assert not await client.renew(lease)
 
-    run(cluster, work)
+    run(alone, work)
 
 
 @pytest.mark.parametrize("fault", [signal.SIGKILL, signal.SIGSTOP], ids=["killed", "silent"])
@@ -108,8 +118,10 @@ def test_nothing_acknowledged_is_lost_with_a_member(
 def test_without_a_quorum_the_last_known_state_can_be_read(cluster: real.Etcd) -> None:
     async def work(client: Etcd) -> None:
         await client.put("/a", "1")
+        await cluster.caught_up()
         for member in cluster.members[1:]:
             member.kill()
+            member.wait()
         with pytest.raises(Unavailable):
             await client.call("/v3/kv/put", {"key": "YQ==", "value": "Mg=="}, seconds=3)
         state, _ = await client.entries("/a", leader=False)
@@ -128,12 +140,9 @@ def test_a_full_cluster_stores_data_again(release: Path, tmp_path: Path) -> None
         with pytest.raises(EtcdError, match="space"):
             while True:
                 await client.put("/a", "x" * 1_000_000)
-        for _ in range(10):  # a member that lags is skipped until the leader's next check
-            await upkeep.shrink(client, await members.listed(client), None, quota)
-            sizes = [int((await members.status(url, None))["dbSize"]) for url in full.urls]
-            if max(sizes) < quota / 4:
-                break
-            await asyncio.sleep(1)
+        await full.caught_up()  # a member that lags is skipped until the leader's next check
+        await upkeep.shrink(client, await members.listed(client), None, quota)
+        sizes = [int((await members.status(url, None))["dbSize"]) for url in full.urls]
         assert max(sizes) < quota / 4
         await client.put("/a", "y")
 
@@ -170,7 +179,7 @@ def test_a_member_with_a_full_disk_returns(release: Path, tmp_path: Path) -> Non
         subprocess.run(["umount", disk], check=True)
 
 
-def test_a_late_copy_of_a_request_does_no_harm(cluster: real.Etcd) -> None:
+def test_a_late_copy_of_a_request_does_no_harm(alone: real.Etcd) -> None:
     """A request that timed out may be carried out later, after its sender has tried again."""
 
     async def work(client: Etcd) -> None:
@@ -183,4 +192,4 @@ def test_a_late_copy_of_a_request_does_no_harm(cluster: real.Etcd) -> None:
         entry = await client.get("/lock")
         assert entry is not None and entry.value == "web-2"
 
-    run(cluster, work)
+    run(alone, work)

@@ -7,7 +7,7 @@ import subprocess
 
 import pytest
 
-from proa.machine.commands import cluster, locksmithctl, proactl
+from proa.machine.commands import locksmithctl, proactl
 from proa.machine.system.machine import System
 from support import etcd as real
 
@@ -34,7 +34,6 @@ def test_an_etcd_with_a_server_only_certificate_works_or_names_the_remedy(
     release, tmp_path, monkeypatch, capsys, options, problem
 ):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(cluster, "_ANSWER_SECONDS", 2)
     for authority in "ab":
         issue(authority, "basicConstraints=CA:TRUE")  # not critical, which strict clients reject
     issue("client", "extendedKeyUsage=clientAuth", by="a")

@@ -83,9 +83,19 @@ def test_a_fleet_that_starts_again_has_the_same_machines_and_keys(served, ask):
 
 
 def test_unsigned_machines_wait_for_an_approval(served, ask):
-    options = ("--machines=5", "--group=stable", "--unsigned", "--for=1s")
-    assert ask("lab", "fleet", "--server", served[1], *options)["enrolled"] == 0
+    here, url = served
+    options, log = ("--machines=5", "--group=stable", "--unsigned", "--json"), here.home / "old.log"
+    started = here.start("lab", "fleet", "--server", url, *options, log=log)
+    with process.stopped_on_error(started):
+        wait_until(lambda: len(ask("machines", "--group=stable")) == 5)
+    process.stop(started, grace=30)
+    assert json.loads(log.read_text()[log.read_text().index("{") :])["enrolled"] == 0
     assert {machine["trust"] for machine in ask("machines", "--group=stable")} == {"pending"}
+
+
+def test_the_command_ends_after_the_given_time(served, ask):
+    options = ("--machines=1", "--group=alpha", "--unsigned", "--for=1s")
+    assert ask("lab", "fleet", "--server", served[1], *options)["errors"] == 0
 
 
 def test_an_unknown_group_ends_the_command(served):

@@ -23,6 +23,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
+from proa.lab.machines.machine import free_port
 from proa.lab.services.metadata.model import (
     EXAMPLE_KEY,
     Instance,
@@ -541,9 +542,7 @@ def test_a_rejected_request_is_not_retried(guest: Guest) -> None:
 
 
 def test_a_service_may_start_late(guest: Guest) -> None:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        port = probe.getsockname()[1]
+    port = free_port()
     with contextlib.ExitStack() as services:
 
         def start(*_: object) -> None:  # after the first connection has been refused

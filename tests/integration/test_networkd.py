@@ -87,7 +87,8 @@ for interface; do
     chroot "$SDK" /usr/lib/systemd/systemd-networkd-wait-online --timeout=60 \
         --interface="$interface" &>> "$files.log" || true
 done
-[ $# -gt 0 ] || sleep 3
+# It has read all files when it saves the state of a link.
+timeout 60 sh -c 'until [ -e "$SDK/run/systemd/netif/links/1" ]; do sleep 0.05; done'
 for query in "addr" "-d link" "route show table all" "-6 route show table all" "rule" "-6 rule"; do
     ip -j $query
 done

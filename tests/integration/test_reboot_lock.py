@@ -32,13 +32,14 @@ LIMIT = 2
 
 @pytest.fixture(scope="module")
 def cluster(release: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[real.Etcd]:
-    with real.running(release, tmp_path_factory.mktemp("etcd")) as cluster:
+    """Return a single member. It never loses an election, which would fail a request."""
+    with real.running(release, tmp_path_factory.mktemp("etcd"), size=1) as cluster:
+        yield cluster
 
-        async def limit() -> None:
-            with contextlib.closing(Etcd(cluster.urls)) as etcd:
-                await etcd.put(f"{turns.scope('chaos')}max", str(LIMIT))
 
-        asyncio.run(limit())
+@pytest.fixture
+def three_members(release: Path, tmp_path: Path) -> Iterator[real.Etcd]:
+    with real.running(release, tmp_path) as cluster:
         yield cluster
 
 
@@ -98,12 +99,16 @@ class Machines:
                 await asyncio.sleep(0.05)
 
 
-def test_never_more_machines_are_down_while_members_fail(cluster: real.Etcd) -> None:
+def test_never_more_machines_are_down_while_members_fail(three_members: real.Etcd) -> None:
+    cluster = three_members
     machines = Machines(cluster.urls)
 
-    async def disturb(seconds: float) -> None:
-        end = time.monotonic() + seconds
-        while time.monotonic() < end:
+    async def disturb() -> None:
+        """Go on for a number of faults and reboots, however long a busy host needs for them."""
+        faults, end = 0, time.monotonic() + 600
+        while faults < 7 or machines.reboots <= 20:
+            assert time.monotonic() < end, f"only {machines.reboots} reboots"
+            faults += 1
             number = random.randrange(3)
             member = cluster.members[number]
             if random.random() < 0.5:
@@ -118,8 +123,10 @@ def test_never_more_machines_are_down_while_members_fail(cluster: real.Etcd) -> 
             await asyncio.sleep(1.5)
 
     async def main() -> None:
+        with contextlib.closing(Etcd(cluster.urls)) as etcd:
+            await etcd.put(f"{turns.scope('chaos')}max", str(LIMIT))
         tasks = [asyncio.create_task(machines.run(f"web-{number}")) for number in range(10)]
-        await disturb(20)
+        await disturb()
         for task in tasks:
             task.cancel()
         for result in await asyncio.gather(*tasks, return_exceptions=True):
@@ -127,16 +134,15 @@ def test_never_more_machines_are_down_while_members_fail(cluster: real.Etcd) -> 
 
     asyncio.run(main())
     assert machines.most <= LIMIT
-    assert machines.reboots > 20
 
 
 @contextlib.asynccontextmanager
-async def holding(url: str, word: bytes) -> AsyncIterator[tuple[str, asyncio.Event, asyncio.Event]]:
-    """Forward connections to ``url``, but hold requests with ``word`` back.
+async def holding(url: str, word: bytes) -> AsyncIterator[tuple[str, asyncio.Event]]:
+    """Forward connections to ``url``, but hold a request with ``word`` back until the block ends.
 
-    Yields the new URL, an event that such a request has come, and one that lets it pass.
+    Yields the new URL and an event that the request has come. The end waits for etcd's answer.
     """
-    come, release = asyncio.Event(), asyncio.Event()
+    come, release, answered = asyncio.Event(), asyncio.Event(), asyncio.Event()
     host, _, port = url.removeprefix("http://").partition(":")
 
     async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -145,15 +151,21 @@ async def holding(url: str, word: bytes) -> AsyncIterator[tuple[str, asyncio.Eve
             copying = asyncio.create_task(_copy(answers, writer))
             while data := await reader.read(1 << 16):
                 if word in data:
+                    copying.cancel()
                     come.set()
                     await release.wait()
+                    requests.write(data)
+                    assert (await answers.readline()).startswith(b"HTTP/1.1 200")
+                    answered.set()
+                    return
                 requests.write(data)
-            await asyncio.sleep(0.5)  # etcd drops requests of closed connections
             copying.cancel()
 
     server = await asyncio.start_server(forward, "127.0.0.1", 0)
     try:
-        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", come, release
+        yield f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}", come
+        release.set()
+        await asyncio.wait_for(answered.wait(), 60)
     finally:
         server.close()
 
@@ -180,7 +192,7 @@ def test_a_delayed_release_does_not_end_the_next_permission(
         )
         assert await web.take(UPDATE, "first") is None
         word = b"requestDeleteRange" if compares else b"/v3/kv/deleterange"
-        async with holding(cluster.urls[0], word) as (url, come, release):
+        async with holding(cluster.urls[0], word) as (url, come):
             slow = contexts.enter_context(lock_of([url], f"{group}-a", group))
             giving = asyncio.create_task(slow.give_back("first"))
             await come.wait()
@@ -188,8 +200,6 @@ def test_a_delayed_release_does_not_end_the_next_permission(
             await web.give_back("first")
             assert await web.take(UPDATE, "second") is None
             assert await other.take(UPDATE, "other") is not None
-            release.set()
-            await asyncio.sleep(1)
         assert (await other.take(UPDATE, "other") is None) == (not compares)
 
     async def main() -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import subprocess
 from collections.abc import Iterator, Mapping
@@ -9,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.lab.machines.machine import free_port
+from proa.machine.cluster.etcd import Etcd as Client
 
 # Runs a program of the release with the release's own libraries. The mount ends with the process.
 _RUN = r"""
@@ -49,6 +51,8 @@ class Etcd:
             "advertise-client-urls": self.urls[number],
             "initial-cluster": peers,
             "log-level": "error",
+            # A busy disk would start elections. Killing a member loses nothing without fsync.
+            "unsafe-no-fsync": "true",
             "experimental-watch-progress-notify-interval": "1s",
             "quota-backend-bytes": str(self.quota),
             **self.options,
@@ -60,6 +64,15 @@ class Etcd:
                 stdout=log,
                 stderr=log,
             )
+
+    async def caught_up(self) -> None:
+        """Wait until each member has a leader and has applied all acknowledged writes.
+
+        A write is acknowledged before that. A linearizable read waits for it.
+        """
+        for url in self.urls:
+            with contextlib.closing(Client([url])) as client:
+                await client.call("/v3/kv/range", {"key": "Lw=="}, seconds=120)
 
 
 @contextlib.contextmanager
@@ -78,6 +91,8 @@ def running(
     try:
         for number in range(size):
             etcd.members.append(etcd.start(number))
+        if urls[0].startswith("http:"):
+            asyncio.run(etcd.caught_up())
         yield etcd
     finally:
         for member in etcd.members:

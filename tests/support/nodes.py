@@ -18,6 +18,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from proa import paths
+from proa.lab.machines.machine import free_port
 from proa.server import operations
 from proa.server.fleet import context, tokens
 from proa.server.fleet.tokens import Scope
@@ -34,12 +35,14 @@ class Node:
 
     def __init__(self, database, repo: Path, options: tuple[str, ...], log: Path) -> None:
         self.database, self.repo, self._options, self._log = database, repo, options, log
-        self.url, self.token, self.wrapper = "http://127.0.0.1:0", "", ()
+        # While the server is down, the kernel could give a port of its own choice to another test.
+        self.url = f"http://127.0.0.1:{free_port()}"
+        self.token, self.wrapper = "", ()
         self.http = httpx.Client(trust_env=False, verify=False, timeout=60)  # noqa: S501 - no TLS
         self.process: subprocess.Popen | None = None
 
     def start(self) -> None:
-        """Start the server. After the first time, it keeps its port."""
+        """Start the server, also again after it was killed."""
         places = ["--db", self.database, "--repo", self.repo, "--listen", self.url[7:]]
         command = [*self.wrapper, sys.executable, "-m", "proa.cli", "serve", *places]
         own = {"PYTHONPATH": str(paths.PACKAGE.parent), "PROA_HOME": str(self._log.parent)}
