@@ -14,13 +14,15 @@ from pathlib import Path
 import httpx
 import pytest
 
+from proa.cli import main
 from proa.wire import manifest, omaha
 from proa.wire.omaha import AppRequest, Event, Request
+from support.hosts import Host
 from support.releases import make_release
 
 
 class Shell:
-    """Runs ``proa`` with everything below one directory."""
+    """Runs ``proa`` with everything below one directory, and in this process unless it serves."""
 
     def __init__(self, home: Path) -> None:
         self.home = home
@@ -28,14 +30,8 @@ class Shell:
         self.environment = os.environ | {"PROA_HOME": str(home), "PYTHONPATH": str(source)}
 
     def __call__(self, *arguments: str | Path) -> subprocess.CompletedProcess[str]:
-        return subprocess.run(
-            [sys.executable, "-m", "proa.cli", *map(str, arguments)],
-            env=self.environment,
-            capture_output=True,
-            text=True,
-            timeout=120,
-            check=False,
-        )
+        result = Host(self.home).run(list(map(str, arguments)))
+        return subprocess.CompletedProcess(arguments, result.status, result.out, result.err)
 
     def ok(self, *arguments: str | Path) -> str:
         result = self(*arguments)
@@ -194,7 +190,7 @@ def test_a_rotated_key_reaches_the_repository(published: Shell) -> None:
     assert "Root 2 expires" in published.ok("keys", "list")
 
 
-def test_secrets_are_never_printed(proa: Shell, tmp_path: Path) -> None:
+def test_secrets_are_never_printed(proa: Shell, tmp_path: Path, capfd, caplog) -> None:
     secret = tmp_path / "passphrase"
     secret.write_text("correct horse\n")
     results = [
@@ -207,17 +203,18 @@ def test_secrets_are_never_printed(proa: Shell, tmp_path: Path) -> None:
     ]
     assert [result.returncode for result in results] == [0, 0, 0, 3, 0, 3]
     keys = [file.read_text().splitlines()[1] for file in proa.home.rglob("*.pem")]
-    for result in results:
-        for text in (*keys, "correct horse", "PRIVATE"):
-            assert text not in result.stdout + result.stderr
+    printed = [*capfd.readouterr(), caplog.text, *(one.stdout + one.stderr for one in results)]
+    for text in (*keys, "correct horse", "PRIVATE"):
+        assert text not in "".join(printed)
 
 
-def test_lifetimes_can_be_set_and_are_validated(published: Shell) -> None:
+def test_lifetimes_can_be_set_and_are_validated(published: Shell, capsys) -> None:
     published.ok("repo", "refresh", "--expires-timestamp", "10s")
     expires = json.loads(published.ok("repo", "list", "--json"))["expires"]
     assert expires["timestamp"] < expires["snapshot"] < expires["targets"] < expires["root"]
-    result = published("repo", "refresh", "--expires-timestamp", "soon")
-    assert result.returncode == 2 and "write it like 90d" in result.stderr
+    with pytest.raises(SystemExit, match="2"):
+        main.parse(["repo", "refresh", "--expires-timestamp", "soon"])
+    assert "write it like 90d" in capsys.readouterr().err
 
 
 def test_errors_name_what_is_missing(proa: Shell, tmp_path: Path) -> None:

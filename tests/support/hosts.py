@@ -39,14 +39,14 @@ class Host:
         own = {"PROA_HOME": str(self.home), "PROA_CACHE": str(self.home / "cache")}
         return clean | own | {"PYTHONPATH": str(Path(main.__file__).parents[2])} | self.variables
 
-    def run(self, line: str) -> SimpleNamespace:
+    def run(self, line: str | list[str]) -> SimpleNamespace:
         with (
             mock.patch.dict(os.environ, self.environment, clear=True),
             mock.patch.object(main, "interruptible"),
             contextlib.redirect_stdout(io.StringIO()) as out,
             contextlib.redirect_stderr(io.StringIO()) as err,
         ):
-            status = main.main(line.split())
+            status = main.main(line.split() if isinstance(line, str) else line)
         return SimpleNamespace(status=status, out=out.getvalue(), err=err.getvalue())
 
     def ok(self, line: str) -> SimpleNamespace:
