@@ -17,8 +17,8 @@ from proa.machine.identity import belongings, neighbours, signs
 from proa.machine.system import FetchError, etcd_settings, files, http
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import MachineError
-from proa.machine.system.machine import System
-from proa.machine.update import REPORT_KEY, back, settings, signing
+from proa.machine.system.machine import Completed, System
+from proa.machine.update import REPORT_KEY, back, etcd, settings, signing
 from support.machine import Machine, make_release
 from support.read_errors import unreadable
 
@@ -33,6 +33,8 @@ READERS = {
     "/etc/hostname": lambda system: signs.observe(system.root, ""),
     neighbours.ADDRESSES: neighbours.recorded,
     "/var/lib/proa/update/back": back.last_step,
+    deploy.DECLARED: deploy.declared,
+    deploy.STATE: deploy.known,
     f"{deploy.DECLARED}/boot.json": deploy.declared,
     f"{deploy.STATE}/web/state.json": lambda system: deploy.state(system, "web"),
     group.APPLIED: lambda system: group.last_applied(system, "web"),
@@ -53,6 +55,12 @@ def test_a_missing_file_is_no_error_but_an_unreadable_one_is(tmp_path, name):
     path = write(tmp_path, name)
     with unreadable(path), pytest.raises((OSError, MachineError), match="Input/output error"):
         READERS[name](system)
+
+
+def test_an_etcd_that_does_not_run_is_not_taken_for_an_old_one(tmp_path):
+    system = System(tmp_path, run=lambda *_: Completed(127, "etcd: Input/output error"))
+    with pytest.raises(MachineError, match="Input/output error"):
+        etcd.installed(system)
 
 
 @pytest.mark.parametrize("name", ["/sys/class/net/eth0/speed", "/proc/7/cmdline"])

@@ -16,6 +16,7 @@ from urllib.parse import quote
 
 from proa.machine.cluster import etcd
 from proa.machine.system.assignments import assignments
+from proa.machine.system.disk import listing
 from proa.machine.system.machine import System
 
 SERVICES = "/proa/services/"
@@ -43,8 +44,7 @@ class Service:
 async def find(system: System) -> frozenset[Service]:
     """Return the healthy services of this machine."""
     declared = [
-        (path.name, assignments(path.read_text()))
-        for path in sorted(system.path(_DIRECTORY).glob("*"))
+        (path.name, assignments(path.read_text())) for path in listing(system.path(_DIRECTORY))
     ]
     healthy = await asyncio.gather(*(_is_healthy(system, values) for _, values in declared))
     found = {

@@ -29,6 +29,7 @@ from proa.machine.containers.container import (
 )
 from proa.machine.system import defaults, files
 from proa.machine.system.assignments import assignments
+from proa.machine.system.disk import listing
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import UNCONFINED, System, system_from_environment
@@ -95,7 +96,7 @@ def run(system: System, *, is_boot: bool = False) -> bool:
 def declared(system: System) -> dict[str, Container]:
     """Return the declared containers by name. Documents other than the machine's own come last."""
     own = f"{DECLARED}/boot.json"
-    others = sorted(f"{DECLARED}/{path.name}" for path in system.path(DECLARED).glob("*.json"))
+    others = [f"{DECLARED}/{path.name}" for path in listing(system.path(DECLARED), "*.json")]
     found: dict[str, Container] = {}
     for path in (own, *(other for other in others if other != own)):
         for value in json.loads(system.text(path, "[]")):
@@ -114,7 +115,7 @@ def _with_defaults(system: System, value: Mapping[str, Any]) -> Container:
 
 def known(system: System) -> set[str]:
     """Return the names of containers that this program has started."""
-    return {path.parent.name for path in system.path(STATE).glob("*/state.json")}
+    return {path.name for path in listing(system.path(STATE)) if (path / "state.json").exists()}
 
 
 def image_names(system: System) -> set[str]:

@@ -50,7 +50,7 @@ def _of_release(manifest: Manifest) -> tuple[int, int]:
 
 def installed(system: System) -> tuple[int, int]:
     """Return the major and minor version of this release's etcd."""
-    return _minor(system.run(["etcd", "--version"], 60).output)
+    return _minor(system.output("etcd", "--version"))
 
 
 def _minor(text: str) -> tuple[int, int]:
