@@ -182,7 +182,7 @@ for name in ("usr/share/proa", "etc/proa"):
     shutil.copytree(world / "machine" / name, machine.root / name)
 machine.verity = lambda command: Completed(0, "")
 assert proactl.main(["update"], machine.system()) == 0
-assert list(catalogue.load(world / "repository").releases) == ["1.0.0", "1.1.0"]
+assert sorted(catalogue.load(world / "repository").releases) == ["1.0.0", "1.1.0"]
 options = ["--repo", str(world / "repository"), "--keys", str(world / "keys")]
 for version in ("1.0.0", "1.1.0"):
     assert main.main(["repo", "withdraw", version, *options]) == 0
