@@ -7,7 +7,8 @@ import shlex
 
 import pytest
 
-from proa.lab.tours.containers import DECLARED, IMPORTED, PORTS, STEPS
+from proa.lab.tours.actions import container_image
+from proa.lab.tours.containers import DECLARED, PORTS, STEPS
 from proa.lab.tours.tour import Step, Tour
 from support import steps
 from support.containers import WEB, containers, declare, pid
@@ -24,6 +25,9 @@ def test_step(stage: Tour, step: Step) -> None:
 def ready(stage: Tour) -> Tour:
     if stage.failed or stage.machine is None:
         pytest.skip("needs the machine of the tour")
+    if not stage.run("sudo docker images --quiet hello"):  # only --all takes all steps
+        image = container_image(stage)
+        stage.current()[1].run("sudo docker import - hello", stdin=image, timeout=300)
     return stage
 
 
@@ -53,9 +57,10 @@ def test_a_container_without_its_image_keeps_the_previous_one(ready: Tour) -> No
 
 def test_a_port_that_is_in_use_is_reported(ready: Tour) -> None:
     declare(ready, WEB)
-    taken = WEB.replace(str(PORTS[DECLARED]), str(PORTS[IMPORTED]))
-    declare(ready, taken)
+    ready.run("sudo docker run --detach --name other --publish 8090:80 hello busybox sleep 600")
+    declare(ready, WEB.replace(str(PORTS[DECLARED]), "8090"))
     web = containers(ready)["web"]
+    ready.run("sudo docker rm --force other")
     assert (web["state"], web["ports"]) == ("running", [f"{PORTS[DECLARED]}:80"])
     assert "port is already allocated" in web["failure"]
 
