@@ -13,7 +13,7 @@ from proa.lab.machines import machine
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Firmware
 from proa.lab.tours import actions, tour
-from proa.wire import health
+from proa.wire import findings, health
 
 pytestmark = pytest.mark.machine
 
@@ -122,7 +122,7 @@ def test_each_kind_of_workload_counts_against_the_version_that_breaks_it(used):
         return state if state["after"] else None
 
     state = used.machine.wait_until(used.shell, compared, what="a failed trial", timeout=300)
-    judged = health.judge(health.load(state["before"]), health.load(state["after"]))
+    judged = health.judge(findings.load(state["before"]), findings.load(state["after"]))
     assert set(judged.worse) == BREAKABLE
     assert set(judged.already) == {"container looping", "unit backup.service"}
     assert "1.1.0" in actions.wait_for_commit(used, "1.0.0", "")["failed"]

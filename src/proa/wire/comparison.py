@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import astuple, dataclass
 
 from proa.wire import health
-from proa.wire.health import Condition, Role
+from proa.wire.findings import Condition, Finding, Role, State, describe
 from proa.wire.text import printable
 
 MAX_LENGTH = 8 << 10
@@ -50,11 +50,14 @@ def load(text: str) -> tuple[list[Part], int] | None:
 
 
 def _compare(before: Condition, after: Condition) -> list[Part]:
-    worse, either = health.judge(before, after).worse, {**before, **after}
+    after = health.follow(before, after)
+    unknown = (name for name in before if health.is_unknown(name, before, after))
+    after = {**after, **dict.fromkeys(unknown, Finding(State.UNKNOWN))}
+    worse, either = health.judge(before, after).worse, {**after, **before}
 
     def part(name: str) -> Part:
         was, now = before.get(name), after.get(name)
-        problem = worse.get(name) or (now.problem if now else "")
+        problem = worse.get(name) or (describe(name, now) if now else "")
         states = (was.state if was else None, now.state if now else None)
         return Part(name[:_MAX_NAME], *states, problem[:_MAX_PROBLEM], name in worse)
 

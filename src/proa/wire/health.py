@@ -1,66 +1,29 @@
-"""The condition of a machine, and the verdict on a change from the conditions before and after."""
+"""The verdict on a change, from the conditions of a machine before and after it.
+
+:func:`judge` takes three steps. It finds each part again, also under another name. It decides for
+each one whether it is worse, and whether the owner has caused that. Then it compares what is worse
+with the condition after the rollback, if there was one.
+"""
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
-from enum import StrEnum
+from dataclasses import dataclass, replace
+from enum import Enum, StrEnum
+
+from proa.wire.findings import Cause, Condition, Finding, Kind, Role, State, describe
 
 MAX_INCONCLUSIVE = 2
 """After so many inconclusive results in a row, a group waits: the change may damage data."""
 _LONGEST_JOB = 6 * 3600
 
 
-class State(StrEnum):
-    """The state of a unit, a container, a check, or another part of a machine."""
+class Change(Enum):
+    """What has happened between two conditions."""
 
-    HEALTHY = "healthy"  # it passes its health check
-    RUNNING = "running"  # it has no health check, so it may not be ready yet
-    STARTING = "starting"
-    FINISHED = "finished"  # a job that has ended successfully
-    STOPPED = "stopped"
-    UNHEALTHY = "unhealthy"  # it runs, but is not ready
-    UNREACHABLE = "unreachable"  # another host does not answer
-    BROKEN = "broken"  # it fails, and is tried again
-    FAILED = "failed"  # it does not recover by itself
-
-
-_UP = (State.HEALTHY, State.RUNNING, State.STARTING)
-_DOWN = (State.UNHEALTHY, State.UNREACHABLE, State.BROKEN, State.FAILED)
-
-
-class Role(StrEnum):
-    """What is expected of a part after a change."""
-
-    SYSTEM = "system"  # it must work if it exists, even without a record from before
-    PERMANENT = "permanent"  # it starts at every boot, so it must not disappear
-    TEMPORARY = "temporary"  # it need not start again, but if it does, it must work as before
-
-
-@dataclass(frozen=True)
-class Finding:
-    """The state of one part. ``problem`` names the part, and is "" if it works.
-
-    ``age`` is how many seconds its process has run, if it has one.
-    """
-
-    state: State
-    problem: str = ""
-    role: Role = Role.SYSTEM
-    age: float | None = None
-
-    @property
-    def is_up(self) -> bool:
-        return self.state in _UP
-
-    @property
-    def is_down(self) -> bool:
-        return self.state in _DOWN
-
-
-Condition = Mapping[str, Finding]
-"""The findings by part, such as ``unit backup.service``. Other releases compare these names."""
+    RELEASE = "another version or other kernel arguments have started"
+    CONFIGURATION = "a configuration was applied, which may add, replace and remove parts"
+    TIME = "the machine has been in use, so its owner may have removed anything"
 
 
 class Verdict(StrEnum):
@@ -98,62 +61,190 @@ def judge(
     after: Condition,
     returned: Condition | None = None,
     *,
-    removing: bool = False,
+    change: Change = Change.RELEASE,
 ) -> Judgement:
     """Judge a change by what is worse ``after`` it than ``before``.
 
     Without ``before``, every problem of the system counts, and none of the workload. ``returned``
-    is the condition after the change was undone. With ``removing``, the change may stop or remove
-    parts on purpose.
+    is the condition after the change was undone.
     """
-    worse = _worse(before, after, removing)
-    already = {part: text for part, text in problems(after).items() if part not in worse}
-    if not worse:
-        return Judgement(Verdict.GOOD, worse, already)
-    remaining = _worse(before, returned, removing) if returned is not None else {}
-    if caused := {part: text for part, text in worse.items() if part not in remaining}:
-        return Judgement(Verdict.BAD, caused, already)
-    down = problems(returned or {})
-    missing = (
-        part
-        for part, was in (before or {}).items()
-        if part in worse and part not in down and was.role is Role.PERMANENT
-    )
-    return Judgement(Verdict.INCONCLUSIVE, worse, already, tuple(missing))
+    found = worse(before, after, change)
+    already = {
+        part: describe(part, now)
+        for part, now in follow(before or {}, after).items()
+        if part not in found and _is_problem(now) and _was_broken(before, part)
+    }
+    if not found:
+        return Judgement(Verdict.GOOD, {}, already)
+    remaining = worse(before, returned, change) if returned is not None else {}
+    if caused := {part: now for part, now in found.items() if part not in remaining}:
+        return Judgement(Verdict.BAD, sentences(caused), already)
+    missing = tuple(part for part in found if not remaining[part].is_down)
+    return Judgement(Verdict.INCONCLUSIVE, sentences(found), already, missing)
 
 
-def _worse(before: Condition | None, after: Condition, removing: bool) -> dict[str, str]:
-    if before is None:
-        return {part: f.problem for part, f in after.items() if f.problem and f.role is Role.SYSTEM}
-    gone = {part: Finding(State.STOPPED, f"{part} does not run") for part in before}
-    found = sorted({**gone, **after}.items())
+def _was_broken(before: Condition | None, part: str) -> bool:
+    return before is None or (part in before and not before[part].is_up)
+
+
+# --- Which part is which ------------------------------------------------------------------------
+
+
+def follow(before: Condition, after: Condition) -> Condition:
+    """Return ``after`` with the names that its parts had ``before``."""
+    lost = {
+        part: (part, *was.aliases)
+        for part, was in before.items()
+        if was.is_up and (part not in after or after[part].cause is Cause.NOT_STARTED)
+    }
+    # One that works is the best match.
+    new = sorted(after.keys() - before.keys(), key=lambda part: (not after[part].is_up, part))
+    new = [part for part in new if after[part].cause is not Cause.NOT_STARTED]
+    old_names: dict[str, str] = {}
+    for rank in range(max(map(len, lost.values()), default=0)):
+        for part, aliases in list(lost.items()):
+            alias = aliases[rank] if rank < len(aliases) else ""
+            if alias and (match := next((n for n in new if alias in after[n].aliases), None)):
+                old_names[match] = part
+                new.remove(match)
+                del lost[part]
+    followed = {part: now for part, now in after.items() if part not in old_names}
+    for name, part in old_names.items():
+        followed[part] = replace(after[name], label=after[name].label or name)
     return {
-        part: now.problem or f"{part} has exited"
-        for part, now in found
-        if _is_worse(before.get(part), now, removing)
+        part: replace(now, parent=old_names[now.parent]) if now.parent in old_names else now
+        for part, now in followed.items()
     }
 
 
-def _is_worse(was: Finding | None, now: Finding, removing: bool) -> bool:
-    if now.state is State.FINISHED and was and was.is_up and was.role is Role.PERMANENT:
-        # What had a health check, or has run for this long, is no job.
-        return not removing and (was.state is State.HEALTHY or (was.age or 0) > _LONGEST_JOB)
-    if not now.problem:
+# --- What is worse ------------------------------------------------------------------------------
+
+
+def worse(before: Condition | None, after: Condition, change: Change) -> Condition:
+    """Return the findings that count against a change. Parts that are gone get one, too."""
+    if before is None:
+        return {part: now for part, now in after.items() if now.is_down and now.role is Role.SYSTEM}
+    after, found = follow(before, after), {}
+    for part in sorted({*before, *after}):
+        if change is not Change.CONFIGURATION and is_owners_doing(part, before, after):
+            continue
+        was, now = before.get(part), after.get(part)
+        if now is None:
+            now = _missing(part, before, after, change)
+        elif not _is_worse(Kind.of(part), was, now, change):
+            continue
+        if now is not None:
+            found[part] = replace(now, cause=Cause.EXITED) if now.state is State.FINISHED else now
+    return found
+
+
+def is_owners_doing(part: str, before: Condition, after: Condition) -> bool:
+    """Return whether the owner has stopped, replaced or added a part, or one that it needs."""
+    was, now = before.get(part), after.get(part)
+    if now is not None:
+        is_replaced = was is None or was.definition not in ("", now.definition)
+        if now.stopped_by_owner or (now.defined_after_boot and is_replaced):
+            return True
+    parent = now.parent if now else was.parent if was else ""
+    if not parent or (now is not None and now.state is not State.BROKEN):
         return False
+    return is_owners_doing(parent, before, after)
+
+
+def is_unknown(part: str, before: Condition, after: Condition) -> bool:
+    """Return whether a part cannot be found because one that it needs has a problem."""
+    parent = after.get(before[part].parent) if part in before and part not in after else None
+    return parent is not None and parent.is_down
+
+
+def _is_worse(kind: Kind, was: Finding | None, now: Finding, change: Change) -> bool:
+    must_run = was is not None and was.is_up and was.role is Role.PERMANENT
     if now.state is State.STOPPED:
-        return was is not None and was.is_up and was.role is Role.PERMANENT and not removing
-    if was is None or was.state is State.FINISHED:
-        return now.role is not Role.TEMPORARY
+        return must_run and change is Change.RELEASE
+    if now.state is State.FINISHED:
+        # What had a health check, or has run for this long, is no job.
+        is_job = was is None or (was.state is not State.HEALTHY and (was.age or 0) <= _LONGEST_JOB)
+        return must_run and change is Change.RELEASE and not is_job
+    if not (now.is_down or now.state is State.STARTING) or now.stopped_by_owner:
+        return False
+    if was is None:
+        return must_work_when_new(kind, now, change)
+    if was.state is State.FINISHED:
+        return now.role is not Role.TEMPORARY or now.started_by_unit
     if was.state is State.STOPPED:
         # A reboot starts what the owner has stopped. A configuration does so on purpose.
-        return removing and now.role is not Role.TEMPORARY
+        is_started = change is Change.CONFIGURATION and was.cause is not Cause.FAILED
+        return is_started and must_work_when_new(kind, now, change)
     return was.is_up or (was.state is State.UNREACHABLE and now.state is not State.UNREACHABLE)
+
+
+def must_work_when_new(kind: Kind, now: Finding, change: Change) -> bool:
+    """Return whether a part counts although it was not there before."""
+    if change is Change.CONFIGURATION:
+        return now.role is not Role.TEMPORARY or now.started_by_unit
+    if change is Change.TIME and kind in (Kind.CHECK, Kind.BOOT):
+        return False
+    return now.role is Role.SYSTEM
+
+
+def _missing(part: str, before: Condition, after: Condition, change: Change) -> Finding | None:
+    """Return the finding for a part that is gone, or None if that does not count."""
+    was = before[part]
+    if not (was.is_up and was.role is Role.PERMANENT) or is_unknown(part, before, after):
+        return None
+    if not Kind.of(part).is_port:
+        gone = Finding(State.STOPPED, role=was.role, cause=Cause.NOT_STARTED, label=was.label)
+        return gone if change is Change.RELEASE else None
+    if not _must_listen(part, before, after, change):
+        return None
+    return Finding(State.UNHEALTHY, role=was.role, cause=Cause.CLOSED, label=was.label)
+
+
+def _must_listen(port: str, before: Condition, after: Condition, change: Change) -> bool:
+    """Return whether a closed port counts. If its program does not run, only that does."""
+    parent = before[port].parent
+    was, now = before.get(parent), after.get(parent)
+    if was is None or now is None or change is Change.CONFIGURATION:
+        return False
+    if change is Change.TIME:
+        # The owner may have changed the program's settings, and restarted or reloaded it.
+        others = (part for part, other in after.items() if other.parent == parent)
+        return now.is_up and now.run == was.run and Kind.of(port) not in map(Kind.of, others)
+    # A program that has listened on a port is no job.
+    return now.is_up or (now.state is State.FINISHED and was.role is Role.PERMANENT)
+
+
+# --- Records for later comparisons --------------------------------------------------------------
+
+
+def with_old_problems(before: Condition, after: Condition) -> Condition:
+    """Return ``after`` with what was broken ``before``: a reboot hides a problem for a while."""
+    broken = {part: was for part, was in before.items() if was.is_down or was.cause is Cause.FAILED}
+    return {**after, **broken}
+
+
+def without_owners_changes(before: Condition, after: Condition) -> Condition:
+    """Return ``before`` for another boot, in which what the owner has stopped need not run."""
+    stopped = Finding(State.STOPPED, role=Role.TEMPORARY, cause=Cause.STOPPED)
+    changed = (part for part in (*before, *after) if is_owners_doing(part, before, after))
+    return {**before, **dict.fromkeys(changed, stopped)}
+
+
+# --- Sentences ----------------------------------------------------------------------------------
+
+
+def _is_problem(finding: Finding) -> bool:
+    return finding.is_down and finding.role is not Role.TEMPORARY
 
 
 def problems(condition: Condition) -> dict[str, str]:
     """Return the problems of a machine by part, whatever their cause."""
-    found = condition.items()
-    return {part: f.problem for part, f in found if f.is_down and f.role is not Role.TEMPORARY}
+    return sentences({part: now for part, now in condition.items() if _is_problem(now)})
+
+
+def sentences(condition: Condition) -> dict[str, str]:
+    """Return a sentence for each part."""
+    return {part: describe(part, finding) for part, finding in condition.items()}
 
 
 def listed(found: Mapping[str, str]) -> str:
@@ -166,19 +257,3 @@ def block(version: str, machine: str, reason: str, command: str, *, inconclusive
     """Say why a group does not start a version, and which command lets it."""
     what = "was inconclusive twice in a row, last" if inconclusive else "has failed"
     return f"{version} {what} on {machine}: {reason[:250]}; to continue anyway, run `{command}`"
-
-
-def dump(condition: Condition) -> str:
-    """Return a condition as JSON."""
-    return json.dumps({part: asdict(finding) for part, finding in condition.items()})
-
-
-def load(text: str) -> Condition | None:
-    """Return the condition that :func:`dump` has written, or None if there is no valid one."""
-    try:
-        return {
-            part: Finding(State(f["state"]), str(f["problem"]), Role(f["role"]), f.get("age"))
-            for part, f in json.loads(text).items()
-        }
-    except (ValueError, KeyError, TypeError, AttributeError):
-        return None

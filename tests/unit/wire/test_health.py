@@ -4,8 +4,9 @@ import pytest
 from hypothesis import given, seed
 from hypothesis import strategies as st
 
-from proa.wire import health
-from proa.wire.health import Finding, Role, State, Verdict, judge
+from proa.wire import findings
+from proa.wire.findings import Finding, Role, State
+from proa.wire.health import Verdict, judge
 
 
 def finding(state, role="permanent", name="x"):
@@ -51,7 +52,7 @@ def test_without_a_record_the_system_counts_and_the_workload_does_not():
 
 
 def test_a_configuration_may_remove_a_container_but_not_add_a_broken_one():
-    judged = judge(condition(old="running"), condition(new="broken"), removing=True)
+    judged = judge(condition(old="running"), condition(new="broken"), change=Change.CONFIGURATION)
     assert list(judged.worse) == ["new"]
 
 
@@ -76,12 +77,12 @@ def test_the_verdict_follows_what_the_change_and_the_rollback_did(before, after)
     assert judge(before, before).verdict is Verdict.GOOD
     assert judge(before, after, after).verdict is not Verdict.BAD
     assert judge(before, after, before).verdict is not Verdict.INCONCLUSIVE
-    assert health.load(health.dump(before)) == before
+    assert findings.load(findings.dump(before)) == before
 
 
 @pytest.mark.parametrize("text", ["", "[]", '{"x": 1}', '{"x": {"state": "unknown"}}'])
 def test_a_damaged_record_is_no_record(text):
-    assert health.load(text) is None
+    assert findings.load(text) is None
 
 
 def test_what_has_disappeared_on_both_versions_is_remembered():

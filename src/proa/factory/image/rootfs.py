@@ -44,6 +44,7 @@ _PROGRAMS = {
     "usr/lib/proa/proxy": "proa.machine.commands.proxy",
     "usr/lib/proa/quiet": "proa.machine.reboot.quiet",
     "usr/lib/proa/reboot": "proa.machine.reboot.service",
+    "usr/lib/proa/sockets": "proa.machine.health.sockets",
 }
 # -I ignores modules in the current directory and in PYTHONPATH, -S those in /usr/local.
 # Imports create many objects and little garbage, so the collector runs less often and skips them.

@@ -13,7 +13,7 @@ import uuid
 from dataclasses import dataclass, replace
 
 from proa.wire import comparison, omaha
-from proa.wire.health import Finding, Role, State
+from proa.wire.findings import Finding, Role, State
 from proa.wire.omaha import AppRequest, AppResponse, ErrorCode, Event, EventResult, EventType
 from proa.wire.version import VersionError, parse
 

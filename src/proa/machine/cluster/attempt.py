@@ -30,7 +30,9 @@ from proa.machine.system.errors import MachineError
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import System, system_from_environment
 from proa.machine.update import settings
-from proa.wire.health import Condition, State, Verdict, judge
+from proa.wire import health
+from proa.wire.findings import Condition, State
+from proa.wire.health import Verdict, judge
 
 _GOOD = Outcome(Verdict.GOOD)
 _CUT_OFF = Outcome(Verdict.BAD, "the cluster did not answer any more")
@@ -109,7 +111,12 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
     if after is None:
         return outcome
     system.sleep(_START_SECONDS)
-    judgement = judge(before, after, _settle(system, before, begun, returned=True), removing=True)
+    judgement = judge(
+        before,
+        after,
+        _settle(system, before, begun, returned=True),
+        change=health.Change.CONFIGURATION,
+    )
     return Outcome(judgement.verdict, judgement.sentence)
 
 
@@ -147,7 +154,7 @@ def _check(
         if old is None or (old.image, old.version) != (one.image, one.version):
             return _failure(f"container {name}: {one.reason}", downloads=not one.version), None
     after = _settle(system, before, begun)
-    judgement = judge(before, after, removing=True)
+    judgement = judge(before, after, change=health.Change.CONFIGURATION)
     if judgement.verdict is not Verdict.GOOD:
         return Outcome(judgement.verdict, judgement.sentence), after
     return _GOOD if _answers(system, urls) else _CUT_OFF, None
@@ -160,11 +167,16 @@ def _settle(
 
     def wait(seconds: float) -> Condition:
         return observe.settle(
-            system, before, seconds, lambda _: None, removing=True, returned=returned
+            system,
+            before,
+            seconds,
+            lambda _: None,
+            change=health.Change.CONFIGURATION,
+            returned=returned,
         )
 
     now = wait(_HEALTH_SECONDS)
-    worse = judge(before, now, removing=True).worse
+    worse = judge(before, now, change=health.Change.CONFIGURATION).worse
     elapsed = system.monotonic() - begun
     starting = any(one.age is not None and one.age < elapsed for one in now.values())
     starting |= any(now[part].state is State.STARTING for part in worse if part in now)

@@ -76,7 +76,7 @@ def as_text(views: Sequence[View]) -> str:
     rows = [("NAME", "STATE", "HEALTH", "MEMORY", "PORTS", "IMAGE")]
     rows += [
         (
-            view.name,
+            f"{view.name} (user {view.user})" if view.user else view.name,
             view.state,
             view.health or "-",
             "-" if view.memory is None else size_words(view.memory),

@@ -34,6 +34,7 @@ from proa.machine.update.state import (
 )
 from proa.machine.update.trial import Phase
 from proa.wire import health
+from proa.wire.findings import Kind
 
 
 @dataclass(frozen=True)
@@ -165,7 +166,7 @@ def _health(system: System, last: Health) -> Health:
     """Return the present problems. The owner's checks can be slow, so their last results count."""
     saved = zip(last.parts, last.reasons, strict=False)
     found = health.problems(observe.states(system))
-    found |= {part: text for part, text in saved if part.startswith(("check ", "service "))}
+    found |= {part: text for part, text in saved if Kind.of(part) in (Kind.CHECK, Kind.SERVICE)}
     return replace(last, reasons=tuple(found.values()), parts=tuple(found))
 
 
@@ -272,7 +273,8 @@ def as_text(status: Status) -> str:
         if attempted.attempts >= MAX_ATTEMPTS:
             lines.append(("Retry", f"to try {version} once more, run `proactl update --force`"))
         elif status.staged is None and version != status.version:
-            lines.append(("Retry", f"{version} is tried again later, or with `proactl update`"))
+            now_or_later = f"{version} is tried again later, or with `proactl update`"
+            lines.append(("Retry", f"{now_or_later}; add `--force` to accept the problem"))
     if status.blocked and status.blocked.version not in status.failed:
         lines.append(("Blocked", status.blocked.reason))
     for version, avoided in status.failed.items():

@@ -7,8 +7,9 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 
-from proa.machine.containers import deploy, docker, images
+from proa.machine.containers import deploy, engines, images
 from proa.machine.containers.container import Container
+from proa.machine.system import lingering
 from proa.machine.system.assignments import assignments
 from proa.machine.system.machine import System
 
@@ -31,18 +32,21 @@ class View:
     """Why it does not run. If an earlier version runs, why the newest one does not."""
     failed_image: str = ""
     """The image of that newest version."""
+    user: str = ""
+    """The owner of a rootless container."""
 
 
 def gather(system: System) -> list[View]:
-    """Return all containers of Docker and systemd-nspawn, by name."""
-    declared = deploy.declared(system)
-    views = {view.name: view for view in (*_docker(system), *_machines(system))}
-    for name, container in declared.items():
+    """Return all containers of Docker, Podman and systemd-nspawn, by name."""
+    found = [*_of_engines(system), *_machines(system)]
+    views = {view.name: view for view in found if view.engine != "podman"}
+    for name, container in deploy.declared(system).items():
         if name not in views:
             state = _unit_state(system, container)
             views[name] = View(name, container.engine, state, container.image, container.ports)
         views[name] = _with_failure(system, views[name], container)
-    return [views[name] for name in sorted(views)]
+    of_podman = (view for view in found if view.engine == "podman")
+    return sorted((*views.values(), *of_podman), key=lambda view: view.name)
 
 
 def _with_failure(system: System, view: View, container: Container) -> View:
@@ -57,29 +61,31 @@ def _with_failure(system: System, view: View, container: Container) -> View:
     return replace(view, declared=True, image=image, failure=reason)
 
 
-def _docker(system: System) -> Iterator[View]:
-    if not docker.is_active(system):
-        return
-    for found in docker.inspected(system):
-        state = found["State"]
-        ended = state["Status"] == "exited" and state["ExitCode"] != 0
-        yield View(
-            found["Name"].removeprefix("/"),
-            "docker",
-            state["Status"],
-            found["Config"]["Image"],
-            tuple(dict.fromkeys(_published(found))),
-            state.get("Health", {}).get("Status", ""),
-            _memory(system, f"system.slice/docker-{found['Id']}.scope"),
-            failure=state["Error"] or (f"exit status {state['ExitCode']}" if ended else ""),
-        )
+def _of_engines(system: System) -> Iterator[View]:
+    users = [u for u in lingering.users(system) if system.path(f"/run/user/{u.uid}").exists()]
+    for engine in engines.available(system, users):
+        for found in engine.inspected(system):
+            state = found["State"]
+            ended = state["Status"] == "exited" and state["ExitCode"] != 0
+            group = state.get("CgroupPath") or f"/system.slice/docker-{found['Id']}.scope"
+            yield View(
+                engines.name_of(found),
+                engine.program,
+                state["Status"],
+                found["Config"]["Image"],
+                tuple(dict.fromkeys(_published(found))),
+                (state.get("Health") or {}).get("Status", ""),
+                _memory(system, group.removeprefix("/")),
+                failure=state["Error"] or (f"exit status {state['ExitCode']}" if ended else ""),
+                user=engine.user.name if engine.user else "",
+            )
 
 
 def _published(found: Mapping[str, Any]) -> Iterator[str]:
     """Yield the published ports as `docker run --publish` has them."""
     for inner, bindings in sorted((found["NetworkSettings"]["Ports"] or {}).items()):
         for binding in bindings or ():
-            everywhere = binding["HostIp"] in ("0.0.0.0", "::")  # noqa: S104 (nothing binds here)
+            everywhere = binding["HostIp"] in ("", "0.0.0.0", "::")  # noqa: S104 (nothing binds here)
             address = "" if everywhere else f"{binding['HostIp']}:"
             yield f"{address}{binding['HostPort']}:{inner.removesuffix('/tcp')}"
 

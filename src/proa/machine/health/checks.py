@@ -8,8 +8,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.system.assignments import assignments
+from proa.machine.system.disk import listing
 from proa.machine.system.machine import UNCONFINED, Completed, System
-from proa.wire.health import Condition, Finding, State
+from proa.wire.findings import Cause, Condition, Finding, State
 
 SERVICES = ("docker.service", "docker.socket", "etcd.service", "ssh.service")
 DIRECTORIES = ("/usr/lib/proa/health.d", "/etc/proa/health.d")
@@ -19,8 +20,10 @@ _OWN_UNITS = frozenset({"proa-health.service", "proa-trial.service", "proa-trial
 # The release is not to blame if a command of the owner's cloud-config fails, or if a user's session
 # had to be killed.
 _OWNERS = ("proa-script@", "session-")
-# Each connection to a socket, and each call of systemd-run, has a unit with a new name.
-_NUMBERED = re.compile(r"(?<=@)[0-9]+-[0-9].*|(?<=^run-)[rup][0-9a-f-]+(i[0-9]+)?(?=\.s)")
+# Units that a program has created, such as the probes of Podman. They have no lasting names.
+_TRANSIENT = "/run/systemd/transient"
+# Each connection to a socket has a unit with a new name.
+_NUMBERED = re.compile(r"(?<=@)[0-9]+-[0-9].*")
 
 
 def failed_units(system: System) -> Condition:
@@ -29,11 +32,19 @@ def failed_units(system: System) -> Condition:
     if result.code != 0:
         return {"systemd": Finding(State.BROKEN, f"systemctl --failed: {_last_line(result)}")}
     units = [line.split()[0] for line in result.output.splitlines() if line.strip()]
-    counted = (u for u in units if u not in _OWN_UNITS and not u.startswith(_OWNERS))
     return {
-        f"unit {_NUMBERED.sub('*', unit)}": Finding(State.FAILED, f"unit {unit} failed")
-        for unit in counted
+        f"unit {lasting_name(unit)}": Finding(
+            State.FAILED, cause=Cause.FAILED, label=f"unit {unit}"
+        )
+        for unit in units
+        if unit not in _OWN_UNITS and not unit.startswith(_OWNERS)
+        if not system.path(f"{_TRANSIENT}/{unit}").exists()
     }
+
+
+def lasting_name(unit: str) -> str:
+    """Return the name of a unit without the part that changes with each connection."""
+    return _NUMBERED.sub("*", unit)
 
 
 def network(system: System) -> Condition:
@@ -81,7 +92,9 @@ def engines(system: System) -> Condition:
             starting = state in ("activating", "reloading", "refreshing")
             problems[f"unit {unit.get('Id')}"] = Finding(
                 State.UNHEALTHY if starting else State.FAILED,
-                f"{unit.get('Id')} is enabled, but {state}",
+                state,
+                cause=Cause.INACTIVE,
+                label=unit.get("Id", ""),
             )
     return problems
 
@@ -118,7 +131,7 @@ def run_programs(
     """
     paths: dict[str, Path] = {}
     for directory in directories:
-        paths |= {path.name: path for path in system.path(directory).glob("*") if path.is_file()}
+        paths |= {path.name: path for path in listing(system.path(directory)) if path.is_file()}
     limit = f"--property=RuntimeMaxSec={seconds}"
     proxy = "--property=EnvironmentFile=-/run/proa/proxy.env"
     for _, path in sorted(paths.items()):

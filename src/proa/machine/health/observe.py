@@ -6,7 +6,9 @@ from collections.abc import Callable, Collection
 
 from proa.machine.health import checks
 from proa.machine.system.machine import System
-from proa.wire.health import Condition, Finding, Role, State, judge, listed
+from proa.wire import health
+from proa.wire.findings import Condition, Finding, Kind, State
+from proa.wire.health import Change
 
 _POLL = 2.0
 
@@ -14,12 +16,12 @@ Report = Callable[[str], None]
 
 
 def condition(system: System, *, with_workload: bool = True) -> Condition:
-    """Return the condition of this machine."""
-    found = states(system, with_workload=with_workload)
+    """Return the condition of this machine, as a record for a later comparison."""
+    found = states(system, with_workload=with_workload, with_history=True)
     return {**found, **programs(system, with_workload=with_workload)}
 
 
-def states(system: System, *, with_workload: bool = True) -> Condition:
+def states(system: System, *, with_workload: bool = True, with_history: bool = False) -> Condition:
     """Return the findings that need none of the owner's checks."""
     found = {**checks.engines(system), **checks.failed_units(system), **checks.network(system)}
     if not with_workload:
@@ -27,10 +29,13 @@ def states(system: System, *, with_workload: bool = True) -> Condition:
     from proa.machine.health import workload  # not at every boot
 
     try:
-        return {**workload.observe(system), **found}
+        detailed = workload.observe(system, with_history=with_history)
     except (OSError, ValueError, KeyError, TypeError) as error:  # a trial must still end
-        problem = f"cannot list the containers: {error}"
-        return {"containers": Finding(State.BROKEN, problem, Role.PERMANENT), **found}
+        return {
+            "containers": Finding(State.BROKEN, f"cannot list the containers: {error}"),
+            **found,
+        }
+    return {**found, **detailed}
 
 
 def programs(system: System, *, with_workload: bool = True) -> Condition:
@@ -48,7 +53,7 @@ def settle(
     seconds: float,
     report: Report,
     *,
-    removing: bool = False,
+    change: Change = Change.RELEASE,
     returned: bool = False,
     more: Callable[[], Condition] = dict,
     only: Collection[str] = (),
@@ -59,23 +64,22 @@ def settle(
     that does not answer gets less time then, so that the end of its outage is not mistaken for a
     result of the rollback. ``more`` returns additional findings. ``only`` selects some parts.
     """
-    watch = Watch(before, seconds, removing=removing, returned=returned)
+    watch = Watch(before, seconds, change=change, returned=returned)
     started, reported, full = system.uptime, "", before is not None
     # The owner's checks run only when everything else has settled.
-    checked = {part: one for part, one in (before or {}).items() if is_program(part)}
+    checked = {part: was for part, was in (before or {}).items() if Kind.of(part).needs_program}
     while True:
-        seen, elapsed = states(system, with_workload=full), system.uptime - started
-        seen = {part: one for part, one in seen.items() if part in only or not only}
+        seen, elapsed = watch.follow(states(system, with_workload=full)), system.uptime - started
+        seen = {part: finding for part, finding in seen.items() if part in only or not only}
         if failed := watch.failed(seen):
-            # What is still starting has had no chance, and must not count.
-            return {**(before or {}), **failed}
+            return failed
         waiting = watch.waits_for({**seen, **checked}, elapsed)
         if not waiting:
             if only:
                 return seen
             seen = {**seen, **programs(system, with_workload=full), **more()}
             if failed := watch.failed(seen):
-                return {**(before or {}), **failed}
+                return failed
             if not (waiting := watch.waits_for(seen, elapsed)):
                 return seen
         if waiting != reported:
@@ -84,63 +88,91 @@ def settle(
         system.sleep(_POLL + min(elapsed / 20, 8))
 
 
-def is_program(part: str) -> bool:
-    """Return whether a program has to run to check this part."""
-    return part.startswith(("check ", "service ", "updater"))
-
-
 class Watch:
     """Decides from a series of conditions how long to wait. No disk, network or clock."""
 
     def __init__(
-        self, before: Condition | None, seconds: float, *, removing: bool, returned: bool
+        self, before: Condition | None, seconds: float, *, change: Change, returned: bool
     ) -> None:
         self._before, self._seconds = before, seconds
-        self._removing, self._returned = removing, returned
+        self._change, self._returned = change, returned
         self._stable = min(max(seconds / 20, 5), 30)
         self._last_hope = 0.0
+        self._last: Condition = {}
+
+    def follow(self, now: Condition) -> Condition:
+        """Return a condition with the recorded names, and with what earlier ones have shown."""
+        before, last = self._before or {}, self._last
+        found = dict(health.follow(before, now))
+        for part in (before.keys() & last.keys()) - found.keys():
+            seen, parent = last[part], last[part].parent
+            if Kind.of(part) is Kind.CONTAINER and not seen.is_up:
+                found[part] = seen  # the engine has forgotten how it ended
+            elif Kind.of(part).is_port and parent in found and parent in last:
+                # The port has worked, and the owner has restarted its program with other settings.
+                is_restarted = found[parent].is_up and found[parent].run != last[parent].run
+                if seen.stopped_by_owner or (is_restarted and found[parent].age is not None):
+                    found[part] = Finding(State.STOPPED, parent=parent, stopped_by_owner=True)
+        self._last = found
+        return found
 
     def failed(self, now: Condition) -> Condition:
-        """Return the new problems that make it pointless to wait for anything else."""
-        if self._returned:
+        """Return the condition if a new problem makes it pointless to wait, or else nothing."""
+        worse = health.worse(self._before, now, self._change)
+        if self._returned or not any(self._is_final(part, now) for part in worse):
             return {}
-        worse = judge(self._before, now, removing=self._removing).worse
-        return {part: now[part] for part in worse if self._is_final(part, now)}
+        # What is still starting or was not checked has had no chance, and must not count.
+        before = self._before or {}
+        open_parts = (before.keys() - now.keys()) | {p for p in worse if not self._is_final(p, now)}
+        unknown = (part for part in open_parts if part not in before or before[part].is_up)
+        return {**before, **now, **dict.fromkeys(unknown, Finding(State.UNKNOWN))}
 
     def waits_for(self, now: Condition, elapsed: float) -> str:
         """Return what may still change after ``elapsed`` seconds, or ""."""
         if elapsed >= self._seconds:
             return ""
-        worse = judge(self._before, now, removing=self._removing).worse
-        before = self._before or {}
-        watched = {
-            part: one
-            for part, one in now.items()
-            if part in worse
-            or (before[part].is_up if part in before else one.role is not Role.TEMPORARY)
-        }
-        # An application may fail until its database is ready, which can take minutes.
-        hopeful = {State.STARTING, State.UNHEALTHY}
-        if not self._returned:
-            hopeful.add(State.UNREACHABLE)
-        if any(part not in now or now[part].state is not State.UNREACHABLE for part in worse):
-            hopeful.add(State.RUNNING)
-        if any(one.state in hopeful for one in watched.values()):
+        before, worse = self._before or {}, health.worse(self._before, now, self._change)
+        watched = {part: finding for part, finding in now.items() if self._matters(part, now)}
+        watched |= worse
+        if self._has_hope(watched, worse):
             self._last_hope = elapsed
-        if unsolved := {p: text for p, text in worse.items() if not self._is_final(p, now)}:
+        if unsolved := {p: found for p, found in worse.items() if not self._is_final(p, now)}:
             # A process that has started in time can still prove that it keeps running.
-            age = max((now[part].age or 0 for part in unsolved if part in now), default=0)
-            return listed(unsolved) if elapsed - age < self._last_hope + 3 * self._stable else ""
-        young = any(one.age is not None and one.age < self._stable for one in watched.values())
+            age = max(finding.age or 0 for finding in unsolved.values())
+            has_time = elapsed - age < self._last_hope + 3 * self._stable
+            return health.listed(health.sentences(unsolved)) if has_time else ""
+        ages = (finding.age for finding in watched.values() if finding.age is not None)
+        young = any(age < self._stable for age in ages)
         late = any(
-            one.age is not None and one.is_up and not (part in now and now[part].is_up)
-            for part, one in before.items()
+            was.age is not None and was.is_up and not (part in now and now[part].is_up)
+            for part, was in before.items()
         )
         if young or (late and elapsed < self._stable):
             return f"containers and services must run for {self._stable:.0f} s"
         return ""
 
+    def _matters(self, part: str, now: Condition) -> bool:
+        """Return whether a problem of this part would count."""
+        before = self._before or {}
+        if self._change is Change.RELEASE and health.is_owners_doing(part, before, now):
+            return False
+        if part in before and before[part].state is not State.STOPPED:
+            return before[part].is_up
+        is_new = part not in before or self._change is Change.CONFIGURATION
+        return is_new and health.must_work_when_new(Kind.of(part), now[part], self._change)
+
+    def _has_hope(self, watched: Condition, worse: Condition) -> bool:
+        """Return whether something may still be starting, such as an application's database."""
+        states = {finding.state for finding in watched.values()}
+        if states & {State.STARTING, State.UNHEALTHY}:
+            return True
+        if State.UNREACHABLE in states and not self._returned:
+            return True
+        is_local = any(finding.state is not State.UNREACHABLE for finding in worse.values())
+        processes = (finding for finding in watched.values() if finding.age is not None)
+        return is_local and any(finding.state is State.RUNNING for finding in processes)
+
     def _is_final(self, part: str, now: Condition) -> bool:
-        if part.startswith("check ") and not self._removing:
+        if Kind.of(part) is Kind.CHECK and self._change is Change.RELEASE:
             return part not in (self._before or {})  # nothing says that it can ever pass
         return part in now and now[part].state is State.FAILED

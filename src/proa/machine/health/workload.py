@@ -1,239 +1,109 @@
-"""Find out which services and containers run, and which of them are healthy."""
+"""Put together the findings for the workload: units, containers, ports and announced services."""
 
 from __future__ import annotations
 
 import contextlib
 import re
-from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from datetime import datetime
-from typing import Any
 
-from proa.machine.containers import deploy, docker
-from proa.machine.health import checks
+from proa.machine.containers import deploy, engines
+from proa.machine.containers.engines import Exit
+from proa.machine.health import containers, ports, units
+from proa.machine.health.containers import Seen
+from proa.machine.health.units import Survey
 from proa.machine.system.assignments import assignments
+from proa.machine.system.disk import listing
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import UNCONFINED, System
-from proa.wire.health import Condition, Finding, Role, State
+from proa.wire.findings import Cause, Condition, Finding, Role, State
 
-# After so many restarts, a program has to run for so many seconds before it counts as running.
-_RESTARTS, _RECOVERED = 3, 60
-
-_PROPERTIES = (
-    "Id,Type,ActiveState,SubState,UnitFileState,WantedBy,RequiredBy,FragmentPath,NRestarts,Job,"
-    "ExecStart,ExecMainStatus,Transient,ActiveEnterTimestampMonotonic,ExecMainExitTimestampMonotonic,"
-    "RestartUSec"
-)
-# These start and end all the time, or run the health check.
-_IGNORED = re.compile(r".*getty.*|user(-runtime-dir)?@.*|modprobe@.*|proa-(?!cluster|names).*")
-_OF_SYSTEMD = re.compile(r"systemd-(?!nspawn@).*")
-_ENGINE = re.compile(r"\b(docker|podman|systemd-nspawn|lxc-start)\b")
 _SERVICES = "/etc/proa/services"
+_SAME_MOMENT = 5
+"""A client ends within so many seconds after the container that it waits for."""
 
-Unit = Mapping[str, str]
-Inspected = Mapping[str, Any]
 
+def observe(system: System, *, with_history: bool = False) -> Condition:
+    """Return the findings for units, containers and ports.
 
-def observe(system: System) -> Condition:
-    """Return the findings for units and containers."""
-    units, booting = _units(system)
-    declared = {
-        running.unit: running
-        for name, container in deploy.declared(system).items()
-        for running in [deploy.state(system, name).container or container]
-    }
-    found = dict(_lxc(system))
+    ``with_history`` adds the jobs whose last run has failed, even if that was before this boot.
+    """
+    boot = units.survey(system)
+    found = {**units.observe(system, boot), **dict(_lxc(system))}
+    if with_history:
+        found |= units.failed_earlier(system, boot)
+    seen: list[Seen] = []
+    for engine in engines.available(system, boot.users):
+        try:
+            existing, removed = containers.survey(system, engine, boot.began)
+        except (MachineError, ValueError, KeyError, TypeError) as error:
+            name = engine.suffix.strip(" ()") or "Docker"
+            role = Role.PERMANENT if engine.suffix else Role.SYSTEM
+            found[name] = Finding(State.BROKEN, f"{name}: {error}", role)
+            continue
+        seen += existing
+        found |= dict(filter(None, (containers.of_removed(engine, e, boot) for e in removed)))
+        exits = [*removed, *filter(None, (container.last_exit for container in existing))]
+        found |= _stopped_with_container(boot, exits, found)
+    declared = dict(_declared(system, seen, found))
+    others = [container for container in seen if container.part not in declared]
+    found = {part: finding for part, finding in found.items() if part not in declared}
+    found |= containers.findings(others, boot, system.now(), quiet=system.updated_quietly)
+    owners = ports.Owners(
+        [(container, declared.get(container.part, container.part)) for container in seen],
+        boot.users,
+        {unit.part for unit in boot.units if unit.is_of_release},
+    )
     try:
-        inspected = docker.inspected(system) if docker.is_active(system) else []
+        found |= ports.findings(ports.listeners(system), owners, found)
     except MachineError as error:
-        inspected = []
-        found["Docker"] = Finding(State.BROKEN, f"Docker: {error.message}", Role.PERMANENT)
-    containers = {one["Name"].removeprefix("/"): one for one in inspected}
-    for unit in units:
-        part, container = f"unit {unit['Id']}", declared.get(unit["Id"])
-        name = f"container {container.name}" if container else part
-        finding = of_unit(name, unit, system.monotonic())
-        inner = containers.pop(container.name, None) if container else None
-        if finding and container and finding.state is State.RUNNING:
-            health = deploy.check(system, container) if container.has_init else _health(inner)
-            finding = _checked(name, finding, *health)
-        if finding:
-            found[part] = finding
-    pid = system.path("/run/docker.pid")
-    started = pid.stat().st_mtime if pid.exists() else 0
-    for name, one in _by_lasting_name(containers, units, started).items():
-        owners = [unit for unit in units if _starts(unit, one)]
-        if any((f := found.get(f"unit {unit['Id']}")) and f.is_down for unit in owners):
-            continue  # its unit has the problem
-        if finding := of_container(f"container {name}", one, owners, system.now(), started):
-            found[f"container {name}"] = finding
-    if booting:
-        slow = ", ".join(unit["Id"] for unit in units if unit["SubState"].startswith("start"))
+        found["ports"] = Finding(State.BROKEN, f"cannot list the ports: {error.message}")
+    if boot.finished is None:
+        slow = ", ".join(unit["Id"] for unit in boot.units if unit["SubState"].startswith("start"))
         problem = f"the boot waits for {slow}" if slow else "the boot has not finished"
-        found["boot"] = Finding(State.UNHEALTHY, problem, Role.PERMANENT)
+        found["boot"] = Finding(State.UNHEALTHY, problem)
     return found
 
 
-def longest_start(system: System) -> int:
-    """Return how many seconds the slowest declared container may need to start."""
+def longest_start(system: System, before: Condition) -> float:
+    """Return how many seconds the slowest container may need to start, by its own settings."""
     running = (deploy.state(system, name).container for name in deploy.known(system))
-    return max((one.health_timeout for one in running if one), default=0)
+    declared = (container.health_timeout for container in running if container)
+    return max((0, *declared, *(finding.start_period for finding in before.values())))
 
 
-# --- Units --------------------------------------------------------------------------------------
+def _stopped_with_container(boot: Survey, exits: Sequence[Exit], found: Condition) -> Condition:
+    """Return the units that have ended because the owner has stopped their container."""
+    return {
+        unit.part: replace(found[unit.part], stopped_by_owner=True)
+        for unit in boot.units
+        if unit.part in found and unit["ActiveState"] in ("inactive", "failed", "deactivating")
+        for ended in exits
+        if ended.requested and str(ended.status) == unit["ExecMainStatus"]
+        if abs(unit.time("ExecMainExit") - ended.time) < _SAME_MOMENT
+    }
 
 
-def _units(system: System) -> tuple[list[Unit], bool]:
-    """Return the services that may belong to the workload, and whether the boot is unfinished."""
-    command = ["systemctl", "list-units", "--all", "--plain", "--no-legend", "--full"]
-    lines = system.run([*command, "*.service", "multi-user.target"], 60).output.splitlines()
-    rows = [row for line in lines if len(row := line.split()) > 3 and row[1] == "loaded"]
-    # Each unit that is shown takes time.
-    names = [
-        name
-        for name, _, _, state, *_ in rows
-        if name.endswith(".service") and name not in checks.SERVICES
-        if not _IGNORED.fullmatch(name)
-        if state.startswith("auto-restart") or not _OF_SYSTEMD.fullmatch(name)
-    ]
-    if not names:
-        return [], False
-    shown = system.run(["systemctl", "show", f"--property={_PROPERTIES}", "--", *names], 60).output
-    units: list[Unit] = []
-    for block in shown.split("\n\n"):
-        unit = dict.fromkeys(_PROPERTIES.split(","), "")
-        for key, _, value in (line.partition("=") for line in block.split("\n")):
-            unit[key] = unit.get(key, "") + value  # each command has a line
-        if unit["Id"] and unit["Transient"] != "yes":
-            units.append(unit)
-    return units, any(row[:3] == ["multi-user.target", "loaded", "inactive"] for row in rows)
-
-
-def of_unit(name: str, unit: Unit, now: float) -> Finding | None:
-    """Return the finding for a service, or None if it is no part of the workload."""
-    state, role = unit["ActiveState"], Role.PERMANENT if _enabled(unit) else Role.TEMPORARY
-    running = state in ("active", "reloading", "refreshing") and unit["SubState"] != "exited"
-    age = now - int(unit["ActiveEnterTimestampMonotonic"] or 0) / 1e6 if running else None
-    young = state in ("activating", "deactivating") or (age is not None and age < _RECOVERED)
-    if re.search("min|h|d", unit["RestartUSec"]) and unit["ExecMainStatus"] == "0":
-        # A job that repeats itself after a long pause.
-        if unit["SubState"].startswith("auto-restart"):
-            return Finding(State.FINISHED, "", role)
-        young = False
-    restarted = int(unit["NRestarts"] or 0) >= _RESTARTS
-    if unit["SubState"].startswith("auto-restart") or (restarted and young):
-        return Finding(State.BROKEN, f"{name} keeps restarting", Role.PERMANENT, age)
-    if unit["FragmentPath"].startswith("/usr/") and not _ENGINE.search(unit["ExecStart"]):
-        return None  # a release may add and remove services
-    if running:
-        return Finding(State.RUNNING, "", role, age)
-    if state == "failed":
-        return Finding(State.FAILED, f"{name} failed")
-    if unit["Type"] == "oneshot":
-        # A job counts only if it fails. `systemctl reset-failed` hides that, but keeps its status.
-        hidden = state == "inactive" and int(unit["ExecMainStatus"] or 0)
-        return Finding(State.STOPPED, f"{name} failed", Role.TEMPORARY) if hidden else None
-    if state in ("activating", "deactivating") or (state == "inactive" and unit["Job"]):
-        return Finding(State.STARTING, f"{name} is still starting", role)
-    if int(unit["ExecMainExitTimestampMonotonic"] or 0):
-        return Finding(State.FINISHED, "", role)
-    return Finding(State.STOPPED, f"{name} does not run", role)
-
-
-def _enabled(unit: Unit) -> bool:
-    enabled = unit["UnitFileState"] in ("enabled", "enabled-runtime", "generated")
-    return enabled and bool(unit["WantedBy"] or unit["RequiredBy"])
-
-
-def _starts(unit: Unit, container: Inspected) -> bool:
-    """Return whether the commands of a unit name a container, or its Compose file."""
-    commands, files = unit["ExecStart"], _label(container, "compose.project.config_files")
-    named = rf"(--name[ =]|docker start( -\S+)* ){re.escape(container['Name'][1:])} "
-    found = re.search(named, commands) or (files and f" {files} " in commands)
-    return bool(found) or _starts_unnamed(unit, container)
-
-
-def _starts_unnamed(unit: Unit, container: Inspected) -> bool:
-    """Return whether a unit runs the image of a container that Docker has chosen a name for."""
-    commands, image = unit["ExecStart"], re.escape(container["Config"]["Image"])
-    unnamed = "--name" not in commands and re.fullmatch(r"/[a-z]+_[a-z]+[0-9]?", container["Name"])
-    return bool(unnamed and re.search(rf"docker run( \S+)* {image} ", commands))
-
-
-# --- Containers ---------------------------------------------------------------------------------
-
-
-def _by_lasting_name(
-    containers: Mapping[str, Inspected], units: Sequence[Unit], docker_started: float
-) -> dict[str, Inspected]:
-    """Return one container for each unit or swarm service whose containers change their names."""
-    found: dict[str, Inspected] = {}
-    crashes: Counter[str] = Counter()
-    # One that runs comes last, and replaces the others.
-    for name, one in sorted(
-        containers.items(), key=lambda c: (c[1]["State"]["Running"], _started(c[1]))
-    ):
-        if service := _label(one, "swarm.service.name"):
-            crashes[service] += one["State"]["ExitCode"] != 0 and _started(one) > docker_started
-            if one["State"]["Running"] or crashes[service] >= _RESTARTS:  # or it has moved
-                found[f"of {service}"] = {**one, "RestartCount": crashes[service]}
-        else:
-            owners = (f"of {unit['Id']}" for unit in units if _starts_unnamed(unit, one))
-            found[next(owners, name)] = one
-    return found
-
-
-def _label(container: Inspected, name: str) -> str:
-    return str((container["Config"].get("Labels") or {}).get(f"com.docker.{name}", ""))
-
-
-def _started(container: Inspected) -> float:
-    return datetime.fromisoformat(container["State"]["StartedAt"]).timestamp()
-
-
-def of_container(
-    name: str, container: Inspected, owners: Sequence[Unit], now: float, docker_started: float
-) -> Finding | None:
-    """Return the finding for a container of Docker. ``owners`` are the units that start it."""
-    state, policy = container["State"], container["HostConfig"]["RestartPolicy"]["Name"]
-    # A unit that stays attached to its container has a finding itself.
-    detached = any(_enabled(unit) and unit["SubState"] == "exited" for unit in owners)
-    role = Role.PERMANENT if policy not in ("", "no") or detached else Role.TEMPORARY
-    started = _started(container)
-    age = abs(now - started) if state["Status"] == "running" else None
-    restarted = container["RestartCount"] >= _RESTARTS
-    if state["Status"] == "restarting" or (restarted and age is not None and age < _RECOVERED):
-        return Finding(State.BROKEN, f"{name} keeps restarting", role, age)
-    if age is not None:
-        return _checked(name, Finding(State.RUNNING, "", role, age), *_health(container))
-    if state["Error"]:
-        return Finding(State.BROKEN, f"{name} does not start: {state['Error'][-200:]}", role)
-    if state["Status"] != "exited" or policy in ("always", "unless-stopped"):
-        return Finding(State.STOPPED, f"{name} does not run", role)
-    if state["ExitCode"] == 0:
-        return Finding(State.FINISHED, "", role)
-    if role is Role.TEMPORARY and started < docker_started:
-        return None  # a reboot has ended it
-    return Finding(State.BROKEN, f"{name} exited with status {state['ExitCode']}", role)
-
-
-def _health(container: Inspected | None) -> tuple[str, str]:
-    """Return the result of a container's health check, and the last line of its output."""
-    if container is None:
-        return "starting", ""
-    health = container["State"].get("Health") or {}
-    log = health.get("Log") or [{"Output": ""}]
-    return health.get("Status", ""), deploy.last_line(log[-1]["Output"])
-
-
-def _checked(name: str, running: Finding, health: str, output: str) -> Finding:
-    """Add the result of a health check to the finding for a running container."""
-    if health in ("", "healthy"):
-        return replace(running, state=State.HEALTHY) if health else running
-    state = State.STARTING if health == "starting" else State.UNHEALTHY
-    problem = f"{name} does not pass its health check" + (f": {output}" if output else "")
-    return replace(running, state=state, problem=problem)
+def _declared(
+    system: System, seen: Sequence[Seen], found: dict[str, Finding]
+) -> Iterator[tuple[str, str]]:
+    """Add the health of each declared container to the finding for its unit; yield both parts."""
+    by_part = {container.part: container for container in seen}
+    for name, wanted in deploy.declared(system).items():
+        container = deploy.state(system, name).container or wanted
+        own, part = f"container {container.name}", units.part_of(container.unit, None)
+        if part not in found:
+            continue
+        # Proa writes the unit, so only the declaration shows what the owner has changed.
+        definition = containers.digest(container.image, container.ports, container.command)
+        finding = replace(found[part], label=own, definition=definition)
+        if finding.state is State.RUNNING:
+            health = (by_part[own].health, by_part[own].output) if own in by_part else None
+            if container.has_init:
+                health = deploy.check(system, container)
+            finding = containers.checked(finding, *(health or ("starting", "")))
+        found[part] = finding
+        yield own, part
 
 
 def _lxc(system: System) -> Iterator[tuple[str, Finding]]:
@@ -244,22 +114,23 @@ def _lxc(system: System) -> Iterator[tuple[str, Finding]]:
         with contextlib.suppress(PermissionError):  # it belongs to the container's user
             config = system.text(f"/var/lib/lxc/{name}/config")
         role = Role.PERMANENT if re.search(r"(?m)^lxc.start.auto *= *1", config) else Role.TEMPORARY
-        yield f"LXC container {name}", Finding(State.RUNNING, "", role)
-
-
-# --- Services that the cluster knows by name ----------------------------------------------------
+        yield f"LXC container {name}", Finding(State.RUNNING, role=role)
 
 
 def announced(system: System) -> Condition:
     """Run the checks of the services in ``proa.services``."""
     found = {}
-    for path in sorted(system.path(_SERVICES).glob("*")):
-        name, values = f"service {path.name}", assignments(system.text(f"{_SERVICES}/{path.name}"))
-        unit, check, problem = values.get("UNIT"), values.get("CHECK"), ""
-        shell = [*UNCONFINED, "--expand-environment=no", "--property=RuntimeMaxSec=10", "--"]
+    shell = [*UNCONFINED, "--expand-environment=no", "--property=RuntimeMaxSec=10", "--"]
+    for path in listing(system.path(_SERVICES)):
+        values = assignments(system.text(f"{_SERVICES}/{path.name}"))
+        unit, check, cause = values.get("UNIT"), values.get("CHECK"), Cause.NONE
         if unit and system.run(["systemctl", "is-active", "--", unit], 60).code != 0:
-            problem = f"{name} does not run"
+            cause = Cause.STOPPED
         elif check and system.run([*shell, "/bin/sh", "-c", check], 30).code != 0:
-            problem = f"{name} does not pass its check"
-        found[name] = Finding(State.BROKEN if problem else State.HEALTHY, problem, Role.PERMANENT)
+            cause = Cause.CHECK
+        state = State.HEALTHY if cause is Cause.NONE else State.BROKEN
+        parent = units.part_of(unit if "." in unit else f"{unit}.service", None) if unit else ""
+        found[f"service {path.name}"] = Finding(
+            state, role=Role.PERMANENT, cause=cause, parent=parent
+        )
     return found

@@ -25,14 +25,14 @@ from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock
 from proa.machine.system import FetchError, etcd_settings
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System, running, system_from_environment
-from proa.machine.update import progress, settings, start
+from proa.machine.update import BEFORE_REBOOT, progress, settings, start
 from proa.machine.update.arguments import Arguments
 from proa.machine.update.server import Server
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Store
 from proa.machine.update.trial import Phase, Trial
-from proa.wire import health
-from proa.wire.health import Condition
+from proa.wire import findings, health
+from proa.wire.findings import Condition, State
 
 HOOKS = "/etc/proa/pre-reboot.d"
 _HOOK_SECONDS = 300
@@ -149,7 +149,7 @@ class Service:
         # Before the owner's programs, which may stop the workload.
         before = await asyncio.to_thread(self._record)
         if (saved := self._permission()) and saved.boot == system.boot_id:
-            self._save(replace(saved, before=health.dump(before)))
+            self._save(replace(saved, before=findings.dump(before)))
         if problem := await asyncio.to_thread(_run_hooks, system):
             await self._leave(config)
             return Wait(problem, 60)
@@ -166,7 +166,7 @@ class Service:
 
     def _record(self) -> Condition:
         """Return this machine's condition, with what an earlier attempt to reboot has stopped."""
-        stopped = (health.State.STOPPED, health.State.FINISHED)
+        stopped = (State.STOPPED, State.FINISHED)
         self._recorded = {
             part: self._recorded.get(part, one) if one.state in stopped else one
             for part, one in observe.condition(self._system).items()
@@ -186,6 +186,9 @@ class Service:
                         start.arm(system, before, reachable=check is not None and not check.code)
                     elif pending.arguments:
                         start.arm_arguments(system, before, partial(print, flush=True))
+                    else:
+                        record = findings.dump(before).encode()
+                        system.files.replace(system.path(BEFORE_REBOOT), record, 0o600)
                     if manager.now(system, quietly=quietly):
                         print(f"starting {pending.next}", flush=True)
                         system.sleep(_STOP_SECONDS)
@@ -302,7 +305,7 @@ class Service:
         permission = replace(saved or new, next=pending.next)
         if saved is None:  # the power may fail before it is this machine's turn
             before = await asyncio.to_thread(observe.condition, system)
-            permission = replace(permission, before=health.dump(before))
+            permission = replace(permission, before=findings.dump(before))
         if permission != saved:
             self._save(permission)
         if isinstance(self._lock, EtcdLock) and (joined := joining.joined(system)):
@@ -416,12 +419,5 @@ def _problem(system: System, saved: Permission) -> str:
         return "it has not reported its verdict yet"
     if saved.next in state.inconclusive:
         return ""  # the next machine shows whether the version is to blame
-    now = observe.condition(system)
-    worse = health.judge(health.load(saved.before), now).worse
-    # What the owner stops or removes to repair the machine does not count.
-    left = (
-        part
-        for part in worse
-        if part in now and now[part].state is not health.State.STOPPED and now[part].problem
-    )
-    return health.listed({part: worse[part] for part in left})
+    before, now = findings.load(saved.before), observe.condition(system)
+    return health.listed(health.judge(before, now, change=health.Change.TIME).worse)

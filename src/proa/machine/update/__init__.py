@@ -10,3 +10,6 @@ REPORT_KEY = "/var/lib/proa/update/report.key"
 
 KERNEL_ARGUMENTS = "/etc/proa/kernel-arguments"
 """Directory of lists with the wanted kernel arguments, one list for each cloud-config."""
+
+BEFORE_REBOOT = "/var/lib/proa/before-reboot.json"
+"""The machine's condition before a reboot that Proa has begun, until the next health check."""

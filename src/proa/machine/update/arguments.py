@@ -24,8 +24,8 @@ from proa.machine.system import cmdline
 from proa.machine.system.machine import System
 from proa.machine.update import KERNEL_ARGUMENTS, blackbox, trial
 from proa.machine.update.state import MAX_REASON, ArgumentTrial, Store
-from proa.wire import health, pe
-from proa.wire.health import Condition, Finding, Role, State
+from proa.wire import findings, pe
+from proa.wire.findings import Condition, Finding, Role, State
 
 _MAX_LENGTH = 1024  # half of the kernel's limit
 _ONLINE = "check of the network"
@@ -200,7 +200,9 @@ class Arguments:
         last = self.tried
         earlier = last.armed_in if last and last.arguments == view.wanted else ()
         boots = tuple(dict.fromkeys((*earlier, system.boot_id)))
-        before = health.dump({**condition, **(self._online() if checks.is_online(system) else {})})
+        before = findings.dump(
+            {**condition, **(self._online() if checks.is_online(system) else {})}
+        )
         tried = ArgumentTrial(view.wanted, system.now(), boots, before)
         self._store.update(arguments=tried)
         self._store.reserve()

@@ -20,6 +20,8 @@ _JOURNAL = (
     *("journalctl", "--no-pager", "--quiet", "--lines=300", "_TRANSPORT=kernel", "+", "_PID=1"),
     *("+", "SYSLOG_IDENTIFIER=proactl"),
 )
+_CONTEXT = 60
+"""So many lines of the boot follow the output of what has failed."""
 
 
 @dataclass(frozen=True)
@@ -30,8 +32,11 @@ class Record:
     cause: str
 
 
-def read(system: System, since: float) -> Record:
-    """Return the end of the previous boot's log, and the last kernel panic after ``since``."""
+def read(system: System, since: float, last_lines: str = "") -> Record:
+    """Return the end of the previous boot's log, and the last kernel panic after ``since``.
+
+    The log begins with the ``last_lines`` of what has failed.
+    """
     # Times cannot select a boot: the clock may have changed, and a container has its host's uptime.
     previous = ["--boot=-1"]
     if system.updated_quietly:  # for the journal, it is still the same boot
@@ -40,7 +45,13 @@ def read(system: System, since: float) -> Record:
     journal = done.output.strip() if done.code == 0 else ""
     panic = _last_panic(system, since)
     cause = _CAUSE.search(panic)
-    return Record(omaha.end_of_log(f"{journal}\n{panic}"), (cause[1] or cause[2]) if cause else "")
+    log = omaha.end_of_log(f"{journal}\n{panic}")
+    if last_lines:
+        head, lines = f"{last_lines}\n\nEnd of the boot's log:\n", log.splitlines()[-_CONTEXT:]
+        while lines and omaha.end_of_log(log := head + "\n".join(lines)) != log:
+            del lines[0]
+        log = omaha.end_of_log(head + "\n".join(lines))
+    return Record(log, (cause[1] or cause[2]) if cause else "")
 
 
 def _last_panic(system: System, since: float) -> str:

@@ -12,11 +12,12 @@ from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES
 from proa.machine.health import checks, observe
 from proa.machine.system.machine import System, running
-from proa.machine.update import KERNEL_ARGUMENTS, pace, settings
-from proa.machine.update.state import Baseline, Health, Store
+from proa.machine.update import BEFORE_REBOOT, KERNEL_ARGUMENTS, pace, settings
+from proa.machine.update.state import Baseline, Health, State, Store
 from proa.machine.update.trial import Phase, Report, Trial, Trigger, expect_reboot
-from proa.wire import health
-from proa.wire.health import Condition, Judgement
+from proa.wire import findings, health
+from proa.wire.findings import Condition
+from proa.wire.health import Judgement
 
 if TYPE_CHECKING:
     from proa.machine.update.arguments import Arguments
@@ -92,6 +93,7 @@ def _check(system: System, trial: Trial, report: Report, seconds: float) -> Resu
         if phase is Phase.STAGED:
             trial.disarm()  # the reboot that it was armed for has not started it
             expect_reboot(system)
+        _resume_after_plain_reboot(system, report)
         found = observe.settle(system, None, seconds, report)
         result = Result(trial.version, phase, save(system, trial, found))
     outcome = Store(system).load().outcome
@@ -107,9 +109,17 @@ def _check(system: System, trial: Trial, report: Report, seconds: float) -> Resu
     return result
 
 
+def _resume_after_plain_reboot(system: System, report: Report) -> None:
+    if before := findings.load(system.text(BEFORE_REBOOT)):
+        from proa.machine.health import resume  # not at every boot
+
+        system.path(BEFORE_REBOOT).unlink()
+        resume.start_again(system, before, report)
+
+
 def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> Result:
     state, started = Store(system).load(), system.uptime
-    before = health.load(state.before)
+    before = findings.load(state.before)
     if before is None and state.candidate and state.candidate.passed_in:
         # The first boot after a quiet update, and after a crash. The version has run well, maybe
         # for weeks, so only what a boot adds can count against it.
@@ -122,12 +132,13 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
         return Result(trial.version, phase, reasons)
     judged = health.judge(before, after)
     if judged.worse:
-        trial.record(lambda state: dataclasses.replace(state, after=health.dump(after)))
+        _record_failure(system, trial, before, after, judged)
         waited = any(part in (before or {}) for part in judged.worse)
         last = waited and (not seconds or system.uptime - started >= _RETRY_SECONDS)
         return _fail(system, trial, tuple(judged.worse.values()), report, last=last)
     if not (state.candidate and state.candidate.passed_in):
-        baseline = Baseline(trial.version, health.dump(after))
+        expected = health.with_old_problems(before or {}, after)
+        baseline = Baseline(trial.version, findings.dump(expected), findings.dump(after))
         trial.record(lambda state: dataclasses.replace(state, baseline=baseline))
     # If the disk is full, only the boot loaders can record the result.
     if system.updated_quietly and trial.advance(Trigger.HEALTHY_QUIETLY, judged=judged):
@@ -140,14 +151,33 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
     return Result(trial.version, Phase.COMMITTED, committed=True)
 
 
+def _record_failure(
+    system: System, trial: Trial, before: Condition | None, after: Condition, judged: Judgement
+) -> None:
+    """Keep what the next boots need to know about this one."""
+    from proa.machine.health import output  # rarely needed
+
+    lines = output.last_lines(system, judged.worse, before or {}, after)
+    kept = None if before is None else health.without_owners_changes(before, after)
+
+    def change(state: State) -> State:
+        record = state.before if kept is None or kept == before else findings.dump(kept)
+        return dataclasses.replace(
+            state, before=record, after=findings.dump(after), last_lines=lines
+        )
+
+    trial.record(change)
+
+
 def _judge_old(system: System, trial: Trial, report: Report, seconds: float) -> Result:
     """Find out whether the rollback has solved the problems of the new version."""
     state = Store(system).load()
-    before, after = health.load(state.before), health.load(state.after)
+    before, after = findings.load(state.before), findings.load(state.after)
     returned = _settled(system, before, seconds, report, returned=True)
     judged: Judgement | None = None
     if after is not None:
-        judged = health.judge(before, after, returned)
+        compared = before and findings.as_read_by_writer_of(state.after, before)
+        judged = health.judge(compared, after, returned)
     trial.conclude(judged)
     return Result(trial.version, Phase.ROLLED_BACK, save(system, trial, returned))
 
@@ -167,7 +197,7 @@ def _judge_arguments(
 ) -> Result:
     """Commit the kernel arguments that are on trial, or end this boot."""
     report("new kernel arguments are on trial")
-    before = health.load(arguments.tried.before if arguments.tried else "")
+    before = findings.load(arguments.tried.before if arguments.tried else "")
     after = _settled(system, before, seconds, report, more=lambda: arguments.network(before or {}))
     reasons, worse = save(system, trial, after), health.judge(before, after).worse
     if arguments.on_trial:  # or else the owner has rolled back meanwhile
@@ -189,10 +219,11 @@ def _settled(
     returned: bool = False,
     more: Callable[[], Condition] = dict,
 ) -> Condition:
-    from proa.machine.health import workload  # not at every boot
+    from proa.machine.health import resume, workload  # not at every boot
     from proa.machine.update.probe import Probe
 
-    seconds = seconds and max(seconds, workload.longest_start(system))
+    start_period = resume.start_again(system, before or {}, report)
+    seconds = seconds and max(seconds, start_period, workload.longest_start(system, before or {}))
     system.run_dir.mkdir(parents=True, exist_ok=True)
     system.path(_UNTIL).write_text(str(system.uptime + seconds))
     probe = Probe(system, before or {})

@@ -17,8 +17,8 @@ from proa.machine.system.machine import System, running
 from proa.machine.update import pace, settings
 from proa.machine.update.server import Postponed, Server
 from proa.machine.update.state import Store
-from proa.wire import health
-from proa.wire.health import Condition, Finding, State
+from proa.wire import findings, health
+from proa.wire.findings import Condition, Finding, Kind, State
 
 PART = "updater"
 UNIT = "proa-update.service"
@@ -51,7 +51,7 @@ class Probe:
 
     def __init__(self, system: System, before: Condition) -> None:
         self._system = system
-        self._parts = [part for part in before if part.startswith(PART)]
+        self._parts = [part for part in before if Kind.of(part) is Kind.UPDATER]
         self._found: Condition = {}
 
     def __call__(self) -> Condition:
@@ -68,7 +68,7 @@ class Probe:
         system.run(["systemctl", "reset-failed", UNIT], 60)  # also its limit of starts
         done = system.run(["systemctl", "start", UNIT], 300)
         system.path(_QUESTION).unlink(missing_ok=True)
-        if answered := health.load(system.text(_ANSWER)):
+        if answered := findings.load(system.text(_ANSWER)):
             return answered[PART]
         return finding(State.BROKEN, f"{UNIT} {'fails' if done.code else 'does not run'}")
 
@@ -86,7 +86,7 @@ def answer(system: System) -> bool:
         found = finding(State.BROKEN, str(error))
     except Exception as error:  # a missing library, or a bug
         found = finding(State.FAILED, f"{type(error).__name__}: {error}")
-    system.path(_ANSWER).write_text(health.dump({PART: found}))
+    system.path(_ANSWER).write_text(findings.dump({PART: found}))
     return True
 
 

@@ -17,7 +17,7 @@ from proa.machine.system.machine import Running, System
 from proa.machine.update import progress, signing
 from proa.machine.update.settings import Config
 from proa.machine.update.state import State, Store
-from proa.wire import health, omaha, report, variant
+from proa.wire import findings, omaha, report, variant
 from proa.wire.version import Version, VersionError, parse
 
 _OUR_APP = omaha.bare_app_id(omaha.DEFAULT_APP_ID)
@@ -93,7 +93,7 @@ class Server:
             return ""
         from proa.machine.update import watch  # only during a rollout
 
-        good = health.load(state.baseline.condition)
+        good = findings.load(state.baseline.condition)
         return "" if good is None else watch.sentence(self.system, good)
 
     def _ask(self, store: Store, *, check: bool, worse: str = "") -> omaha.AppResponse:

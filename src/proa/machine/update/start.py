@@ -13,11 +13,11 @@ from proa.machine.system.machine import UNCONFINED, Completed, System, running
 from proa.machine.update import plan, probe, progress, settings
 from proa.machine.update.arguments import Arguments
 from proa.machine.update.server import Offer, Postponed, Server
-from proa.machine.update.state import Blocked, Candidate, Store
+from proa.machine.update.state import Blocked, Candidate, Doubt, Store
 from proa.machine.update.trial import Phase, Report, Trial, Trigger
-from proa.wire import health
+from proa.wire import findings
 from proa.wire.event import Event
-from proa.wire.health import Condition, Finding, Role, State
+from proa.wire.findings import Cause, Condition, Finding, Kind, State
 from proa.wire.omaha import EventResult, EventType
 
 AskCluster = Callable[[str], str | None]
@@ -29,22 +29,40 @@ def arm(system: System, condition: Condition, *, reachable: bool) -> None:
 
     ``reachable`` is whether the update server has just answered.
     """
-    store, before = Store(system), {**condition, **_updater(system, lambda: reachable)}
+    store = Store(system)
+    before: Condition = {**condition, **_updater(system, lambda: reachable)}
     state = store.load()
     if state.candidate and (doubt := state.inconclusive.get(state.candidate.version)):
-        # What an earlier attempt may have broken must not count as "already broken".
-        for part in health.problems(before).keys() & set(doubt.parts):
-            before[part] = Finding(State.HEALTHY, role=before[part].role)
-        before |= dict.fromkeys(doubt.missing, Finding(State.HEALTHY, role=Role.PERMANENT))
+        before = for_another_attempt(before, doubt)
     if state.candidate and _is_damaged(system, state.candidate):
         Trial(system).advance(Trigger.CANCEL)
         raise MachineError(
             Code.SLOT_FAILED, "the staged boot image is damaged; the next check replaces it"
         )
     store.reserve()
-    store.update(before=health.dump(before), after="")
+    store.update(before=findings.dump(before), after="")
     if not Trial(system).advance(Trigger.ARM):
         raise MachineError(Code.NO_ROOM, f"cannot write {store.path}")
+
+
+def for_another_attempt(now: Condition, doubt: Doubt) -> Condition:
+    """Return the record for a version whose last attempt was inconclusive.
+
+    What that attempt may have broken does not count as already broken. What the owner has stopped
+    or removed since need not work, and neither do the ports of a program that changes them.
+    """
+    record = dict(now)
+    for part in doubt.parts:
+        found = now.get(part)
+        if found is None or found.stopped_by_owner:
+            continue
+        if found.is_down or found.cause is Cause.NOT_STARTED:
+            record[part] = dataclasses.replace(
+                found, state=State.HEALTHY, cause=Cause.NONE, detail=""
+            )
+    if any(Kind.of(part).is_port for part in doubt.parts):
+        return {part: found for part, found in record.items() if not Kind.of(part).is_port}
+    return record
 
 
 def arm_arguments(system: System, condition: Condition, report: Report) -> None:
@@ -113,7 +131,7 @@ def at_reboot(system: System, ask_cluster: AskCluster, report: Report) -> None:
         if arguments.are_due and not arguments.are_armed:
             arm_arguments(system, observe.condition(system), report)
     elif candidate.passed_in == system.boot_id:
-        store.update(before=health.dump(observe.condition(system)))
+        store.update(before=findings.dump(observe.condition(system)))
     elif trial.phase is Phase.STAGED and not (trial.is_armed and store.load().before):
         server = Server(system, settings.read(system), running(system), probe.PATIENCE)
         with progress.lock(system, seconds=30):

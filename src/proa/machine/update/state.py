@@ -239,10 +239,14 @@ class Health:
 
 @dataclass(frozen=True)
 class Baseline:
-    """The ``condition`` in which a version was judged good, as JSON."""
+    """What was ``seen`` when a version was judged good, as JSON.
+
+    The ``condition`` also has the problems from before the update, which a reboot may have hidden.
+    """
 
     version: str
     condition: str
+    seen: str = ""
 
 
 @dataclass(frozen=True)
@@ -250,7 +254,8 @@ class State:
     """The whole state. ``aleph_version`` is the version that was first installed.
 
     ``before`` is the machine's condition before the candidate started, and ``after`` that of its
-    last failed boot, both as JSON. The last download came from ``repositories``. ``trust`` and
+    last failed boot, both as JSON. ``last_lines`` is the output of what has failed in it.
+    The last download came from ``repositories``. ``trust`` and
     ``watch`` are from the server's last answer.
     """
 
@@ -266,6 +271,7 @@ class State:
     events: tuple[Event, ...] = ()
     before: str = ""
     after: str = ""
+    last_lines: str = ""
     outcome: Outcome | None = None
     inconclusive: Mapping[str, Doubt] = field(default_factory=dict)
     blocked: Blocked | None = None
@@ -277,7 +283,7 @@ class State:
 
     def with_candidate(self, candidate: Candidate | None) -> State:
         """Begin or end a trial, without the conditions of an earlier one."""
-        return dataclasses.replace(self, candidate=candidate, before="", after="")
+        return dataclasses.replace(self, candidate=candidate, before="", after="", last_lines="")
 
     def with_events(self, *events: Event) -> State:
         """Queue messages for the server. Only the newest comparison is kept.

@@ -37,7 +37,7 @@ from proa.machine.update.state import (
     State,
     Store,
 )
-from proa.wire import health
+from proa.wire import findings
 from proa.wire.event import Event
 from proa.wire.health import Judgement, Verdict, listed
 
@@ -105,8 +105,10 @@ def _compare(state: State, condition: str) -> str | None:
     """Return the conditions before and during a trial for the server, if both are recorded."""
     from proa.wire import comparison  # not at every boot
 
-    before, after = health.load(state.before), health.load(condition)
-    return None if before is None or after is None else comparison.dump(before, after)
+    before, after = findings.load(state.before), findings.load(condition)
+    if before is None or after is None:
+        return None
+    return comparison.dump(findings.as_read_by_writer_of(condition, before), after)
 
 
 def _commit(state: State, tried: Candidate, now: Moment) -> State:
@@ -116,7 +118,7 @@ def _commit(state: State, tried: Candidate, now: Moment) -> State:
         note = judged.sentence[:MAX_REASON] if judged.already else None
         event = Event(_UPDATE_COMPLETE, _SUCCESS_REBOOT, previous_version=previous, reason=note)
         if state.baseline and state.baseline.version == now.version:
-            event = dataclasses.replace(event, compared=_compare(state, state.baseline.condition))
+            event = dataclasses.replace(event, compared=_compare(state, state.baseline.seen))
         outcome = Outcome(now.time, now.version, Verdict.GOOD, judged.sentence)
         state = state.with_events(event).allowing(now.version)
         state = dataclasses.replace(state, outcome=outcome, inconclusive={})
@@ -423,12 +425,12 @@ class Trial:
         """End the trial of a version that was rolled back. Without a judgement, it is bad."""
         from proa.machine.update import blackbox  # rarely needed
 
-        candidate = self._store.load().candidate
-        if candidate is None:
+        state = self._store.load()
+        if (candidate := state.candidate) is None:
             return
         record = blackbox.Record("", "")
         if not candidate.left_in:
-            record = blackbox.read(self._system, candidate.time)
+            record = blackbox.read(self._system, candidate.time, state.last_lines)
         self.advance(Trigger.VERDICT, record.cause, record.log, judged=judged)
         reason = failure_reason(candidate, record.cause, judged)
         self._report(f"{candidate.version} was rolled back to {self.version}: {reason}")

@@ -8,7 +8,8 @@ from proa.machine.health import observe
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.wire import health
-from proa.wire.health import Condition, Finding, State
+from proa.wire.findings import Condition
+from proa.wire.health import Change
 
 _SECOND_LOOK_SECONDS = 5
 
@@ -32,17 +33,6 @@ def sentence(system: System, good: Condition) -> str:
 
 
 def worse(good: Condition, now: Condition) -> Mapping[str, str]:
-    """Return what is worse by part, without what the owner has stopped, removed or added."""
-    found = health.judge(good, now).worse.items()
-    return {part: text for part, text in found if part in now and _counts(part, now[part], good)}
-
-
-def _counts(part: str, now: Finding, good: Condition) -> bool:
-    if not now.is_down or part == "boot":
-        return False
-    if now.state is State.FAILED and now.problem.endswith("is enabled, but inactive"):
-        return False  # an engine that has crashed is "failed"
-    if part.startswith("service ") and now.problem.endswith("does not run"):
-        return False  # if its unit has failed, that counts
-    is_workload = part.startswith(("check ", "service ")) or now.problem.startswith("container ")
-    return part in good or not is_workload
+    """Return what is worse by part, without what is still starting."""
+    found = health.worse(good, now, Change.TIME).items()
+    return health.sentences({part: finding for part, finding in found if finding.is_down})

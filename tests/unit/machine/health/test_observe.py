@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from proa.machine.health import observe
-from proa.wire.health import Finding, Role, State, judge
+from proa.wire.findings import Finding, Role, State
+from proa.wire.health import judge
 
 
 def part(state, age=None):

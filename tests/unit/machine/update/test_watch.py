@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from proa.machine.update import watch
-from proa.wire.health import Finding, Role, State
+from proa.wire.findings import Finding, Role, State
 from support.machine import Machine, make_release
 
 UP = Finding(State.HEALTHY, role=Role.PERMANENT)

@@ -9,7 +9,7 @@ from proa.server.fleet.workload import Part, workload
 from proa.server.store import events, tables
 from proa.wire import comparison
 from proa.wire.event import Event
-from proa.wire.health import Finding, Role, State
+from proa.wire.findings import Finding, Role, State
 from support.fleet import app
 
 UP = Finding(State.HEALTHY, role=Role.PERMANENT)

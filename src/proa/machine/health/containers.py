@@ -1,0 +1,253 @@
+"""Find out which containers of Docker and Podman run, and who has stopped the others."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+
+from proa.machine.containers import deploy, engines
+from proa.machine.containers.engines import Engine, Exit, Inspected
+from proa.machine.health import units
+from proa.machine.health.units import RECOVERED, RESTARTS, SHORTEST_JOB, Survey
+from proa.machine.system.machine import System
+from proa.wire.findings import Cause, Finding, Role, State
+
+_MANAGED = {"PODMAN_SYSTEMD_UNIT", "com.docker.swarm.service.name"}
+_EVENT_SECONDS = 900
+_PROBE_SECONDS = 10
+"""If the engine has not probed a starting container for so long, the health check does."""
+
+
+@dataclass(frozen=True)
+class Seen:
+    """A container that exists. ``health`` and ``output`` are the result of its health check."""
+
+    engine: Engine
+    inspected: Inspected
+    stopped_on_request: bool = False
+    last_exit: Exit | None = None
+    health: str = ""
+    output: str = ""
+
+    @property
+    def name(self) -> str:
+        return engines.name_of(self.inspected)
+
+    @property
+    def labels(self) -> Mapping[str, str]:
+        return self.inspected["Config"].get("Labels") or {}
+
+    @property
+    def swarm_service(self) -> str:
+        return self.labels.get("com.docker.swarm.service.name", "")
+
+    @property
+    def part(self) -> str:
+        name = f"of {self.swarm_service}" if self.swarm_service else self.name
+        return f"container {name}{self.engine.suffix}"
+
+    @property
+    def has_restart_policy(self) -> bool:
+        return self.inspected["HostConfig"]["RestartPolicy"]["Name"] not in ("", "no", "never")
+
+    @property
+    def start_period(self) -> float:
+        settings = self.inspected["Config"].get("Healthcheck") or {}
+        return float(settings.get("StartPeriod", 0)) / 1e9
+
+    def time(self, event: str) -> float:
+        """Return the time of ``StartedAt`` or ``FinishedAt`` in seconds since 1970."""
+        return _seconds(self.inspected["State"][event])
+
+
+def _seconds(text: str) -> float:
+    return 0 if text.startswith("0001") else datetime.fromisoformat(text).timestamp()
+
+
+# --- Asking an engine ---------------------------------------------------------------------------
+
+
+def survey(system: System, engine: Engine, began: float) -> tuple[list[Seen], list[Exit]]:
+    """Return an engine's containers, and those that have ended in this boot and are gone."""
+    inspected = engine.inspected(system)
+    exits = engine.exits(system, max(began, system.now() - _EVENT_SECONDS))
+    found = []
+    for container in inspected:
+        is_running = container["State"]["Status"] == "running"
+        is_stopped = not is_running and engine.is_stopped_on_request(system, container)
+        health = _health(system, engine, container) if is_running else ("", "")
+        found.append(Seen(engine, container, is_stopped, exits.pop(container["Id"], None), *health))
+    return found, sorted(exits.values(), key=lambda ended: ended.time)
+
+
+def _health(system: System, engine: Engine, container: Inspected) -> tuple[str, str]:
+    """Return the result of a container's health check, and the last line of its output."""
+    health = container["State"].get("Health") or {}
+    status, last = health.get("Status", ""), (health.get("Log") or [{}])[-1]
+    settings = container["Config"].get("Healthcheck") or {}
+    kind, *words = settings.get("Test") or [""]
+    probed = max(_seconds(last.get("End", "0001")), _seconds(container["State"]["StartedAt"]))
+    if status == "starting" and words and system.now() - probed > _PROBE_SECONDS:
+        # The engine's next probe may be an hour away.
+        shell = container["Config"].get("Shell") or ["/bin/sh", "-c"]
+        command = [*shell, *words] if kind == "CMD-SHELL" else words
+        seconds = min(settings.get("Timeout", 0) / 1e9 or 30, 60) + 10
+        done = engine.run(system, "exec", container["Id"], *command, seconds=seconds)
+        return (status, deploy.last_line(done.output)) if done.code else ("healthy", "")
+    return status, deploy.last_line(last["Output"]) if last.get("ExitCode") else ""
+
+
+# --- Findings -----------------------------------------------------------------------------------
+
+
+def findings(
+    containers: Sequence[Seen], boot: Survey, now: float, *, quiet: bool
+) -> dict[str, Finding]:
+    """Return the findings for containers. After a ``quiet`` update, they predate the boot."""
+    return {
+        container.part: of_container(container, boot, now, quiet=quiet)
+        for container in _one_for_each_swarm_service(containers, boot.began)
+    }
+
+
+def _one_for_each_swarm_service(containers: Sequence[Seen], began: float) -> Iterator[Seen]:
+    """Yield a service's running container last. A swarm replaces containers that have crashed."""
+    crashes: Counter[str] = Counter()
+    order = sorted(containers, key=lambda c: (c.inspected["State"]["Running"], c.time("StartedAt")))
+    for container in order:
+        state, service = container.inspected["State"], container.swarm_service
+        if not service:
+            yield container
+            continue
+        crashes[service] += state["ExitCode"] != 0 and container.time("StartedAt") > began
+        if state["Running"] or crashes[service] >= RESTARTS:  # or else it has moved
+            counted = {**container.inspected, "RestartCount": crashes[service]}
+            yield replace(container, inspected=counted, stopped_on_request=False)
+
+
+def of_container(container: Seen, boot: Survey, now: float, *, quiet: bool = False) -> Finding:
+    """Return the finding for a container."""
+    inspected, config = container.inspected, container.inspected["Config"]
+    starters = boot.starters(container.time("StartedAt"))
+    is_permanent = container.has_restart_policy or units.starts_at_boot(starters)
+    image, command = config["Image"], [config.get("Entrypoint"), config.get("Cmd")]
+    ports, created = inspected["HostConfig"].get("PortBindings"), _seconds(inspected["Created"])
+    return replace(
+        _by_state(container, boot, now, quiet=quiet),
+        role=Role.PERMANENT if is_permanent else Role.TEMPORARY,
+        aliases=_aliases(
+            inspected["Id"], container.labels, digest(image, command), image, starters
+        ),
+        parent=_parent(container.engine),
+        run=inspected["State"]["StartedAt"],
+        definition=digest(inspected["Image"], command, ports, sorted(config.get("Env") or ())),
+        defined_after_boot=boot.is_after_boot(created) and not _belongs_to_service(container),
+        started_by_unit=bool(starters) and not container.has_restart_policy,
+        start_period=container.start_period,
+    )
+
+
+def _belongs_to_service(container: Seen) -> bool:
+    """Return whether a service creates this container at each start, and waits for it."""
+    is_removed = container.inspected["HostConfig"].get("AutoRemove")
+    is_attached = is_removed and container.inspected["Config"].get("AttachStdout")
+    return bool(is_attached or _MANAGED & container.labels.keys())
+
+
+def _by_state(container: Seen, boot: Survey, now: float, *, quiet: bool) -> Finding:
+    state = container.inspected["State"]
+    if state["Status"] in ("running", "restarting"):
+        return _running(container, now)
+    if state["Error"]:
+        return Finding(State.BROKEN, state["Error"][-200:], cause=Cause.CANNOT_START)
+    if state["Status"] in ("paused", "stopping", "removing"):
+        is_requested = container.stopped_on_request or state["Status"] != "removing"
+        return Finding(State.STOPPED, cause=Cause.STOPPED, stopped_by_owner=is_requested)
+    if not has_run(container, boot.began, quiet=quiet):
+        return Finding(State.STOPPED, cause=Cause.NOT_STARTED)
+    return _ended(state["ExitCode"], requested=container.stopped_on_request)
+
+
+def has_run(container: Seen, began: float, *, quiet: bool) -> bool:
+    """Return whether a container that has ended has run in this boot."""
+    # After a power cut, Docker takes its own start for the end of all containers.
+    return container.time("FinishedAt" if quiet else "StartedAt") >= began
+
+
+def _running(container: Seen, now: float) -> Finding:
+    state, restarts = container.inspected["State"], container.inspected["RestartCount"]
+    age = abs(now - container.time("StartedAt")) if state["Status"] == "running" else None
+    last = container.last_exit
+    repeats = state["ExitCode"] == 0 if age is None else bool(last and last.status == 0)
+    is_young = age is None or age < RECOVERED
+    if is_young and repeats and (restarts or age is None) and not container.swarm_service:
+        # A job that repeats itself.
+        if age is None or age < SHORTEST_JOB:
+            return Finding(State.FINISHED)
+        return checked(Finding(State.RUNNING), container.health, container.output)
+    if age is None or (is_young and restarts >= RESTARTS):
+        return Finding(State.BROKEN, age=age, cause=Cause.RESTARTING)
+    return checked(Finding(State.RUNNING, age=age), container.health, container.output)
+
+
+def checked(running: Finding, health: str, output: str) -> Finding:
+    """Add the result of a health check to the finding for a running container."""
+    if health in ("", "healthy"):
+        return replace(running, state=State.HEALTHY) if health else running
+    state = State.STARTING if health == "starting" else State.UNHEALTHY
+    return replace(running, state=state, cause=Cause.HEALTH_CHECK, detail=output)
+
+
+def _ended(status: int, *, requested: bool) -> Finding:
+    if requested:
+        return Finding(State.STOPPED, cause=Cause.STOPPED, stopped_by_owner=True)
+    if status == 0:
+        return Finding(State.FINISHED)
+    return Finding(State.BROKEN, str(status), cause=Cause.CRASHED)
+
+
+def of_removed(engine: Engine, ended: Exit, boot: Survey) -> tuple[str, Finding] | None:
+    """Return the part and the finding for a container that has ended, and is gone."""
+    if (ended.attached or _MANAGED & ended.labels.keys()) and not ended.requested:
+        return None  # the program that has waited for it got its exit status
+    starters = boot.starters(ended.started)
+    return f"container {ended.name}{engine.suffix}", replace(
+        _ended(ended.status, requested=ended.requested),
+        role=Role.TEMPORARY,
+        aliases=_aliases(ended.id, ended.labels, "", ended.image, starters),
+        started_by_unit=bool(starters),
+    )
+
+
+def _aliases(
+    container: str,
+    labels: Mapping[str, str],
+    command: str,
+    image: str,
+    starters: Sequence[units.Unit],
+) -> tuple[str, ...]:
+    compose = [labels.get(f"com.docker.compose.{key}") for key in ("project", "service")]
+    manager = "/".join(filter(None, compose)) or labels.get("PODMAN_SYSTEMD_UNIT", "")
+    return (
+        container,
+        manager and f"container of {manager}",
+        command,
+        *(f"{image} of {job.part}" for job in starters),
+        # Earlier releases have this name for a container whose own name is generated.
+        *(f"container of {job['Id']}" for job in starters),
+    )
+
+
+def _parent(engine: Engine) -> str:
+    if engine.user:
+        return units.part_of(engine.user.manager, None)
+    return units.part_of("docker.service", None) if engine == engines.DOCKER else ""
+
+
+def digest(*values: object) -> str:
+    """Return a hash of values, which may contain passwords."""
+    return hashlib.sha256(json.dumps(values, sort_keys=True).encode()).hexdigest()[:16]

@@ -1,0 +1,109 @@
+"""Find out on which ports the units and containers listen."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import dataclass
+
+from proa.machine.health import sockets, units
+from proa.machine.health.containers import Seen
+from proa.machine.health.sockets import Listener
+from proa.machine.system import lingering
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.lingering import User
+from proa.machine.system.machine import System
+from proa.wire.findings import Condition, Finding, Role, State
+
+_FIRST_HIGH = 10000
+"""Programs that choose a port at random take one of these."""
+_SESSION = re.compile(r"/session-[^/]*\.scope")
+_USER_UNIT = re.compile(r"/user@(\d+)\.service/(?:[^/]+\.slice/)*([^/]+\.service)")
+_UNIT = re.compile(r"(?:/[^/]+\.slice)+/([^/]+\.service)")
+_LXC = re.compile(r"/lxc\.payload\.([^/]+)")
+
+
+@dataclass(frozen=True)
+class Owners:
+    """What may own a port. ``containers`` has the part of each container."""
+
+    containers: Sequence[tuple[Seen, str]]
+    users: Sequence[User]
+    of_release: Collection[str]
+
+    def of(self, listener: Listener) -> str:
+        """Return the part that a port belongs to, or ""."""
+        group, by_id = (
+            listener.group,
+            {seen.inspected["Id"]: part for seen, part in self.containers},
+        )
+        if listener.on_host:
+            for seen, part in self.containers:
+                if listener.port in _published(seen):
+                    return part
+        if container := sockets.CONTAINER.search(group):
+            return by_id.get(container[1], "")
+        if _SESSION.search(group):
+            return ""
+        if found := _USER_UNIT.search(group):
+            users = [user for user in self.users if user.uid == int(found[1])]
+            return units.part_of(found[2], users[0]) if users else ""
+        if found := _UNIT.match(group):
+            # Docker opens ports for its containers.
+            return "" if found[1] == "docker.service" else units.part_of(found[1], None)
+        return f"LXC container {found[1]}" if (found := _LXC.match(group)) else ""
+
+
+def listeners(system: System) -> list[Listener]:
+    """Return the listening ports, or raise :class:`MachineError`."""
+    if not system.path(sockets.PROGRAM).exists():
+        return []
+    done = system.run(lingering.unconfined([sockets.PROGRAM]), 120)
+    last = done.output.strip().rpartition("\n")[2]
+    if done.code != 0:
+        raise MachineError(Code.UNEXPECTED, last)
+    return [Listener(*row) for row in json.loads(last)]
+
+
+def findings(found: Sequence[Listener], owners: Owners, others: Condition) -> dict[str, Finding]:
+    """Return the findings for ports. ``others`` has those for units and containers."""
+    ports: dict[str, Finding] = {}
+    for listener in found:
+        parent = owners.of(listener)
+        if parent in others and others[parent].is_up:
+            part, finding = _owned(listener, parent, others[parent], parent in owners.of_release)
+            if part not in ports or ports[part].role is Role.TEMPORARY:
+                ports[part] = finding
+        if listener.on_host:  # it may be the port that another program had before
+            ports.setdefault(f"port {listener.port}", Finding(State.RUNNING, role=Role.TEMPORARY))
+    return ports
+
+
+def _owned(
+    listener: Listener, parent: str, owner: Finding, is_of_release: bool
+) -> tuple[str, Finding]:
+    role, name = Role.PERMANENT if listener.steady else Role.TEMPORARY, owner.label or parent
+    if is_of_release:  # a release may change the ports of its own services
+        label = f"any port of {name}"
+        return f"port of {parent}", Finding(State.RUNNING, role=role, label=label, parent=parent)
+    number, _, protocol = listener.port.partition("/")
+    side = "of" if listener.on_host else "in"
+    keys = [listener.port, *([f"high/{protocol}"] if int(number) >= _FIRST_HIGH else [])]
+    aliases = (
+        f"{key} {side} {alias}" for key in keys for alias in (parent, *owner.aliases) if alias
+    )
+    part = f"port {listener.port}" if listener.on_host else f"port {listener.port} in {parent}"
+    label = f"port {listener.port} {side} {name}"
+    return part, Finding(State.RUNNING, role=role, label=label, parent=parent, aliases=(*aliases,))
+
+
+def _published(container: Seen) -> set[str]:
+    ports: Mapping[str, Sequence[Mapping[str, str]] | None]
+    ports = container.inspected["NetworkSettings"].get("Ports") or {}
+    return {
+        f"{binding['HostPort']}/{inner.partition('/')[2]}"
+        for inner, bindings in ports.items()
+        for binding in bindings or ()
+        if container.inspected["State"]["Running"]
+    }

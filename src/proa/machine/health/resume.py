@@ -1,0 +1,46 @@
+"""Start the containers again that a reboot for an update has stopped.
+
+Docker does not start a container with ``--restart on-failure`` that has ended cleanly at the
+shutdown, and Podman starts none by itself.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from proa.machine.containers import deploy, engines
+from proa.machine.health import containers, units
+from proa.machine.health.containers import Seen
+from proa.machine.system import lingering
+from proa.machine.system.errors import MachineError
+from proa.machine.system.machine import System
+from proa.wire.findings import Condition, Kind
+
+
+def start_again(system: System, before: Condition, report: Callable[[str], None]) -> float:
+    """Start what ran ``before``, and has a restart policy. Return the longest start period."""
+    ran = {part for part, was in before.items() if was.is_up and Kind.of(part) is Kind.CONTAINER}
+    if not ran:
+        return 0
+    if users := lingering.users(system):  # the boot does not wait for their services
+        system.run(["systemctl", "start", *(user.manager for user in users)], 120)
+    boot, longest = units.survey(system), 0.0
+    for engine in engines.available(system, boot.users):
+        try:
+            existing = [Seen(engine, inspected) for inspected in engine.inspected(system)]
+        except (MachineError, ValueError):
+            continue  # the health check reports it
+        for container in sorted(existing, key=lambda seen: seen.time("StartedAt")):
+            longest = max(longest, container.start_period if container.part in ran else 0)
+            if container.part in ran and _is_left_behind(system, container, boot.began):
+                report(f"starting {container.part} again")
+                done = engine.run(system, "start", container.inspected["Id"])
+                if done.code != 0:
+                    report(f"cannot start {container.part}: {deploy.last_line(done.output)}")
+    return longest
+
+
+def _is_left_behind(system: System, container: Seen, began: float) -> bool:
+    if container.inspected["State"]["Running"] or not container.has_restart_policy:
+        return False
+    return not containers.has_run(container, began, quiet=system.updated_quietly)

@@ -1,0 +1,346 @@
+"""Find out which units of the system and of lingering users run, and who has stopped the others."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import UTC, datetime
+
+from proa.machine.health import checks, journal
+from proa.machine.system import lingering
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.lingering import User
+from proa.machine.system.machine import System
+from proa.wire.findings import Cause, Finding, Role, State
+
+RESTARTS, RECOVERED = 3, 60
+"""After so many failures, a program has to run for so many seconds before it counts as running."""
+SHORTEST_JOB = 5
+"""A program that ends again and again within so many seconds does no work."""
+
+_PROPERTIES = (
+    *("Id", "Type", "ActiveState", "SubState", "Result", "Job", "InvocationID", "NRestarts"),
+    *("UnitFileState", "WantedBy", "RequiredBy", "TriggeredBy", "Transient", "RemainAfterExit"),
+    *("FragmentPath", "SourcePath", "DropInPaths", "ExecStart", "ExecMainStatus"),
+    *("InactiveExitTimestamp", "ActiveEnterTimestamp", "InactiveEnterTimestamp"),
+    *("InactiveExitTimestampMonotonic", "ActiveEnterTimestampMonotonic", "ExecMainExitTimestamp"),
+)
+_PATTERNS = ("*.service", "*.socket", "*.timer")
+_TARGETS = ("basic.target", "multi-user.target")
+# These start and end all the time, or run the health check.
+_IGNORED = re.compile(r".*getty.*|user-runtime-dir@.*|modprobe@.*|proa-(?!cluster|names|script@).*")
+_OF_SYSTEMD = re.compile(r"systemd-(?!nspawn@|run).*\.(socket|timer)|systemd-[^@]*\.service")
+_ENGINE = re.compile(r"\b(docker|podman|systemd-nspawn|lxc-start)\b")
+_ARGUMENTS = re.compile(r"argv\[\]=(.*?) ; ignore_errors")
+_OWNERS_ETC = "/.etc/upper"
+
+
+@dataclass(frozen=True)
+class Unit:
+    """The properties of a unit, as `systemctl show` prints them."""
+
+    properties: Mapping[str, str]
+    user: User | None = None
+
+    def __getitem__(self, name: str) -> str:
+        return self.properties.get(name, "")
+
+    @property
+    def part(self) -> str:
+        return part_of(self["Id"], self.user)
+
+    @property
+    def uid(self) -> int | None:
+        return self.user.uid if self.user else None
+
+    def time(self, event: str) -> float:
+        """Return the time of an event such as ``ActiveEnter`` in seconds since 1970, or 0."""
+        if not (found := re.search(r"\d{4}-\S+ \S+", self[f"{event}Timestamp"])):
+            return 0
+        return datetime.fromisoformat(found[0]).replace(tzinfo=UTC).timestamp()
+
+    def monotonic(self, event: str) -> float:
+        return int(self[f"{event}TimestampMonotonic"] or 0) / 1e6
+
+    @property
+    def is_enabled(self) -> bool:
+        enabled = self["UnitFileState"] in ("enabled", "enabled-runtime", "generated")
+        return enabled and bool(self["WantedBy"] or self["RequiredBy"])
+
+    @property
+    def is_active(self) -> bool:
+        return self["ActiveState"] in ("active", "reloading", "refreshing")
+
+    @property
+    def is_of_release(self) -> bool:
+        """Return whether a release may add, change and remove this unit."""
+        if self["Id"] in checks.SERVICES or self["Id"].startswith("user@"):
+            return True
+        return self["FragmentPath"].startswith("/usr/") and not _ENGINE.search(self["ExecStart"])
+
+    @property
+    def is_script(self) -> bool:
+        """Return whether this unit runs a script of the cloud-config."""
+        return self["Id"].startswith("proa-script@")
+
+    @property
+    def is_job(self) -> bool:
+        """Return whether its commands end, although what they have started may keep running."""
+        is_oneshot = self["Type"] == "oneshot"
+        return is_oneshot or (self["RemainAfterExit"] == "yes" and self["SubState"] == "exited")
+
+    def was_starting_at(self, time: float) -> bool:
+        """Return whether the commands of this job were running at a time."""
+        began = self.time("InactiveExit")
+        ends = (self.time(event) for event in ("ActiveEnter", "ExecMainExit"))
+        ended = max(*ends, 0 if self.is_active else self.time("InactiveEnter"))
+        return 0 < began <= time and (self["ActiveState"] == "activating" or time <= ended)
+
+
+@dataclass(frozen=True)
+class Survey:
+    """The loaded units, and what is known about this boot. Times are in seconds since 1970."""
+
+    units: Sequence[Unit] = ()
+    users: Sequence[User] = ()
+    """The lingering users whose services run."""
+    logged: Sequence[journal.Entry] = ()
+    began: float = 0
+    began_monotonic: float = 0
+    finished: float | None = 0
+    errors: Mapping[str, str] = field(default_factory=dict)
+
+    def is_after_boot(self, time: float) -> bool:
+        return self.finished is not None and time > self.finished
+
+    def starters(self, time: float) -> list[Unit]:
+        """Return the jobs that may have started something at a time, the likeliest first."""
+        jobs = (u for u in self.units if u.is_job and (u.is_script or not u.is_of_release))
+        running = (job for job in jobs if job.was_starting_at(time))
+        return sorted(running, key=lambda job: -job.time("InactiveExit"))
+
+
+def part_of(name: str, user: User | None) -> str:
+    return f"unit {name} (user {user.name})" if user else f"unit {name}"
+
+
+def starts_at_boot(starters: Sequence[Unit]) -> bool:
+    """Return whether an enabled job has started something, and has left it running."""
+    return bool(starters) and starters[0].is_enabled and starters[0]["ActiveState"] != "activating"
+
+
+# --- Asking systemd -----------------------------------------------------------------------------
+
+
+def survey(system: System) -> Survey:
+    """Ask systemd for the units that may belong to the workload."""
+    units = {unit["Id"]: unit for unit in _show(system, None)}
+    if not all(target in units for target in _TARGETS):
+        return Survey()
+    basic, multi_user = (units.pop(target) for target in _TARGETS)
+    found, errors = list(units.values()), {}
+    users = [u for u in lingering.users(system) if u.manager in units]
+    users = [user for user in users if units[user.manager].is_active]
+    for user in users:
+        try:
+            found += _show(system, user)
+        except MachineError as error:
+            errors[part_of(user.manager, None)] = f"{user.manager}: {error.message}"
+    began = basic.monotonic("ActiveEnter")
+    return Survey(
+        found,
+        users,
+        journal.stops_and_failures(system, began),  # last, so that it explains all these states
+        basic.time("ActiveEnter"),
+        began,
+        multi_user.time("ActiveEnter") if multi_user.is_active else None,
+        errors,
+    )
+
+
+def _show(system: System, user: User | None) -> list[Unit]:
+    def systemctl(*arguments: str) -> str:
+        if user is None:
+            return system.run(["systemctl", *arguments], 60).output
+        done = system.run(lingering.unconfined(["systemctl", "--user", *arguments], user), 60)
+        if done.code != 0:
+            raise MachineError(Code.UNEXPECTED, done.output.strip().rpartition("\n")[2])
+        return done.output
+
+    lines = systemctl("list-units", "--all", "--plain", "--no-legend", "--full", *_PATTERNS)
+    rows = [row for line in lines.splitlines() if len(row := line.split()) > 3]
+    # Each unit that is shown takes time.
+    names = [
+        name
+        for name, loaded, _, state, *_ in rows
+        if loaded == "loaded" and not _IGNORED.fullmatch(name) and checks.lasting_name(name) == name
+        if state.startswith("auto-restart") or not _OF_SYSTEMD.fullmatch(name)
+    ]
+    if not names:
+        return []
+    options = ("--timestamp=us+utc", f"--property={','.join(_PROPERTIES)}")
+    shown = systemctl("show", *options, "--", *names, *(() if user else _TARGETS))
+    return [Unit(_properties(block), user) for block in shown.split("\n\n")]
+
+
+def _properties(block: str) -> dict[str, str]:
+    found: dict[str, str] = {}
+    for key, _, value in (line.partition("=") for line in block.split("\n")):
+        found[key] = found.get(key, "") + value  # each command has a line
+    return found
+
+
+# --- Findings -----------------------------------------------------------------------------------
+
+
+def observe(system: System, found: Survey) -> dict[str, Finding]:
+    """Return the findings for all units."""
+    findings = dict(_stopped_and_unloaded(found))
+    for unit in found.units:
+        if finding := of_unit(unit, found, system.monotonic()):
+            edited = _edited(system, unit)
+            findings[unit.part] = replace(
+                finding,
+                parent=part_of(unit.user.manager, None) if unit.user else "",
+                run=unit["InvocationID"],
+                definition=str(edited) if edited else _command(unit),
+                defined_after_boot=found.is_after_boot(edited or _started_by_user(unit)),
+            )
+    for part, problem in found.errors.items():
+        findings[part] = Finding(State.BROKEN, problem)
+    return findings
+
+
+def _stopped_and_unloaded(found: Survey) -> Iterator[tuple[str, Finding]]:
+    """Yield the units that the owner has stopped, and that systemd has forgotten since."""
+    loaded, users = {unit.part for unit in found.units}, {user.uid: user for user in found.users}
+    stopped = Finding(
+        State.STOPPED, role=Role.TEMPORARY, cause=Cause.STOPPED, stopped_by_owner=True
+    )
+    for entry in found.logged:
+        is_known = entry.uid is None or entry.uid in users
+        if entry.is_stop and is_known and entry.unit.endswith((".service", ".socket", ".timer")):
+            part = part_of(entry.unit, None if entry.uid is None else users[entry.uid])
+            if part not in loaded and not _IGNORED.fullmatch(entry.unit):
+                yield part, stopped
+
+
+def _edited(system: System, unit: Unit) -> float:
+    """Return when the owner last changed the files of a unit in /etc, or 0."""
+    paths = (unit["FragmentPath"], unit["SourcePath"], *unit["DropInPaths"].split())
+    files = (system.path(_OWNERS_ETC + path[4:]) for path in paths if path.startswith("/etc/"))
+    return max((file.stat().st_mtime for file in files if file.exists()), default=0)
+
+
+def _started_by_user(unit: Unit) -> float:
+    """Stand in for the time of a file in a home directory, which the health check cannot read."""
+    is_own = unit.user is not None and unit["FragmentPath"].startswith(f"{unit.user.home}/")
+    return unit.time("InactiveExit") if is_own else 0
+
+
+def _command(unit: Unit) -> str:
+    import hashlib  # a command may contain a password
+
+    return hashlib.sha256(str(_ARGUMENTS.findall(unit["ExecStart"])).encode()).hexdigest()[:16]
+
+
+def of_unit(unit: Unit, found: Survey, now: float) -> Finding | None:
+    """Return the finding for a unit, or None if it is no part of the workload."""
+    is_transient = unit["Transient"] == "yes"
+    is_service = unit["Id"].endswith(".service")
+    if unit.is_script or (is_transient and (unit["TriggeredBy"] or not is_service)):
+        return None  # such as the timer of a health check of Podman
+    logged = [e for e in found.logged if (e.unit, e.uid) == (unit["Id"], unit.uid)]
+    finding = _by_state(unit, found, now, failures=sum(not entry.is_stop for entry in logged))
+    last_stop = max((entry.monotonic for entry in logged if entry.is_stop), default=0)
+    if last_stop > unit.monotonic("InactiveExit") and not unit.is_active:
+        if finding is None or not finding.is_down:
+            finding = Finding(State.STOPPED, role=Role.TEMPORARY, cause=Cause.STOPPED)
+        return replace(finding, stopped_by_owner=True)
+    has_generated_name = is_transient or ("@" in unit["Id"] and not unit.is_enabled)
+    if finding and has_generated_name and not unit.is_of_release:
+        return _with_starter(unit, finding, found)
+    return finding
+
+
+def _by_state(unit: Unit, found: Survey, now: float, failures: int) -> Finding | None:
+    state, role = unit["ActiveState"], Role.PERMANENT if unit.is_enabled else Role.TEMPORARY
+    # Users' units count only if they are in the record, which earlier releases did not put them in.
+    broken_role = Role.PERMANENT if unit.user else Role.SYSTEM
+    has_process = unit.is_active and unit["SubState"] == "running" and bool(unit["Type"])
+    age = now - unit.monotonic("ActiveEnter") if has_process else None
+    is_young = state in ("activating", "deactivating") or (age is not None and age < RECOVERED)
+    waits, restarts = unit["SubState"].startswith("auto-restart"), int(unit["NRestarts"] or 0)
+    keeps_failing = is_young and min(restarts, failures) >= RESTARTS
+    if keeps_failing or (waits and unit["Result"] != "success"):
+        return Finding(State.BROKEN, role=broken_role, age=age, cause=Cause.RESTARTING)
+    if unit.is_of_release:
+        return _of_release(unit, waits=waits)
+    if waits or (restarts and not failures and age is not None):
+        # A job that repeats itself.
+        is_working = age is not None and age >= SHORTEST_JOB
+        age = age if age is not None and age >= RECOVERED else None
+        return Finding(State.RUNNING if is_working else State.FINISHED, role=role, age=age)
+    if state == "failed":
+        return Finding(State.FAILED, role=broken_role, cause=Cause.FAILED)
+    has_run = unit.monotonic("InactiveExit") >= found.began_monotonic > 0
+    if unit.is_job:
+        return _of_job(unit, has_run=has_run)
+    if unit.is_active:
+        return Finding(State.RUNNING, role=role, age=age)
+    if state in ("activating", "deactivating") or unit["Job"]:
+        return Finding(State.STARTING, role=role, cause=Cause.STARTING)
+    if has_run:
+        return Finding(State.FINISHED, role=role)
+    return Finding(State.STOPPED, role=role, cause=Cause.NOT_STARTED)
+
+
+def _of_release(unit: Unit, *, waits: bool) -> Finding | None:
+    """Return the finding for a unit that matters only for its ports and containers."""
+    if waits:
+        return Finding(State.BROKEN, cause=Cause.RESTARTING) if not unit.user else None
+    is_running = unit.is_active and (unit["SubState"] == "running" or unit["Id"] in checks.SERVICES)
+    return Finding(State.RUNNING, role=Role.TEMPORARY) if is_running else None
+
+
+def _of_job(unit: Unit, *, has_run: bool) -> Finding | None:
+    """Return the finding for a job, which counts only if it fails."""
+    if unit.is_active:
+        return Finding(State.RUNNING, role=Role.TEMPORARY)
+    if unit["ActiveState"] != "inactive" or not has_run:
+        return None
+    # `systemctl reset-failed` hides a failure, but keeps its status.
+    return FAILED_EARLIER if int(unit["ExecMainStatus"] or 0) else _FINISHED
+
+
+FAILED_EARLIER = Finding(State.STOPPED, role=Role.TEMPORARY, cause=Cause.FAILED)
+_FINISHED = Finding(State.FINISHED, role=Role.TEMPORARY)
+
+
+def _with_starter(unit: Unit, finding: Finding, found: Survey) -> Finding:
+    """Identify a unit that may have another name next time by its command and its starter."""
+    starters = [job for job in found.starters(unit.time("InactiveExit")) if job is not unit]
+    template = unit["Id"].partition("@")[0] if "@" in unit["Id"] else ""
+    scope = part_of(template, unit.user)
+    role = finding.role if template else Role.TEMPORARY
+    if starts_at_boot(starters) and finding.is_up and not unit.is_job:
+        role = Role.PERMANENT
+    return replace(
+        finding,
+        role=role,
+        aliases=(f"{scope} {_command(unit)}", *(f"{scope} of {job.part}" for job in starters)),
+        started_by_unit=bool(starters),
+    )
+
+
+def failed_earlier(system: System, found: Survey) -> dict[str, Finding]:
+    """Return the owner's jobs that run now, or have not run in this boot, and failed last time."""
+    return {
+        unit.part: FAILED_EARLIER
+        for unit in found.units
+        if unit["Id"].endswith(".service") and (unit["Type"] == "oneshot" or unit["TriggeredBy"])
+        if not (unit.is_of_release or unit.is_script or unit["Transient"] == "yes")
+        if unit["ActiveState"] == "activating" or not unit.monotonic("InactiveExit")
+        if journal.last_run_failed(system, unit["Id"], unit.uid)
+    }
