@@ -79,7 +79,7 @@ def listeners(root: Path) -> list[Listener]:
         key, opened = f"{group} {began}", dict[str, bool]()
         held = [(ports[s], pid) for pid, p in members.items() for s in p.sockets & ports.keys()]
         for port, pid in held:
-            opened[port] = opened.get(port, False) or _is_from_startup(pid, members)
+            opened[port] = opened.get(port, False) or is_from_startup(pid, members)
         history = histories[key] = sampled(known.get(key), opened, now - began)
         for port, pid in held:
             on_host = members[pid].network == processes[1].network
@@ -98,7 +98,7 @@ def sampled(earlier: History | None, opened: Mapping[str, bool], age: float) -> 
     return History({**closed, **ports}, age)
 
 
-def _is_from_startup(pid: int, members: Mapping[int, Process]) -> bool:
+def is_from_startup(pid: int, members: Mapping[int, Process]) -> bool:
     """Return whether a service has started a process soon after its own start."""
     first = next(iter(members))
     if members[pid].started - members[first].started > _STARTUP_SECONDS:

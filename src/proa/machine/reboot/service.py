@@ -25,7 +25,7 @@ from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock
 from proa.machine.system import FetchError, etcd_settings
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System, running, system_from_environment
-from proa.machine.update import BEFORE_REBOOT, progress, settings, start
+from proa.machine.update import progress, settings, start
 from proa.machine.update.arguments import Arguments
 from proa.machine.update.server import Server
 from proa.machine.update.settings import Config
@@ -187,8 +187,7 @@ class Service:
                     elif pending.arguments:
                         start.arm_arguments(system, before, partial(print, flush=True))
                     else:
-                        record = findings.dump(before).encode()
-                        system.files.replace(system.path(BEFORE_REBOOT), record, 0o600)
+                        start.record_plain_reboot(system, before)
                     if manager.now(system, quietly=quietly):
                         print(f"starting {pending.next}", flush=True)
                         system.sleep(_STOP_SECONDS)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import hashlib
 from collections.abc import Callable, Sequence
@@ -10,7 +11,7 @@ from proa.machine.boot import Loaders
 from proa.machine.health import observe
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, Completed, System, running
-from proa.machine.update import plan, probe, progress, settings
+from proa.machine.update import BEFORE_REBOOT, plan, probe, progress, settings
 from proa.machine.update.arguments import Arguments
 from proa.machine.update.server import Offer, Postponed, Server
 from proa.machine.update.state import Blocked, Candidate, Doubt, Store
@@ -70,6 +71,12 @@ def arm_arguments(system: System, condition: Condition, report: Report) -> None:
     server = Server(system, settings.read(system), running(system), probe.PATIENCE)
     updater = _updater(system, lambda: server.report(Store(system)) is not None)
     Arguments(system, report).arm({**condition, **updater})
+
+
+def record_plain_reboot(system: System, condition: Condition) -> None:
+    """Record what runs before a reboot without a trial, so that it is started again."""
+    with contextlib.suppress(OSError):  # a full disk must not prevent the reboot
+        system.files.replace(system.path(BEFORE_REBOOT), findings.dump(condition).encode(), 0o600)
 
 
 def _updater(system: System, is_reachable: Callable[[], bool]) -> Condition:

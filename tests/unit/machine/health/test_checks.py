@@ -182,7 +182,6 @@ def test_waiting_ends_at_the_limit(fake: Fake) -> None:
     ("old", "new", "verdict"),
     [
         ("agent@1-10.0.0.1:80-10.0.0.2:4711", "agent@7-10.0.0.1:80-10.0.0.2:815", "good"),
-        ("run-p12-i13", "run-p4-i5", "good"),
         ("web@1", "web@2", "bad"),
     ],
 )
@@ -191,3 +190,9 @@ def test_a_unit_that_gets_a_new_name_each_time_was_already_broken(fake, old, new
     before = checks.failed_units(fake.system())
     fake.failed = f"{new}.service loaded failed failed\n"
     assert health.judge(before, checks.failed_units(fake.system())).verdict == verdict
+
+
+def test_a_failed_unit_that_a_program_has_created_is_no_problem(fake):
+    script(fake, "run/systemd/transient/66a17e53-3cba4245132b1e3f.service", "")
+    fake.failed = "66a17e53-3cba4245132b1e3f.service loaded failed failed podman healthcheck\n"
+    assert checks.failed_units(fake.system()) == {}

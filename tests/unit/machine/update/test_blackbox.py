@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from proa.machine.health import output
 from proa.machine.system.machine import Completed, System
 from proa.machine.update import blackbox
 from proa.wire.omaha import MAX_LOG
@@ -68,3 +69,27 @@ def test_a_long_log_keeps_its_end(tmp_path: Path) -> None:
 def test_an_error_of_journalctl_is_not_the_log(tmp_path):
     store(tmp_path, 2000, *CRASH)
     assert read(tmp_path, "No journal boot entry found", 1).log.strip() == "".join(CRASH).strip()
+
+
+@pytest.mark.parametrize("line", ["an ordinary line", '"' * 200])
+def test_the_log_begins_with_the_last_lines_of_what_has_failed(tmp_path, line):
+    system = System(tmp_path, run=lambda *_: Completed(0, f"{line}\n" * 300 + "the end"))
+    cause = "Last lines of unit docker.service:\nunknown flag: --log-drivers"
+    log = blackbox.read(system, 0, cause).log
+    assert log.startswith(cause)
+    assert log.endswith("the end")
+    assert len(log.splitlines()) < 70
+
+
+@pytest.mark.parametrize(
+    ("line", "shown"),
+    [
+        ("cannot open postgres://shop:s3cret@db/shop", "cannot open postgres://shop:***@db/shop"),
+        ("DB_PASSWORD=s3cret is wrong", "DB_PASSWORD=*** is wrong"),
+        ('{"api_key": "a b", "user": "c"}', '{"api_key": ***, "user": "c"}'),
+        ("Authorization: Bearer abc", "Authorization: ***"),
+        ("unknown flag: --log-drivers", "unknown flag: --log-drivers"),
+    ],
+)
+def test_obvious_secrets_are_hidden(line, shown):
+    assert output.hide_secrets(line) == shown
