@@ -5,15 +5,18 @@ two instances in each row, and then one that breaks nothing while its owner keep
 """
 
 import io
+import itertools
 import json
 import re
 import tarfile
+from collections.abc import Iterator
 from dataclasses import dataclass, field
 
 import pytest
 
 from proa import paths
 from proa.lab import releases, site, up
+from proa.lab.machines import machine
 from proa.lab.machines.qemu import Firmware
 from proa.lab.tours import actions, tour
 from proa.wire import findings, health
@@ -62,17 +65,17 @@ systemctl enable --now backup.timer; systemctl start backup || true
 
 @dataclass
 class Table:
-    """A machine, and the records of its trials."""
+    """A machine with some rows of the table."""
 
     stage: tour.Tour
     rows: tuple[str, ...]
-    records: dict = field(default_factory=dict)
+    free_ports: Iterator[int] = field(default_factory=lambda: itertools.count(9000))
 
     def root(self, script):
         return self.stage.shell.run("sudo sh", stdin=(FUNCTIONS + script).encode(), timeout=900)
 
     def port(self, row, column):
-        return 8000 + 10 * list(WAYS).index(row) + [*COLUMNS, "added", "other"].index(column)
+        return 8000 + 10 * list(WAYS).index(row) + list(COLUMNS).index(column)
 
     def command(self, action, row, column, port=None):
         name, port = f"{row}-{column}", port or self.port(row, column)
@@ -106,7 +109,9 @@ class Table:
 
     def update(self, *options):
         self.stage.run(f"{actions.STOP_TIMER} sudo proactl update {' '.join(options)}")
-        return actions.reboot(self.stage)
+        old = actions.reboot(self.stage)
+        self.wait_until(lambda: old not in machine.boot_id(self.stage.shell), "the reboot")
+        return old
 
 
 def image(stage):
@@ -175,7 +180,7 @@ def has_settled(table):
 @pytest.fixture(autouse=True)
 def _log(table):
     yield
-    print(table.stage.run("sudo journalctl -n 40 -t proactl -t before-reboot; proactl status"))
+    print(table.stage.run("sudo journalctl -b -n 20 -t proactl -t before-reboot", check=False))
 
 
 def cells(table, parts, before):
@@ -217,9 +222,10 @@ def test_the_rollback_brings_everything_back_and_the_log_begins_with_the_cause(t
 def work(table, stopped, replaced):
     """Stop one instance in each row, replace one with a broken one, and add a broken one."""
     for row in table.rows:
-        table.root(f"echo dies . | tee /srv/t/{row}-{replaced} >/srv/t/{row}-added-{replaced}\n")
         table.root(table.command("stop", row, stopped))
-        table.root(table.command("start", row, replaced, table.port(row, "other")))
+        for column in (replaced, f"after-{replaced}"):
+            table.root(f"echo dies . >/srv/t/{row}-{column}\n")
+            table.root(table.command("start", row, column, next(table.free_ports)))
 
 
 def test_a_good_release_is_committed_while_the_owner_stops_and_replaces_things(table):
