@@ -151,6 +151,7 @@ def fill(table):
         "echo 'C+ /srv/t/os-release - - - - /usr/lib/os-release' >/etc/tmpfiles.d/t.conf\n"
         "sed -i '1i r /srv/t/os-release' /etc/tmpfiles.d/t.conf\n"
         "echo HEALTH_TIMEOUT=150 >>/etc/proa/update.conf; loginctl enable-linger core\n"
+        "as_user mkdir -p /home/core/.config/systemd/user\n"
     )
     if any(WAYS[row].needs_extension for row in table.rows):
         table.root(

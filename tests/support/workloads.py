@@ -117,7 +117,7 @@ WAYS = {
     ),
     "user": Way(
         f'printf "%s\\n" [Install] WantedBy=default.target [Service] {RESTARTS} "ExecStart=$app"'
-        " | as_user install -Dm644 /dev/stdin /home/core/.config/systemd/user/$name.service;"
+        " | as_user tee /home/core/.config/systemd/user/$name.service;"
         " as_user systemctl --user enable $name; as_user systemctl --user restart $name",
         "as_user systemctl --user stop $name",
         r"unit NAME.service \(user core\)",

@@ -217,10 +217,17 @@ def _must_listen(port: str, before: Condition, after: Condition, change: Change)
 # --- Records for later comparisons --------------------------------------------------------------
 
 
-def with_old_problems(before: Condition, after: Condition) -> Condition:
-    """Return ``after`` with what was broken ``before``: a reboot hides a problem for a while."""
-    broken = {part: was for part, was in before.items() if was.is_down or was.cause is Cause.FAILED}
-    return {**after, **broken}
+def expected_after_commit(before: Condition, after: Condition) -> Condition:
+    """Return ``after`` with what is known from ``before``: a reboot hides a problem for a while."""
+    expected = dict(after)
+    for part, now in after.items():
+        if Kind.of(part).is_port:  # the trial is too short to see whether it comes and goes
+            is_steady = part in before and before[part].role is Role.PERMANENT
+            expected[part] = now if is_steady else replace(now, role=Role.TEMPORARY)
+    for part, was in before.items():
+        if was.is_down or was.cause is Cause.FAILED:
+            expected[part] = was
+    return expected
 
 
 def without_owners_changes(before: Condition, after: Condition) -> Condition:

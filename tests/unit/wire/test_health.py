@@ -186,8 +186,8 @@ def test_containers_are_unknown_while_their_engine_is_down():
 
 def test_what_was_broken_before_stays_broken_after_the_commit_although_a_reboot_hides_it():
     failed = {"unit backup.service": Finding(State.FAILED, cause=Cause.FAILED)}
-    assert worse(health.with_old_problems(failed, {}), failed, Change.TIME) == []
-    assert worse(health.with_old_problems({}, {}), failed, Change.TIME) != []
+    assert worse(health.expected_after_commit(failed, {}), failed, Change.TIME) == []
+    assert worse(health.expected_after_commit({}, {}), failed, Change.TIME) != []
 
 
 def test_what_the_owner_has_stopped_in_one_boot_need_not_run_in_the_next():

@@ -12,7 +12,7 @@ from datetime import datetime
 from proa.machine.containers import deploy, engines
 from proa.machine.containers.engines import Engine, Exit, Inspected
 from proa.machine.health import units
-from proa.machine.health.units import RECOVERED, RESTARTS, SHORTEST_JOB, Survey
+from proa.machine.health.units import RECOVERED, RESTARTS, SHORTEST_RUN, Survey
 from proa.machine.system.machine import System
 from proa.wire.findings import Cause, Finding, Role, State
 
@@ -186,10 +186,10 @@ def _running(container: Seen, now: float) -> Finding:
     is_young = age is None or age < RECOVERED
     if is_young and repeats and (restarts or age is None) and not container.swarm_service:
         # A job that repeats itself.
-        if age is None or age < SHORTEST_JOB:
+        if age is None or age < SHORTEST_RUN:
             return Finding(State.FINISHED)
         return checked(Finding(State.RUNNING), container.health, container.output)
-    if age is None or (is_young and restarts >= RESTARTS):
+    if age is None or units.keeps_failing(restarts, age):
         return Finding(State.BROKEN, age=age, cause=Cause.RESTARTING)
     return checked(Finding(State.RUNNING, age=age), container.health, container.output)
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from dataclasses import replace
 
 from proa.machine.health import checks
 from proa.machine.system.machine import System
 from proa.wire import health
-from proa.wire.findings import Condition, Finding, Kind, State
+from proa.wire.findings import Condition, Finding, Kind, Role, State
 from proa.wire.health import Change
 
 _POLL = 2.0
@@ -105,14 +106,10 @@ class Watch:
         before, last = self._before or {}, self._last
         found = dict(health.follow(before, now))
         for part in (before.keys() & last.keys()) - found.keys():
-            seen, parent = last[part], last[part].parent
-            if Kind.of(part) is Kind.CONTAINER and not seen.is_up:
-                found[part] = seen  # the engine has forgotten how it ended
-            elif Kind.of(part).is_port and parent in found and parent in last:
-                # The port has worked, and the owner has restarted its program with other settings.
-                is_restarted = found[parent].is_up and found[parent].run != last[parent].run
-                if seen.stopped_by_owner or (is_restarted and found[parent].age is not None):
-                    found[part] = Finding(State.STOPPED, parent=parent, stopped_by_owner=True)
+            if Kind.of(part) is Kind.CONTAINER and not last[part].is_up:
+                found[part] = last[part]  # the engine has forgotten how it ended
+            elif Kind.of(part).is_port and _may_close(last[part], last, found):
+                found[part] = replace(last[part], role=Role.TEMPORARY)
         self._last = found
         return found
 
@@ -176,3 +173,13 @@ class Watch:
         if Kind.of(part) is Kind.CHECK and self._change is Change.RELEASE:
             return part not in (self._before or {})  # nothing says that it can ever pass
         return part in now and now[part].state is State.FAILED
+
+
+def _may_close(port: Finding, last: Condition, now: Condition) -> bool:
+    """Return whether a port that was open at the last look need not be open any more."""
+    was, program = last.get(port.parent), now.get(port.parent)
+    if was is None or program is None:
+        return False
+    # The owner may have restarted the program with other settings.
+    is_restarted = program.is_up and program.run != was.run
+    return is_restarted or port.role is Role.TEMPORARY  # it comes and goes

@@ -16,8 +16,8 @@ from proa.wire.findings import Cause, Finding, Role, State
 
 RESTARTS, RECOVERED = 3, 60
 """After so many failures, a program has to run for so many seconds before it counts as running."""
-SHORTEST_JOB = 5
-"""A program that ends again and again within so many seconds does no work."""
+SHORTEST_RUN = 5
+"""A program that is restarted and ends within so many seconds does no work."""
 
 _PROPERTIES = (
     *("Id", "Type", "ActiveState", "SubState", "Result", "Job", "InvocationID", "NRestarts"),
@@ -270,16 +270,15 @@ def _by_state(unit: Unit, found: Survey, now: float, failures: int) -> Finding |
     broken_role = Role.PERMANENT if unit.user else Role.SYSTEM
     has_process = unit.is_active and unit["SubState"] == "running" and bool(unit["Type"])
     age = now - unit.monotonic("ActiveEnter") if has_process else None
-    is_young = state in ("activating", "deactivating") or (age is not None and age < RECOVERED)
     waits, restarts = unit["SubState"].startswith("auto-restart"), int(unit["NRestarts"] or 0)
-    keeps_failing = is_young and min(restarts, failures) >= RESTARTS
-    if keeps_failing or (waits and unit["Result"] != "success"):
+    seconds = 0 if state in ("activating", "deactivating") and failures >= RESTARTS else age
+    if keeps_failing(min(restarts, failures), seconds) or (waits and unit["Result"] != "success"):
         return Finding(State.BROKEN, role=broken_role, age=age, cause=Cause.RESTARTING)
     if unit.is_of_release:
         return _of_release(unit, waits=waits)
     if waits or (restarts and not failures and age is not None):
         # A job that repeats itself.
-        is_working = age is not None and age >= SHORTEST_JOB
+        is_working = age is not None and age >= SHORTEST_RUN
         age = age if age is not None and age >= RECOVERED else None
         return Finding(State.RUNNING if is_working else State.FINISHED, role=role, age=age)
     if state == "failed":
@@ -294,6 +293,12 @@ def _by_state(unit: Unit, found: Survey, now: float, failures: int) -> Finding |
     if has_run:
         return Finding(State.FINISHED, role=role)
     return Finding(State.STOPPED, role=role, cause=Cause.NOT_STARTED)
+
+
+def keeps_failing(failures: int, age: float | None) -> bool:
+    """Return whether a program that has been restarted after failures has not recovered yet."""
+    needed = RECOVERED if failures >= RESTARTS else SHORTEST_RUN
+    return failures > 0 and age is not None and age < needed
 
 
 def _of_release(unit: Unit, *, waits: bool) -> Finding | None:

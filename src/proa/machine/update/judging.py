@@ -137,7 +137,7 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
         last = waited and (not seconds or system.uptime - started >= _RETRY_SECONDS)
         return _fail(system, trial, tuple(judged.worse.values()), report, last=last)
     if not (state.candidate and state.candidate.passed_in):
-        expected = health.with_old_problems(before or {}, after)
+        expected = health.expected_after_commit(before or {}, after)
         baseline = Baseline(trial.version, findings.dump(expected), findings.dump(after))
         trial.record(lambda state: dataclasses.replace(state, baseline=baseline))
     # If the disk is full, only the boot loaders can record the result.

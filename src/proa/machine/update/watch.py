@@ -11,7 +11,7 @@ from proa.wire import health
 from proa.wire.findings import Condition
 from proa.wire.health import Change
 
-_SECOND_LOOK_SECONDS = 5
+_SECOND_LOOK_SECONDS = 10
 
 
 def sentence(system: System, good: Condition) -> str:

@@ -1,12 +1,13 @@
 """How long a machine waits for its workload after a change."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
 
 from proa.machine.health import observe
 from proa.wire.findings import Finding, Role, State
-from proa.wire.health import judge
+from proa.wire.health import Change, judge
 
 
 def part(state, age=None):
@@ -65,3 +66,18 @@ def test_an_outage_that_ends_minutes_after_the_rollback_was_not_the_versions_fau
 
     assert settle(server=server) == ([], 300)
     assert settle(server=server, db=lambda t: part("running", t), returned=True) == (["server"], 90)
+
+
+@pytest.mark.parametrize(
+    ("role", "run", "counts"),
+    [(Role.PERMANENT, "1", True), (Role.TEMPORARY, "1", False), (Role.PERMANENT, "2", False)],
+)
+def test_a_port_may_close_again_if_it_comes_and_goes_or_its_program_is_restarted(role, run, counts):
+    shop = Finding(State.RUNNING, role=Role.PERMANENT, run="1")
+    port = Finding(State.RUNNING, role=Role.PERMANENT, parent="unit shop.service")
+    before = {"unit shop.service": shop, "port 80/tcp": port}
+    watch = observe.Watch(before, 600, change=Change.RELEASE, returned=False)
+    watch.follow({**before, "port 80/tcp": replace(port, role=role)})
+    for _ in range(2):
+        now = watch.follow({"unit shop.service": replace(shop, run=run)})
+        assert bool(judge(before, now).worse) is counts
