@@ -225,7 +225,7 @@ def work(table, stopped, replaced):
     for row in table.rows:
         table.root(table.command("stop", row, stopped))
         for column in (replaced, f"after-{replaced}"):
-            table.root(f"echo dies . >/srv/t/{row}-{column}\n")
+            table.root(f"echo works >/srv/t/{row}-{column}\n")
             table.root(table.command("start", row, column, next(table.free_ports)))
 
 

@@ -70,7 +70,9 @@ put ssh/sshd_config.d/50-owner.conf 'SetEnv OWNER=yes'
 systemctl daemon-reload
 systemctl restart docker
 docker swarm init --advertise-addr 127.0.0.1
-"""
+""",
+    # Since this release, the rule in the document applies, and anna has no password.
+    "4f5d4ec": "echo 'anna ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/99-anna\n",
 }
 
 # Each must succeed, and print the same with every version.

@@ -1,7 +1,8 @@
 """The ways to run a program on a machine: the rows of the table of verdicts.
 
 Each way is a set of shell commands for root. ``$name`` and ``$port`` are those of one instance,
-and ``$app`` is its command. The file /srv/t/NAME decides what the program does.
+and ``$app`` is its command. The file /srv/t/NAME decides what the program does. With a
+port from 9000 up, it always fails.
 """
 
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ PROGRAM = r"""
 name=$1 port=$2 busybox=/srv/t/busybox
 read -r behaviour version <"/srv/t/$name"
 $busybox grep -q "IMAGE_VERSION=.*$version" /srv/t/os-release || behaviour=works
+[ $port -lt 9000 ] || behaviour=dies
 trap 'exit 0' TERM
 case $behaviour in
 dies) $busybox sleep 2; echo "$name has no database"; exit 1 ;;

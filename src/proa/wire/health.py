@@ -143,7 +143,10 @@ def is_owners_doing(part: str, before: Condition, after: Condition) -> bool:
     was, now = before.get(part), after.get(part)
     if now is not None:
         is_replaced = was is None or was.definition not in ("", now.definition)
-        if now.stopped_by_owner or (now.defined_after_boot and is_replaced):
+        # A container in the foreground of a unit is new at each start, so its age says nothing.
+        is_attached = Kind.of(part) is Kind.CONTAINER and was and was.role is Role.TEMPORARY
+        is_by_hand = now.defined_after_boot or (is_attached and not now.started_by_unit)
+        if now.stopped_by_owner or (is_replaced and is_by_hand):
             return True
     parent = now.parent if now else was.parent if was else ""
     if not parent or (now is not None and now.state is not State.BROKEN):

@@ -104,7 +104,13 @@ class Watch:
     def follow(self, now: Condition) -> Condition:
         """Return a condition with the recorded names, and with what earlier ones have shown."""
         before, last = self._before or {}, self._last
-        found = dict(health.follow(before, now))
+        # A unit with a generated name is stopped under that name.
+        stopped = {
+            part: replace(now[seen.label], label=seen.label)
+            for part, seen in last.items()
+            if part in before and seen.label in now and now[seen.label].stopped_by_owner
+        }
+        found = dict(health.follow(before, {**now, **stopped}))
         for part in (before.keys() & last.keys()) - found.keys():
             if Kind.of(part) is Kind.CONTAINER and not last[part].is_up:
                 found[part] = last[part]  # the engine has forgotten how it ended

@@ -21,6 +21,7 @@ from proa.machine.boot import Loaders, secure
 from proa.machine.boot.entry import TRIES
 from proa.machine.health import checks
 from proa.machine.system import cmdline
+from proa.machine.system.disk import listing
 from proa.machine.system.machine import System
 from proa.machine.update import KERNEL_ARGUMENTS, blackbox, trial
 from proa.machine.update.state import MAX_REASON, ArgumentTrial, Store
@@ -144,7 +145,7 @@ class Arguments:
     def view(self) -> View:
         """Read the owner's files, the ESP and the record of the last trial."""
         system, tried, obstacle = self._system, self.tried, self._obstacle()
-        lists = (path for path in sorted(system.path(KERNEL_ARGUMENTS).glob("*")) if path.is_file())
+        lists = (path for path in listing(system.path(KERNEL_ARGUMENTS)) if path.is_file())
         lines = [one for path in lists for one in path.read_text("ascii", "replace").splitlines()]
         built_in = running = system.text("/proc/cmdline").split()
         if lines and (image := self._loaders.image(self._trial.slot)):
