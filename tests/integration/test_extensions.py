@@ -88,8 +88,24 @@ def test_a_version_without_an_extension_that_is_used_is_not_installed(site: Site
     with running(run.Settings(site.repository, site.path / "server.db", port=0)) as url:
         site.fetch(url, "1.1.0")  # the running version lacks it, too
         site.fetch(url, "1.0.0")
-        with pytest.raises(MachineError, match=r"extension compose of 1\.1\.0 is not available"):
+        with pytest.raises(
+            MachineError, match=r"extension compose of 1\.1\.0 is not available"
+        ) as e:
             site.fetch(url, "1.1.0")
+    assert 'add "compose" to os.extensions' in e.value.message
+    assert "--extensions compose" in e.value.hint
+
+
+def test_a_wrong_signature_is_not_blamed_on_the_recipe(site: Site) -> None:
+    site.publish("1.0.0", "compose")
+    site.system.path("/usr/share/proa/root.json").write_bytes(
+        keys.init(site.path / "other-keys", NOW).read_bytes()
+    )
+    with (
+        running(run.Settings(site.repository, site.path / "server.db", port=0)) as url,
+        pytest.raises(MachineError, match="not signed by the keys that this machine trusts"),
+    ):
+        site.fetch(url, "1.0.0")
 
 
 def test_signatures_of_extensions_are_renewed_and_withdrawn_with_the_system(site: Site) -> None:

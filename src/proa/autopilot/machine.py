@@ -74,7 +74,7 @@ def _replaces_settings(source: Path) -> UserError:
 
 
 def uses_extensions(test: Test) -> bool:
-    """Return whether the test machine gets extensions, which systemd-nspawn cannot mount."""
+    """Return whether the test machine gets extensions, which may need disks or kernel modules."""
     paths = examine.written_files(examine.content(str(test.config))) if test.config else set()
     if test.files:
         paths |= {f"/{path.relative_to(test.files)}" for path in test.files.rglob("*")}

@@ -52,7 +52,16 @@ RemainAfterExit=yes
 ExecStart=mount --bind /var/lab/cmdline /proc/cmdline
 ExecStart=mount --bind /var/lab/block /sys/class/block
 ExecStart=mount --bind /var/lab/dev /sys/dev/block
+# Containers without root may mount /proc and /sys only if a mount of each has no hidden files.
+ExecStart=mkdir -m 700 /run/lab
+ExecStart=mount --mkdir -t proc proc /run/lab/proc
+ExecStart=mount --mkdir -t sysfs -o ro sysfs /run/lab/sys
+# For their network. On other machines, udev does this.
+ExecStart=-chmod 666 /dev/net/tun
 """
+
+# The machine's control group has no controllers, and Podman would fail to set its default limit.
+_PODMAN = "[containers]\npids_limit = 0\n"
 
 # The image uses DHCP only on real network cards.
 _DHCP = "DHCP=ipv4"
@@ -66,6 +75,7 @@ def files(address: str = "") -> dict[str, str]:
     return {
         f"{_UNITS}/lab-disk.service": _DISK_SERVICE,
         f"{_UNITS}/local-fs-pre.target.d/lab.conf": "[Unit]\nRequires=lab-disk.service\n",
+        "root/.etc/upper/containers/containers.conf.d/lab.conf": _PODMAN,
         "root/.etc/upper/systemd/network/10-eth0.network": "[Match]\nName=eth0\n\n[Network]\n"
         f"{settings}\nLinkLocalAddressing=no\nIPv6AcceptRA=no\n",
     }
@@ -208,6 +218,7 @@ def _describe_disk(base: Path, loops: Mapping[str, Path], slot: str) -> Path:
 
 def _boot(base: Path, name: str, loops: Mapping[str, Path], usr: Path) -> int:
     binds = [f"--bind={device}:/dev/{partition}" for partition, device in loops.items()]
+    binds.append("--bind=/dev/loop-control")  # for the images of extensions
     # The initrd does the same, so that the journal is written to /var from the first line.
     flushed = "--bind-ro=/dev/null:/run/systemd/journal/flushed"
     credentials = {"proa.cloud-config": CLOUD_CONFIG, "meta-data": METADATA}

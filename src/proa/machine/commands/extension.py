@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import json
 import sys
+from collections.abc import Mapping
 from dataclasses import asdict, dataclass
 
 from proa.machine.system.errors import Code, MachineError
@@ -34,6 +35,11 @@ class View:
     packages: list[str]
     available: bool | None
     """Whether the server has it for the running version; None if it does not answer."""
+    merged: bool
+    built_in: bool
+    """Whether the system itself has its packages."""
+    error: str
+    """Why it could not be merged."""
 
 
 def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -68,19 +74,7 @@ def run(system: System, options: argparse.Namespace) -> int:
         return 0
     known: dict[str, list[str]] = json.loads(system.text(AVAILABLE, "{}"))
     if options.action == "list":
-        enabled, version = extensions.enabled(system), str(running(system).version)
-        known = {name: [] for name in enabled} | known
-        published = extensions.published(system, known)
-        views = [
-            View(
-                name,
-                name in enabled,
-                extensions.is_here(system, name, version),
-                packages,
-                published.get(name),
-            )
-            for name, packages in sorted(known.items())
-        ]
+        views = _views(system, known)
         found = json.dumps([asdict(view) for view in views], indent=1)
         print(found if options.json else "\n".join(map(_as_text, views)))
         return 0
@@ -89,8 +83,8 @@ def run(system: System, options: argparse.Namespace) -> int:
         raise MachineError(Code.USAGE, f"there is no extension {options.name!r}", hint)
     extensions.change_by_hand(system, options.name, enable=options.action == "enable")
     if options.action == "enable":
-        _download(system)
-    system.output("/usr/lib/proa/extensions")
+        _download(system, repair=options.name)
+    _merge(system)
     listed = options.name in extensions.enabled(system)
     if options.action == "disable" and listed:
         hint = "remove it from proa.extensions and packages, and docker compose from scripts"
@@ -100,7 +94,29 @@ def run(system: System, options: argparse.Namespace) -> int:
     return 0
 
 
-def _download(system: System) -> None:
+def _views(system: System, known: Mapping[str, list[str]]) -> list[View]:
+    from proa.machine.update import extensions
+
+    enabled, version = extensions.enabled(system), str(running(system).version)
+    names = sorted({*enabled, *known})
+    published, built_in = extensions.published(system, names), extensions.built_in(system)
+    return [
+        View(
+            name=name,
+            enabled=name in enabled,
+            downloaded=extensions.is_here(system, name, version),
+            packages=known.get(name, []),
+            available=published.get(name),
+            merged=extensions.is_merged(system, name),
+            built_in=name in built_in,
+            error=extensions.merge_error(system, name),
+        )
+        for name in names
+    ]
+
+
+def _download(system: System, repair: str = "") -> None:
+    """Download what is enabled, and the extension ``repair`` again if it is damaged."""
     from proa.machine.system import downloads
     from proa.machine.update import extensions, progress
 
@@ -108,16 +124,34 @@ def _download(system: System) -> None:
         print(line, file=sys.stderr, flush=True)
 
     with progress.lock(system):
+        if repair and not extensions.is_merged(system, repair):
+            extensions.remove_if_damaged(system, repair)
         extensions.fetch_for_running(system, downloads.PATIENCE, report)
 
 
+def _merge(system: System) -> None:
+    done = system.run(["/usr/lib/proa/extensions"], 600)
+    if done.code != 0:
+        message = f"cannot merge the extensions: {done.output.strip()}"
+        raise MachineError(Code.UNEXPECTED, message, "`proactl extension list` shows which failed")
+    system.run(["systemctl", "reset-failed", "proa-extensions.service"], 60)
+
+
+def _state(view: View) -> str:
+    if view.built_in:
+        return "built in"
+    if view.enabled and not view.downloaded:
+        return "not downloaded yet"
+    if view.enabled:
+        return "enabled" if view.merged else "failed" if view.error else "not merged"
+    if view.downloaded or view.available:
+        return "available"
+    return "server unreachable" if view.available is None else "not published"
+
+
 def _as_text(view: View) -> str:
-    if view.downloaded:
-        state = "enabled" if view.enabled else "available"
-    elif view.enabled:
-        state = "not downloaded yet"
-    else:
-        state = {True: "available", False: "not published", None: "server unreachable"}[
-            view.available
-        ]
-    return f"{view.name:<18} {state:<19} {', '.join(view.packages)}".rstrip()
+    lines = [f"{view.name:<18} {_state(view):<19} {', '.join(view.packages)}".rstrip()]
+    if view.enabled and view.error:
+        lines += view.error.splitlines()
+        lines.append(f"to try again, run `sudo proactl extension enable {view.name}`")
+    return "\n  ".join(lines)

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urljoin
 
-from proa.machine.system import downloads, http
+from proa.machine.system import disk, downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running, size_words
 from proa.machine.update import EXTENSIONS, payload, plan, settings
@@ -31,30 +31,62 @@ IMAGES = "/var/lib/proa/extensions"
 """Directory with NAME-VERSION.raw, its hash tree (.verity) and root hash (.roothash)."""
 _BUILT_IN = "/usr/share/proa/extensions.built-in"
 """The extensions whose packages the recipe includes in the system itself."""
+_ERRORS = "/run/proa-extensions"
+"""Where /usr/lib/proa/extensions writes NAME.error if it cannot merge an extension."""
 
 _MAX_METADATA = 8 << 20
 _SHORT_PATIENCE = downloads.Patience(connect=5, slow_for=5)
+_UNREADABLE = (http.FetchError, ValueError, LookupError, TypeError, RecursionError)
 
 Report = Callable[[str], None]
 
 
 def enabled(system: System) -> list[str]:
     """Return the names of the enabled extensions."""
-    lists = (path.read_text().split() for path in sorted(system.path(EXTENSIONS).glob("*")))
-    return sorted({name for names in lists for name in names})
+    lists = disk.listing(system.path(EXTENSIONS), "[!.]*")
+    return sorted({name for path in lists for name in path.read_text().split()})
 
 
 def change_by_hand(system: System, name: str, *, enable: bool) -> None:
     """Enable or disable an extension, unless a cloud-config has enabled it."""
     path = system.path(BY_HAND)
-    names = {*(path.read_text().split() if path.exists() else ())} - {name}
+    names = {*system.text(BY_HAND).split()} - {name}
     names |= {name} if enable else set()
     path.parent.mkdir(parents=True, exist_ok=True)
     system.files.replace(path, "".join(f"{one}\n" for one in sorted(names)).encode())
 
 
 def is_here(system: System, name: str, version: str) -> bool:
+    """Return whether an extension of a version is downloaded."""
     return system.path(f"{IMAGES}/{name}-{version}.roothash").exists()
+
+
+def is_merged(system: System, name: str) -> bool:
+    """Return whether the files of an extension are in /usr now."""
+    return system.path(f"/usr/lib/extension-release.d/extension-release.{name}").exists()
+
+
+def built_in(system: System) -> list[str]:
+    """Return the extensions whose packages are part of the running system."""
+    return system.text(_BUILT_IN).split()
+
+
+def merge_error(system: System, name: str) -> str:
+    """Return why the last attempt to merge an extension has failed, or ""."""
+    return "" if is_merged(system, name) else system.text(f"{_ERRORS}/{name}.error")
+
+
+def remove_if_damaged(system: System, name: str) -> None:
+    """Remove the running version's image if it does not match its root hash."""
+    version = str(running(system).version)
+    if not is_here(system, name, version):
+        return
+    kinds = ("roothash", "raw", "verity")
+    root_hash, *data = (system.path(f"{IMAGES}/{name}-{version}.{kind}") for kind in kinds)
+    verify = ["veritysetup", "verify", *map(str, data), f"--root-hash-file={root_hash}"]
+    if system.run(verify, 600).code != 0:
+        for path in (root_hash, *data):
+            system.files.remove(path)
 
 
 def fetch_for_running(system: System, patience: downloads.Patience, report: Report) -> None:
@@ -74,7 +106,7 @@ def published(system: System, names: Collection[str]) -> dict[str, bool]:
     """
     base, target = _repository(system), f"{running(system).version}/{manifest.MANIFEST}"
     found = {}
-    with contextlib.suppress(http.FetchError, ValueError, LookupError, TypeError, RecursionError):
+    with contextlib.suppress(*_UNREADABLE):
         for name in names:
             found[name] = target in _targets(f"{base}{manifest.EXTENSIONS}/{name}/")
     return found
@@ -104,9 +136,9 @@ def fetch(system: System, offer: Offer, patience: downloads.Patience, report: Re
     Raise :class:`MachineError` if one is missing, unless the running version lacks it, too.
     """
     version, now = str(offer.version), str(running(system).version)
-    built_in = system.text(_BUILT_IN).split() if version == now else []
+    included = built_in(system) if version == now else []
     for name in enabled(system):
-        if not is_here(system, name, version) and name not in built_in:
+        if not is_here(system, name, version) and name not in included:
             try:
                 _fetch(system, name, offer, patience, report)
             except MachineError as error:
@@ -130,7 +162,7 @@ def _fetch(
     bases = tuple(f"{base}{manifest.EXTENSIONS}/{name}/" for base in offer.bases)
     offer = dataclasses.replace(offer, bases=bases)
     before = _newest(system, name)
-    root_hash = system.text(str(before.with_suffix(".roothash"))) if before else ""
+    root_hash = before.with_suffix(".roothash").read_text().strip() if before else ""
 
     def find() -> Release:
         from proa.machine.update import trust  # large; the child's memory is freed afterwards
@@ -142,13 +174,31 @@ def _fetch(
     try:
         release: Release = system.apart(find)
     except MachineError as error:
-        hint = error.hint
-        if error.code == Code.METADATA_UNTRUSTED:
-            hint = f"publish it with the release, or run `proactl extension disable {name}`"
+        if error.code == Code.METADATA_UNTRUSTED and _is_left_out(bases, version):
+            raise _not_published(name, version) from None
         message = f"the extension {name} of {version} is not available: {error.message}"
-        raise MachineError(Code(error.code), message, hint) from None
+        raise MachineError(Code(error.code), message, error.hint) from None
     _write(system, f"{IMAGES}/{name}-{version}", release, before, patience, report)
     report(f"downloaded the extension {name} of {version}")
+
+
+def _is_left_out(repositories: Collection[str], version: str) -> bool:
+    """Return whether no repository lists a version. This only chooses the text of an error."""
+    try:
+        return all(f"{version}/{manifest.MANIFEST}" not in _targets(url) for url in repositories)
+    except _UNREADABLE:
+        return False
+
+
+def _not_published(name: str, version: str) -> MachineError:
+    # The server and `proactl status` show only the message, so it has the remedy.
+    return MachineError(
+        Code.METADATA_UNTRUSTED,
+        f"the extension {name} of {version} is not available: the release was published without "
+        f'it; add "{name}" to os.extensions in the recipe, and ship a new version',
+        f"or build it with `--extensions {name}`; if this machine does not need it, run "
+        f"`proactl extension disable {name}`",
+    )
 
 
 def _newest(system: System, name: str) -> Path | None:
@@ -202,7 +252,7 @@ def _write(
     choice = plan.choose(
         release.payloads,
         image_size=release.size,
-        running=system.text(str(before.with_suffix(".roothash"))) if before else "",
+        running=before.with_suffix(".roothash").read_text().strip() if before else "",
         encoder=payload.encoder(),
         room=system.free(directory) - file.size,
         setting="auto",
