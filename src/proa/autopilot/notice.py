@@ -119,9 +119,9 @@ def lacks(release: Manifest, flavours: Sequence[str]) -> bool:
 
 def _extensions(pilot: Pilot, start: Path) -> tuple[str, ...]:
     """Return the extensions to build. Machines cannot update without those that they use."""
-    known = recipe.load(pilot.settings.recipe).extensions
-    kept = (name for name in _extensions_of(start) if name in known)
-    return tuple(sorted({*kept, *pilot.settings.extensions}))
+    plan = recipe.load(pilot.settings.recipe)
+    kept = (name for name in _extensions_of(start) if name in plan.extensions)
+    return plan.chosen_extensions([*kept, *pilot.settings.extensions])
 
 
 def _extensions_of(release: Path) -> set[str]:

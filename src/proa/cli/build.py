@@ -73,7 +73,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="NAME",
-        help='also build these extensions of the recipe, or "all"',
+        help='build these extensions, or "all", besides those in the recipe\'s os.extensions',
     )
     add_flavours(parser, "build")
     options.add(parser, "--json")
@@ -174,11 +174,9 @@ def _warn_if_published(version: str) -> None:
 
 
 def chosen_extensions(names: Sequence[str], plan: recipe.Recipe) -> tuple[str, ...]:
-    """Return the extensions that ``--extensions`` names."""
-    if names == ["all"]:
-        return tuple(plan.extensions)
+    """Return the extensions that the recipe lists, and those that ``--extensions`` names."""
     for name in names:
-        if name not in plan.extensions:
+        if name not in (recipe.ALL, *plan.extensions):
             known = ", ".join(sorted(plan.extensions)) or "none"
             raise UserError(f"the recipe has no extension {name!r}; known: {known}", code=2)
-    return tuple(names)
+    return plan.chosen_extensions(names)

@@ -53,7 +53,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         nargs="+",
         default=[],
         metavar="NAME",
-        help='also lock these extensions of the recipe, or "all"',
+        help='lock these extensions, or "all", besides those in the recipe\'s os.extensions',
     )
     add_flavours(parser, "lock")
     parser.add_argument(
@@ -110,6 +110,8 @@ def _request(args: argparse.Namespace) -> resolve.Request:
     if args.only is not None and not args.old:
         raise UserError("--only needs --from", hint="name the lock to update", code=2)
     plan = recipe.load(args.recipe or recipe.DEFAULT)
+    for warning in plan.warnings:
+        progress.warn(f"warning: {warning}")
     request = locks.request(plan, chosen_extensions(args.extensions, plan), args.flavours)
     holds = dict(request.holds)
     for source, version in args.hold:

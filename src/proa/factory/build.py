@@ -63,7 +63,7 @@ class BuildOptions:
     epoch: int | None = None
     refresh: bool = False
     extensions: tuple[str, ...] = ()
-    """The names of extensions to build with the release."""
+    """The names of extensions to build besides those that the recipe lists."""
     flavours: tuple[str, ...] = ()
     """The flavours to build besides the default one. By default, those of the recipe."""
     lock: Path | None = None
@@ -93,6 +93,9 @@ def build(options: BuildOptions, report: Report) -> Path:
     """
     _check(options)
     plan = recipe.load(options.recipe)
+    for warning in plan.warnings:
+        report(f"{WARNING}{warning}")
+    options = dataclasses.replace(options, extensions=plan.chosen_extensions(options.extensions))
     others = plan.other_flavours(options.flavours)
     timed = with_time_left(report, stages(options.cache))
     caches, kept = options.cache, options.store or sdk.cached_store(options.cache)
@@ -254,6 +257,7 @@ def build_from(
                 "compression": compression,
                 "update server": _without_secrets(plan.server),
                 **own_inputs(plan),
+                **recipe.fingerprints(plan),
                 "trusted root": digest.of_file(options.root_json),
                 **({"Secure Boot": digest.of_file(secure_boot.certificate)} if secure_boot else {}),
             },

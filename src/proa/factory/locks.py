@@ -18,13 +18,14 @@ from proa.wire.errors import UserError
 def request(plan: Recipe, extensions: Sequence[str] = (), flavours: Sequence[str] = ()) -> Request:
     """Return what to lock for a recipe, some of its extensions, and its or these ``flavours``."""
     others = plan.other_flavours(flavours)
+    chosen = {name: plan.extensions[name] for name in sorted(extensions)}
     own = dataclasses.replace(recipe.load(recipe.DEFAULT), kernel=plan.kernel).packages
     return Request(
         plan.packages,
         sdk.PACKAGES,
         # Without one of Proa's packages, apt would pick a substitute before it sees the owner's.
         base=own if {*own} <= {*plan.packages} else (),
-        extensions={name: plan.extensions[name].packages for name in sorted(extensions)},
+        extensions={name: (*one.packages, *one.recommends) for name, one in chosen.items()},
         holds=dict(sorted(plan.hold.items())),
         flavours={name: recipe.kernel_package(name) for name in others},
         firmware=plan.firmware([plan.kernel, *others]),
@@ -60,7 +61,9 @@ def _differences(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> Iterato
     for name in extensions:
         if name not in lock.requested_extensions:
             yield f"it was made without the extension {name}"
-        elif {*lock.requested_extensions[name]} != {*plan.extensions[name].packages}:
+            continue
+        locked, wanted = {*lock.requested_extensions[name]}, plan.extensions[name]
+        if not {*wanted.packages} <= locked <= {*wanted.packages, *wanted.recommends}:
             yield f"the extension {name} had other packages"
     if tools := {*sdk.PACKAGES} - {package.name for package in lock.tools}:
         yield f"it lacks the build tools {_names(tools)}, which this version of Proa needs"

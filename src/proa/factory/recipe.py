@@ -7,11 +7,12 @@ extend another recipe: single values replace those of the base, and lists are ad
 from __future__ import annotations
 
 import dataclasses
+import hashlib
 import os
 import re
 import tomllib
 import unicodedata
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from difflib import get_close_matches
 from pathlib import Path
@@ -20,7 +21,7 @@ from typing import Any
 from proa.factory import needs, system
 from proa.factory.debian import lock
 from proa.wire.errors import UserError
-from proa.wire.manifest import CHANNEL_NAME, SHORT_NAME
+from proa.wire.manifest import CHANNEL_NAME, RECIPE_FILE, RECIPE_KEY, SHORT_NAME
 from proa.wire.text import decode, plain
 from proa.wire.variant import CLOUD, FLAVOURS, GENERIC
 from proa.wire.version import VersionError, parse
@@ -30,6 +31,8 @@ DEFAULT = system.RECIPE
 
 MICROCODE = ("amd64-microcode", "intel-microcode")
 COMPRESSIONS = ("zstd", "lz4")
+ALL = "all"
+"""Stands for all extensions that a recipe defines."""
 
 
 class RecipeError(UserError):
@@ -47,10 +50,14 @@ class ExtraFile:
 
 @dataclass(frozen=True)
 class Extension:
-    """A system extension: packages that a machine can add to its /usr, and units to start."""
+    """A system extension: packages that a machine can add to its /usr, and units to start.
+
+    It also has those that it ``recommends``, but a system with its ``packages`` does not need it.
+    """
 
     packages: tuple[str, ...]
     units: tuple[str, ...] = ()
+    recommends: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -60,6 +67,7 @@ class Recipe:
     An empty ``version`` has to be set on the command line. Releases without ``channels`` can go to
     all channels. ``hold`` has the version at which each of some source packages stays.
     ``kernel`` is the default flavour. Only the generic flavour gets microcode and firmware.
+    Of the ``extensions``, each release has the ``built_extensions``.
     """
 
     name: str = ""
@@ -87,7 +95,9 @@ class Recipe:
     remove_units: tuple[str, ...] = ()
     files: tuple[ExtraFile, ...] = ()
     extensions: Mapping[str, Extension] = field(default_factory=dict)
+    built_extensions: tuple[str, ...] = ()
     hold: Mapping[str, str] = field(default_factory=dict)
+    warnings: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     @property
     def kernel_package(self) -> str:
@@ -102,6 +112,11 @@ class Recipe:
     def other_flavours(self, chosen: Iterable[str] = ()) -> list[str]:
         """Return the flavours to build besides the default one. ``chosen`` replaces the list."""
         return sorted(({*chosen} or {*self.flavours}) - {self.kernel})
+
+    def chosen_extensions(self, more: Iterable[str] = ()) -> tuple[str, ...]:
+        """Return the extensions to build: those that the recipe lists, and ``more``."""
+        names = {*self.built_extensions, *more}
+        return tuple(sorted(self.extensions if ALL in names else names))
 
     def firmware(self, flavours: Iterable[str]) -> tuple[str, ...]:
         """Return the packages with microcode and firmware that these flavours need, sorted."""
@@ -123,6 +138,7 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
         **{
             key: key for key in ("name", "id", "home_url", "version", "channels", "group", "server")
         },
+        "extensions": "built_extensions",
     },
     "kernel": {
         "flavour": "kernel",
@@ -145,6 +161,7 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
 _FILE_KEYS = ("path", "content", "mode")
 _PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]+")
 _UNIT = re.compile(r"[A-Za-z0-9:_.\\@-]+\.(service|socket|timer|target|mount|automount|path)")
+_EXTENSION_KEYS = {"packages": _PACKAGE, "recommends": _PACKAGE, "units": _UNIT}
 
 
 def load(path: Path) -> Recipe:
@@ -174,9 +191,7 @@ def _load(path: Path, extended_by: tuple[Path, ...]) -> Recipe:
         problem = 'extends is missing; start the recipe with the lines [os] and extends = "proa"'
         raise source.error("os", "", problem)
     _check(recipe, source)
-    if not extended_by:
-        _check_complete(recipe, source)
-    return recipe
+    return recipe if extended_by else _complete(recipe, source)
 
 
 def _parse(path: Path, text: str) -> dict[str, Any]:
@@ -204,9 +219,12 @@ class _Source:
     text: str
 
     def error(self, table: str, key: str, problem: str) -> RecipeError:
+        return RecipeError(self.message(table, key, problem))
+
+    def message(self, table: str, key: str, problem: str) -> str:
         line = _line_of(self.text, table, key)
         where = f"{table}.{key}" if table and key else (table or key)
-        return RecipeError(f"{self.path}, line {line}: {where}: {problem}")
+        return f"{self.path}, line {line}: {where}: {problem}"
 
 
 def _line_of(text: str, table: str, key: str) -> int:
@@ -317,22 +335,24 @@ def _files(content: Any, source: _Source) -> tuple[ExtraFile, ...]:
 
 def _extensions(content: Any, source: _Source) -> dict[str, Extension]:
     if not isinstance(content, dict):
-        raise source.error("", "extensions", "must be a table")
+        raise source.error("", "extensions", "a list of extensions belongs below [os]")
     found = {}
     for name, values in content.items():
         table = f"extensions.{name}"
         if not SHORT_NAME.fullmatch(name):
             raise source.error(table, "", "is not a short lower-case word")
         if not isinstance(values, dict):
-            raise source.error("extensions", name, "must be a table with packages")
+            problem = "must be a table with packages; os.extensions lists those to build"
+            raise source.error("extensions", name, problem)
         for key, words in values.items():
-            pattern = {"packages": _PACKAGE, "units": _UNIT}.get(key)
+            pattern = _EXTENSION_KEYS.get(key)
             if pattern is None:
-                raise source.error(table, key, _unknown("key", key, ["packages", "units"]))
+                raise source.error(table, key, _unknown("key", key, list(_EXTENSION_KEYS)))
             if not isinstance(words, list) or not all(
                 isinstance(word, str) and pattern.fullmatch(word) for word in words
             ):
-                raise source.error(table, key, f"must be a list of {key}")
+                kind = "units" if pattern is _UNIT else "packages"
+                raise source.error(table, key, f"must be a list of {kind}")
         if not values.get("packages"):
             raise source.error(table, "", "needs packages")
         found[name] = Extension(**{key: tuple(words) for key, words in values.items()})
@@ -381,17 +401,67 @@ def _check(recipe: Recipe, source: _Source) -> None:
             raise source.error("kernel", "cmdline", f"{option!r} is not a valid kernel option")
 
 
-def _check_complete(recipe: Recipe, source: _Source) -> None:
-    """Reject a recipe that leaves out something that Proa's own programs need."""
+def _complete(recipe: Recipe, source: _Source) -> Recipe:
+    """Return the recipe with its warnings, or reject it if its machines would not work."""
+    for name in recipe.built_extensions:
+        if name not in (ALL, *recipe.extensions):
+            raise source.error("os", "extensions", _unknown_extension(name, recipe))
+    warnings = list(dict.fromkeys(_unmet_needs(recipe, source)))
     if not recipe.initrd_required:
-        problem = 'is empty, so the release cannot boot; add extends = "proa" to [os]'
-        raise source.error("initrd", "required", problem)
-    for need in needs.of(recipe.packages):
-        advice = f"keep it, or also exclude {need.beside}" if need.beside else "keep it"
-        if need.package not in recipe.packages:
+        recipe = _with_own_initrd(recipe)
+        problem = 'is missing, so Proa\'s own is used; a recipe with extends = "proa" stays current'
+        warnings.append(source.message("initrd", "required", problem))
+    return dataclasses.replace(recipe, warnings=tuple(warnings))
+
+
+def _unknown_extension(name: str, recipe: Recipe) -> str:
+    if not recipe.extensions:
+        return f"{name!r}: no such extension; define it in [extensions.NAME]"
+    return f"{name!r}: {_unknown('extension', name, sorted(recipe.extensions))}"
+
+
+def _unmet_needs(recipe: Recipe, source: _Source) -> Iterator[str]:
+    """Yield a warning for each thing that Proa's programs lack. Raise if one is essential."""
+    packages = recipe.packages
+    for need in needs.of(packages):
+        if not need.is_installed(packages):
             key = "exclude" if need.package in recipe.exclude else "include"
-            problem = f"Proa needs {need.package} to {need.purpose}; {advice}"
-            raise source.error("packages", key, problem)
-        if any(map(need.is_removed_by, recipe.remove)):
-            problem = f"Proa needs /{need.path} to {need.purpose}; {advice}"
-            raise source.error("remove", "paths", problem)
+            place, lacking = ("packages", key), need.package
+        elif any(map(need.is_removed_by, recipe.remove)):
+            place, lacking = ("remove", "paths"), f"/{need.path}"
+        else:
+            continue
+        if need.essential:
+            advice = f"keep it, or also exclude {need.beside}" if need.beside else "keep it"
+            raise source.error(*place, f"Proa needs {lacking} to {need.purpose}; {advice}")
+        yield source.message(*place, f"without {lacking}, machines cannot {need.purpose}")
+
+
+def _with_own_initrd(recipe: Recipe) -> Recipe:
+    """Add the modules of Proa's initrd, and remove the units that would repeat its work.
+
+    Copies of Proa's first recipe have no table [initrd].
+    """
+    own = load(DEFAULT)
+    generators = [path for path in own.remove if "/system-generators/" in path]
+    return dataclasses.replace(
+        recipe,
+        initrd_required=own.initrd_required,
+        initrd_drivers=(*own.initrd_drivers, *recipe.initrd_drivers),
+        remove=(*recipe.remove, *generators),
+        remove_units=(*recipe.remove_units, *own.remove_units),
+        enable=(*recipe.enable, "proa-coldplug.timer"),
+    )
+
+
+def fingerprints(recipe: Recipe) -> dict[str, str]:
+    """Return a hash of each file and each key, so that two releases show what differs."""
+    values: dict[str, object] = {
+        f"{RECIPE_KEY}{table}.{key}": getattr(recipe, name)
+        for table, keys in _KEYS.items()
+        for key, name in keys.items()
+        if name not in ("", "version") and key != "cmdline_extra"
+    }
+    values[f"{RECIPE_KEY}extensions"] = recipe.extensions
+    values |= {f"{RECIPE_FILE}{file.path}": file for file in recipe.files}
+    return {key: hashlib.sha256(repr(one).encode()).hexdigest()[:32] for key, one in values.items()}

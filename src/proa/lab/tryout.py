@@ -158,8 +158,6 @@ def update(guest: Machine, remote: Shell, group: str, version: str, report: Repo
         hint = answer.get("hint")
         if answer["code"] == Code.WRONG_ARCHITECTURE:
             hint = f"start again with a new machine: {paths.command()} down"
-        elif "extension" in message:
-            hint = "add --extensions with the machine's extensions"
         raise UserError(message, hint=hint)
     if answer["version"] != version and remote.run(_VERSION) != version:
         raise UserError(

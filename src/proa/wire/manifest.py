@@ -39,6 +39,9 @@ VARIANTS = "variants"
 # Names of extensions, and the ID of a recipe.
 SHORT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
+# How the names of those inputs begin that are the hash of one key or one file of the recipe.
+RECIPE_KEY, RECIPE_FILE = "recipe key ", "recipe file "
+
 # A manifest with 300 packages has about 60 kB.
 MAX_BYTES = 4 << 20
 

@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proa.factory import recipe
+from support import released
 
 BASE = '[os]\nextends = "proa"\n'
 
@@ -143,14 +144,58 @@ def test_any_text_is_a_recipe_or_gives_a_recipe_error(
     [
         (BASE + '[packages]\nexclude = ["jq"]', "packages.exclude: Proa needs jq to start Docker"),
         (BASE + '[packages]\nexclude = ["python3-tuf"]', "to verify updates"),
-        (BASE + '[remove]\npaths = ["usr/sbin/nf*"]', "remove.paths: Proa needs /usr/sbin/nft"),
+        (BASE + '[remove]\npaths = ["usr/sbin/ipt*"]', "paths: Proa needs /usr/sbin/iptables"),
         (BASE + '[remove]\npaths = ["usr/lib/python3"]', "to verify updates"),
-        ('[os]\nid = "own"', "initrd.required: is empty"),
+        ('[os]\nid = "own"', "packages.include: Proa needs systemd to boot"),
     ],
 )
 def test_a_recipe_cannot_leave_out_what_proa_needs(tmp_path, text, message):
     with pytest.raises(recipe.RecipeError, match=message):
         recipe.load(write(tmp_path, text))
+
+
+@pytest.mark.parametrize(
+    "name",
+    [
+        *("zstd", "xz-utils", "curl", "knot", "sudo", "fdisk", "nftables", "dosfstools"),
+        *("iproute2", "python3-jinja2", "docker-cli", "etcd-client"),
+    ],
+)
+def test_leaving_out_what_one_feature_needs_gives_a_warning(tmp_path, name):
+    mine = recipe.load(write(tmp_path, f'{BASE}[packages]\nexclude = ["{name}"]'))
+    (warning,) = mine.warnings
+    assert f"line 4: packages.exclude: without {name}, machines cannot " in warning
+    assert name not in mine.packages
+
+
+def test_removing_what_one_feature_needs_gives_a_warning(tmp_path):
+    (warning,) = recipe.load(write(tmp_path, BASE + '[remove]\npaths = ["usr/bin/etcd*"]')).warnings
+    assert "remove.paths: without /usr/bin/etcdctl" in warning
+
+
+@pytest.mark.parametrize("name", ["iptables", "kmod", "udev", "python3", "passwd", "dmsetup"])
+def test_a_package_that_others_depend_on_is_not_missed(tmp_path, name):
+    assert not recipe.load(write(tmp_path, f'{BASE}[packages]\nexclude = ["{name}"]')).warnings
+
+
+@pytest.mark.parametrize("commit", released.COMMITS)
+def test_a_copy_of_a_released_recipe_is_accepted(tmp_path, commit):
+    text = (released.sources(commit) / "os/recipe.toml").read_text()
+    copy, own = recipe.load(write(tmp_path, text)), recipe.load(recipe.DEFAULT)
+    assert {"dm_verity", "erofs"} <= {*copy.initrd_required}
+    assert "systemd-repart.service" in copy.remove_units
+    assert any("initrd.required" in line for line in copy.warnings) == ("[initrd]" not in text)
+    assert not own.warnings
+
+
+def test_a_recipe_lists_the_extensions_to_build(tmp_path):
+    write(tmp_path, BASE + 'extensions = ["podman"]\n', "base.toml")
+    mine = recipe.load(write(tmp_path, '[os]\nextends = "base.toml"\nextensions = ["compose"]\n'))
+    assert mine.chosen_extensions() == ("compose", "podman")
+    assert mine.chosen_extensions(["nfs", "podman"]) == ("compose", "nfs", "podman")
+    everything = recipe.load(write(tmp_path, BASE + 'extensions = ["all"]\n'))
+    assert {*everything.chosen_extensions()} == {*mine.extensions}
+    assert recipe.load(recipe.DEFAULT).chosen_extensions() == ()
 
 
 def test_a_release_without_docker_needs_no_jq(tmp_path):
@@ -176,6 +221,9 @@ def test_a_recipe_from_any_editor_gives_the_same_result(tmp_path, encoding, end)
         ('extends = "proa"\n', r"extends: belongs below \[os\]"),
         (BASE + 'include = ["strace"]\n', r"line 3: os.include: belongs below \[packages\]"),
         ('[os]\nextends = ["proa"]\n', "os.extends: must be a string"),
+        (BASE + 'extensions = ["compse"]\n', "line 3: os.extensions: .*did you mean 'compose'"),
+        ('extensions = ["compose"]\n' + BASE, r"belongs below \[os\]"),
+        (BASE + '[extensions]\nbuild = ["compose"]\n', "os.extensions lists those to build"),
         ('[os]\nextends = "Proa"\n', "did you mean 'proa'"),
         ('[OS]\nextends = "proa"\n', "did you mean 'os'"),
         ('[os]\nextends\u00a0= "proa"\n', "line 2.*no-break space"),

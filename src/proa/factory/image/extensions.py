@@ -43,7 +43,10 @@ def make(
     ``root`` has all packages of the release and of its extensions, and ``installed`` are the names
     of those in the release.
     """
-    packages = dpkg.closure(root, extension.packages) - (set(installed) - {rootfs.ICU})
+    details = [one.package for one in dpkg.packages(root)]
+    recommended = [package.name for package in details if package.name in extension.recommends]
+    packages = dpkg.closure(root, [*extension.packages, *recommended])
+    packages -= set(installed) - {rootfs.ICU}
     work = out.with_name(f"{name}.work")
     tree = work / "tree"
     tree.mkdir(parents=True)
@@ -65,7 +68,6 @@ def make(
         path.name: manifest.File(path.stat().st_size, digest.of_file(path))
         for path in sorted(out.iterdir())
     }
-    details = (one.package for one in dpkg.packages(root))
     content = manifest.Manifest(
         version=version,
         architecture=archive.ARCHITECTURE,

@@ -71,6 +71,19 @@ _SYSUSERS = "usr/lib/sysusers.d"
 # Debian starts these very early, although SSH does not need them.
 _AFTER_SSH = ("systemd-resolved.service", "systemd-timesyncd.service")
 
+# The containers of a cluster still need the address at which they reach systemd-resolved.
+_NAMES_WITHOUT_KNOT = """
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+Restart=no
+User=
+ExecStart=
+ExecStart=true
+ExecStartPost=
+ExecReload=
+ExecReload=true"""
+
 # Directories in /var that a new machine should not have.
 _NOT_IN_VAR = re.compile(
     r"/var/(cache|tmp|backups|lock|run|local|opt|mail|spool/(mail|cron)|log/(apt|runit)"
@@ -204,6 +217,8 @@ def _units(tree: Path, recipe: Recipe, tools: Sdk) -> None:
     preset = "".join(f"enable {unit}\n" for unit in recipe.enable) + "disable *\n"
     (tree / "usr/lib/systemd/system-preset/00-proa.preset").write_text(preset)
     tools.run(["systemctl", "--root=/work/tree", "enable", *recipe.enable], work=tree.parent)
+    if not (tree / "usr/sbin/knotd").exists():
+        _append(tree / _UNITS / "proa-names.service", _NAMES_WITHOUT_KNOT)
     (tree / _UNITS / "default.target").unlink()
     (tree / _UNITS / "default.target").symlink_to("multi-user.target")
     for unit in recipe.mask:

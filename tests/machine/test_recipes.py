@@ -1,0 +1,60 @@
+"""Recipes that earlier releases accepted still give a machine that works."""
+
+from __future__ import annotations
+
+import dataclasses
+import json
+
+import pytest
+
+from proa import paths
+from proa.lab import releases, up
+from proa.lab.machines import accelerator, machine, nspawn, shell
+from proa.lab.machines.emulator import Emulator
+from proa.lab.tours import tour
+from support import released
+from support.nodes import eventually
+
+pytestmark = pytest.mark.machine
+
+OPTIONAL = [
+    *("zstd", "xz-utils", "curl", "knot", "sudo", "fdisk", "nftables", "iptables", "dosfstools"),
+    *("iproute2", "python3-jinja2", "docker-cli", "etcd-client", "dmsetup", "kmod", "passwd"),
+]
+# The user core may have no sudo.
+CONFIG = """\
+#cloud-config
+runcmd:
+  - systemctl start docker
+  - test ! -e /usr/bin/ip || systemctl start proa-names
+  - proactl health >/run/health 2>&1; install -m644 /run/health /run/result
+"""
+
+
+def recipe(name: str) -> str:
+    if name in released.COMMITS:
+        return (released.sources(name) / "os/recipe.toml").read_text()
+    return f'[os]\nextends = "proa"\n[packages]\nexclude = {json.dumps(OPTIONAL)}\n'
+
+
+@pytest.mark.parametrize("name", ["without-optional-packages", *released.COMMITS])
+def test_the_machine_boots_and_starts_docker(name: str) -> None:
+    with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
+        site = stage.site
+        releases.make_keys(site)
+        release = releases.provide(site, "1.0.0", print, recipe(name))
+        emulator, key = Emulator.from_cache(site.cache, print), shell.make_key(site.ssh_key)
+        engine = accelerator.choose(emulator, release / "vmlinuz", site.cache)
+        record = dataclasses.replace(nspawn.new_record("web"), accelerator=engine)
+        disk = release / "disk.raw"
+        guest = stage.machine = machine.create(
+            site.machines / "web", record, emulator, disk=disk, ssh_keys=[key], user_data=CONFIG
+        )
+        remote = stage.shell = guest.shell(site.ssh_key)
+        guest.start(emulator, die_with_parent=True)
+        up.wait_for_boot(guest, remote, print)
+        up.wait_for_health_check(guest, remote)
+        eventually(lambda: remote.run("cat /run/result 2>/dev/null", check=False), 600)
+        assert stage.run("cat /run/result") == "healthy"
+        assert stage.run("systemctl is-active docker") == "active"
+        assert stage.run("systemctl --failed --no-legend; systemctl list-jobs --no-legend") == ""
