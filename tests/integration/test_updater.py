@@ -24,10 +24,12 @@ from proa.machine.system.errors import Code
 from proa.machine.system.machine import Completed, run_command
 from proa.machine.update import progress
 from proa.machine.update.state import Store
+from proa.server.fleet import context, machines, rollouts
 from proa.wire import manifest, omaha
 from proa.wire.event import Event
 from support import thief
 from support.machine import FragileFiles, Nature, make_release, make_verified_release
+from support.read_errors import unreadable
 from support.updater import World, world_at
 
 pytestmark = pytest.mark.skipif(
@@ -470,6 +472,55 @@ def test_a_version_that_was_rolled_back_is_not_installed_again(
     assert "rolled back by the owner to 1.0.0" in output.readouterr().err
     assert world.proactl("status") == 0
     assert "On hold   1.1.0" in output.readouterr().out
+    world.ship(make_release("1.0.0"))
+    assert world.proactl("update", "--force") == 0
+    assert "the update server does not offer 1.1.0 now" in output.readouterr().out
+
+
+def test_force_names_the_rollout_that_a_rollback_has_stopped(world: World, output: Output) -> None:
+    world.ship(make_release("1.0.0"))
+    world.publish(make_release("1.1.0"))
+    assert world.proactl("update") == 0
+    with context.opened(world.database, world.repository) as fleet:
+        machines.approve_all(fleet)
+        rollouts.start_rollout(fleet, "stable", "1.1.0")
+    for command in ("update", "rollback"):
+        assert world.proactl(command) == 0
+        world.machine.boot()
+        assert world.proactl("health", "--boot") == 0
+        world.proactl("update")
+    output.readouterr()
+    assert world.proactl("update", "--force") == 0
+    shown = output.readouterr().out
+    assert "the rollout of 1.1.0 is stopped" in shown and "proa rollout continue stable" in shown
+
+    with context.opened(world.database, world.repository) as fleet:
+        rollouts.continue_rollout(fleet, "stable")
+    assert world.proactl("update", "--force") == 0
+    assert "1.1.0 is staged" in output.readouterr().out
+
+
+@pytest.mark.parametrize(
+    ("http_status", "code", "text"),
+    [
+        *((one, Code.SERVER_UNREACHABLE, "server is not available") for one in (502, 503, 504)),
+        (500, Code.BAD_ANSWER, "server failed"),
+        (404, Code.BAD_ANSWER, "server rejected the request"),
+    ],
+)
+def test_a_server_that_is_down_behind_its_proxy_has_rejected_nothing(
+    world: World, output: Output, http_status: int, code: Code, text: str
+) -> None:
+    world.wire.mirrors["v1"] = lambda path: (http_status, b"<html>nginx</html>")
+    check_fails(world, code, output, text, str(http_status))
+
+
+@pytest.mark.parametrize("name", ["root.json", "anchor.sha256", "timestamp.json"])
+def test_metadata_that_cannot_be_read_is_not_forgotten(world, output, name) -> None:
+    world.ship(make_release("1.1.0"))
+    assert world.proactl("update", "--check") == 0
+    with unreadable(world.system.state_dir / "tuf" / name):
+        check_fails(world, Code.SLOT_FAILED, output, f"{name}: Input/output error")
 
 
 @pytest.mark.parametrize("nature", ["dies", "unhealthy"])

@@ -244,6 +244,8 @@ class AppResponse:
     """Whether the machine should check its health for its next update check, and send ``worse``."""
     trust: str = ""
     """How far the server trusts the machine's reports: ``pending``, ``unsigned`` or ``signed``."""
+    withheld: str = ""
+    """Why a newer version is not offered, and the command that changes this."""
 
 
 @dataclass(frozen=True)
@@ -396,6 +398,7 @@ def _dump_app_response(app: AppResponse) -> str:
         blocked=app.blocked or None,
         watch=app.watch or None,
         trust=app.trust or None,
+        withheld=app.withheld or None,
     )
 
 
@@ -445,6 +448,7 @@ def _load_app_response(app: _Element) -> AppResponse:
         blocked=printable(app.attributes.get("blocked", ""))[:MAX_REASON],
         watch=app.boolean("watch"),
         trust=printable(app.text("trust")),
+        withheld=printable(app.attributes.get("withheld", ""))[:MAX_REASON],
     )
 
 

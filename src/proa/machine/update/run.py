@@ -195,7 +195,7 @@ class _Updater:
         self._offered = str(offer.version) if offer else ""
         blocked = self._review(offer)
         if offer is None:
-            return Outcome("no update is available")
+            return Outcome(self._no_update(self._answer.withheld))
         if not self._disk.slots:
             where = "the network or a new medium"
             return Outcome(f"{offer.version} is available; boot it from {where}", self._offered)
@@ -256,6 +256,15 @@ class _Updater:
         ):
             self._server.deliver(self._store)
         return blocked
+
+    def _no_update(self, reason: str) -> str:
+        """Say that there is no update, and why not the one that the owner may expect."""
+        state = self._store.load()
+        avoided = sorted({*state.failed, *state.held} - {str(self._running.version)})
+        if not reason and self._options.force and avoided:
+            names = " or ".join(avoided)
+            reason = f"the update server does not offer {names} now; `proa why MACHINE` shows why"
+        return f"no update is available: {reason}" if reason else "no update is available"
 
     def _broken(self) -> tuple[str, ...]:
         """Return the parts of this machine that do not work now."""

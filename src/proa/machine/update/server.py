@@ -21,6 +21,8 @@ from proa.wire import findings, omaha, report, variant
 from proa.wire.version import Version, VersionError, parse
 
 _OUR_APP = omaha.bare_app_id(omaha.DEFAULT_APP_ID)
+# The server is busy, or a proxy cannot reach it. Cloudflare's proxy uses those from 520 on.
+_UNAVAILABLE = (408, 429, 502, 503, 504, *range(520, 527), 530)
 SIGNED = "signed"
 """The trust of a server that knows this machine's key."""
 
@@ -125,13 +127,7 @@ class Server:
         try:
             data = self._post(omaha.dump_request(request), enrol=enrol)
         except http.FetchError as error:
-            code, problem = Code.SERVER_UNREACHABLE, "cannot reach the update server"
-            if error.status is not None:
-                code, problem = Code.BAD_ANSWER, "the update server rejected the request"
-            hint = error.hint or "check SERVER in update.conf, and whether it needs a proxy"
-            if error.status == 403:
-                hint = "check SERVER in update.conf, and that no proxy changes the signed request"
-            raise MachineError(code, f"{problem}: {error}", hint) from None
+            raise _failed(error) from None
         try:
             apps = omaha.load_response(data).apps
         except omaha.OmahaError as error:
@@ -243,6 +239,25 @@ def _behind_tls(server: str, bases: list[str]) -> tuple[str, ...]:
         return tuple(bases)
     same_address = http.shown(own).replace("https", "http", 1) in bases
     return (own, *bases) if same_address else (*bases, own)
+
+
+def _failed(error: http.FetchError) -> MachineError:
+    """Return the error for a request that got no answer, or an HTTP error."""
+    hint = error.hint or "check SERVER in update.conf, and whether it needs a proxy"
+    if error.status is None:
+        return MachineError(
+            Code.SERVER_UNREACHABLE, f"cannot reach the update server: {error}", hint
+        )
+    later = "the next check tries again; if this lasts, see the logs of the server and its proxy"
+    if error.status in _UNAVAILABLE:
+        return MachineError(
+            Code.SERVER_UNREACHABLE, f"the update server is not available: {error}", later
+        )
+    if error.status >= 500:
+        return MachineError(Code.BAD_ANSWER, f"the update server failed: {error}", later)
+    if error.status == 403:
+        hint = "check SERVER in update.conf, and that no proxy changes the signed request"
+    return MachineError(Code.BAD_ANSWER, f"the update server rejected the request: {error}", hint)
 
 
 def _unusable(server: str, problem: str) -> MachineError:

@@ -9,6 +9,7 @@ Import it only when there is something to install.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import json
 from collections.abc import Callable, Iterator, Sequence
@@ -19,7 +20,7 @@ from tuf.api import exceptions
 from tuf.api.metadata import TargetFile
 from tuf.ngclient import FetcherInterface, Updater, UpdaterConfig
 
-from proa.machine.system import downloads, http
+from proa.machine.system import disk, downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.machine.update.payload import Signed
@@ -30,6 +31,7 @@ from proa.wire import back, manifest, variant
 _ANCHOR = "/usr/share/proa/root.json"
 # The largest metadata file, targets.json, has about 100 kB.
 _MAX_METADATA = 8 << 20
+_REMEMBERED = ("timestamp.json", "snapshot.json", "targets.json")
 
 
 # These may be the fault of one mirror, so the next one is tried.
@@ -307,15 +309,18 @@ def _seed(system: System, metadata: Path) -> None:
         ) from None
     stored, origin = metadata / "root.json", metadata / "anchor.sha256"
     digest = hashlib.sha256(anchor).hexdigest()
-    try:
-        kept_version = _version(stored.read_bytes())
-        same_anchor = origin.read_text().strip() == digest
+    # An unreadable root must not be replaced: the image's may have keys that it has revoked.
+    kept, kept_origin = disk.read(stored), disk.read(origin)
+    with contextlib.suppress(ValueError, KeyError, TypeError):  # it is damaged
+        kept_version = _version(kept) if kept else 0
+        same_anchor = (kept_origin or b"").strip() == digest.encode()
         if kept_version > anchor_version or (kept_version == anchor_version and same_anchor):
+            # python-tuf ignores those that it cannot read, and would accept older ones.
+            for name in _REMEMBERED:
+                disk.read(metadata / name)
             return
-    except (OSError, ValueError, KeyError, TypeError):
-        pass  # Nothing kept, or nothing readable.
     metadata.mkdir(parents=True, exist_ok=True)
-    for name in ("timestamp.json", "snapshot.json", "targets.json"):
+    for name in _REMEMBERED:
         system.files.remove(metadata / name)
     system.files.replace(stored, anchor)
     system.files.replace(origin, f"{digest}\n".encode())

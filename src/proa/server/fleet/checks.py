@@ -133,6 +133,7 @@ class _Batch:
         if app.update_check and (is_new or _is_manual(check) or not app.machine_id):
             outcome = f"offered {decision.release.version}" if decision.release else "no update:"
             self._note(machine, f"({app.track}, {app.version}): {outcome} {decision.reason}")
+        explains = app.update_check and _is_manual(check) and check.signed and not decision.release
         return AppResponse(
             app.app_id,
             omaha.UNKNOWN_GROUP if decision.unknown_group and app.update_check else "ok",
@@ -142,6 +143,7 @@ class _Batch:
             self._block(machine, decision),
             watch=progress.is_watched(machine),
             trust="" if check.signed is None else machine.trust if genuine else REJECTED,
+            withheld=policy.withheld(machine, rollout) if explains else "",
         )
 
     def _reported(self, before: Machine | None, app: AppRequest, ip: str) -> Machine:

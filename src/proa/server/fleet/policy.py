@@ -85,6 +85,19 @@ def hold(machine: Machine, rollout: Rollout, *, manual: bool = False) -> str:
     return ""
 
 
+def withheld(machine: Machine, rollout: Rollout | None) -> str:
+    """Return what to tell a person who asks for the version of a rollout that has halted, or ""."""
+    if rollout is None or machine.pin or not waves.is_older(machine.version, rollout.version):
+        return ""
+    name, go_on = f"the rollout of {rollout.version}", f"proa rollout continue {rollout.channel}"
+    restart = f"proa rollout start {rollout.channel} {rollout.version}"
+    return {
+        State.STOPPED: f"{name} is stopped; to offer it again, run `{go_on}`",
+        State.PAUSED: f"{name} is paused; to offer it again, run `{go_on}`",
+        State.TAKEN_BACK: f"{name} was taken back; to offer it again, run `{restart}`",
+    }.get(rollout.state, "")
+
+
 def _is_unfit(machine: Machine, rollout: Rollout) -> bool:
     """Return whether only its variant keeps a machine out of a rollout."""
     is_offered = rollout.state not in (State.STOPPED, State.TAKEN_BACK)
