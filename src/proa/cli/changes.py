@@ -1,4 +1,4 @@
-"""Show what an update changes: packages, vulnerabilities, sizes, and whether machines reboot."""
+"""Show what an update changes: packages, files, vulnerabilities, and whether machines reboot."""
 
 from __future__ import annotations
 
@@ -16,8 +16,10 @@ from proa.server.changes import (
     Changes,
     Download,
     ExtensionChanges,
+    Files,
     Packages,
     Sizes,
+    Sources,
     Start,
     VariantChanges,
 )
@@ -119,6 +121,9 @@ def describe(
     result = found.fixes
     facts = {
         "Packages:": count_packages(found.packages),
+        "Files:": count_packages(found.sources.files) if found.sources.files else "",
+        "Recipe:": _recipe(found.sources),
+        "Proa:": "its own files change" if found.sources.proa else "",
         "/usr:": _sizes(found.usr),
         "Download:": "" if is_built else download,
         "Start:": describe_start(found.start),
@@ -128,13 +133,25 @@ def describe(
         "Tracker:": tracker.describe(result.tracker_time, on_server=on_server),
     }
     lines = [f"{label:10}{options.wrapped(text, 10)}" for label, text in facts.items() if text]
-    lines += _table(found.packages)
+    lines += [*_table(found.packages), *_file_table(found.sources.files)]
     for one in found.variants:
         lines += ["", *_variant(one, found)]
     for extension in found.extensions:
         lines += ["", *_extension(extension, found, is_built)]
     lines += [*fix_table("REOPENS", result.undone, limit), *fix_table("FIXES", result.found, limit)]
     return "\n".join(lines)
+
+
+def _recipe(sources: Sources) -> str:
+    if sources.files is None and sources.recipe:
+        return "changes; one of the releases is too old to record which files and keys"
+    return printable(f"changes in {', '.join(sources.keys)}") if sources.keys else ""
+
+
+def _file_table(files: Files | None) -> list[str]:
+    changed = vars(files or Files()).items()
+    rows = [(kind, printable(path)) for kind, paths in changed for path in paths]
+    return ["", options.table(("CHANGE", "FILE"), rows)] if rows else []
 
 
 def _variant(one: VariantChanges, found: Changes) -> list[str]:
@@ -191,7 +208,7 @@ def fix_table(heading: str, found: Sequence[Fix], limit: int | None) -> list[str
     return ["", options.table((heading, "URGENCY", "EVIDENCE", "SOURCE"), rows)] if rows else []
 
 
-def count_packages(packages: Packages) -> str:
+def count_packages(packages: Packages | Files) -> str:
     counts = [f"{len(found)} {kind}" for kind, found in vars(packages).items() if found]
     return ", ".join(counts) or "no changes"
 

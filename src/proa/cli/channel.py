@@ -8,6 +8,7 @@ from proa.cli import options, progress, target
 from proa.server.fleet import channels
 from proa.server.fleet.channels import ListedChannel
 from proa.server.model import State
+from proa.wire.text import printable
 
 EPILOG = """\
 A channel is a named pointer to a published version. `set` offers a version to all its machines at
@@ -63,6 +64,8 @@ def run(args: argparse.Namespace) -> int:
             force=args.force,
         )
         server.changed(channel, f"Channel {channel.name} now points to {channel.version}.")
+    for warning in channel.warnings:
+        progress.warn(f"warning: {printable(warning)}")
     if not args.json:
         progress.warn("All its machines get it at once. `proa rollout start` ships in waves.")
     return 0

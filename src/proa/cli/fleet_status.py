@@ -30,10 +30,10 @@ def show(args: argparse.Namespace) -> int:
 def _machines(fleet: FleetStatus) -> Iterator[tuple[str, str]]:
     behind = f", {fleet.behind:,} behind their channel" if fleet.behind else ""
     yield "machines", f"{fleet.machines:,}{behind}"
-    if fleet.versions:
-        yield "versions", ", ".join(f"{name} on {n:,}" for name, n in fleet.versions.items())
-    if fleet.variants:
-        yield "variants", ", ".join(f"{name} on {n:,}" for name, n in fleet.variants.items())
+    for label, counts in (("versions", fleet.versions), ("variants", fleet.variants)):
+        if counts:
+            text = ", ".join(f"{name} on {number:,}" for name, number in counts.items())
+            yield label, text + (f" (without {fleet.missing:,} missing)" if fleet.missing else "")
 
 
 def _autopilot(one: Autopilot) -> Iterator[tuple[str, str]]:

@@ -11,7 +11,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli import options, progress, remote, repo, submit
+from proa.cli import options, progress, remote, repo, submit, target
 from proa.cli.client import Client
 from proa.factory import atomic, cache, publish
 from proa.factory.progress import Report
@@ -21,10 +21,14 @@ from proa.factory.remote.mirror import Mirror, retrying
 from proa.factory.signing import builder, candidates, repository
 from proa.factory.signing.repository import Published
 from proa.factory.signing.targets import variant_directory
+from proa.server import listing
+from proa.server.fleet import context, releases, status
 from proa.server.fleet.publications import Submitted
 from proa.wire.candidate import Candidate, CandidateFile
 from proa.wire.errors import UserError
 from proa.wire.manifest import VARIANTS
+from proa.wire.text import printable
+from proa.wire.version import parse
 
 EPILOG = """\
 Publishing does not update any machine. To do that, run `proa rollout start`.
@@ -122,10 +126,11 @@ def run(args: argparse.Namespace) -> int:
             submit.show(args, server, *_submit(args, server, mirror))
             return 0
         if (extensions := publish.extensions(args.release)) and not args.dry_run:
-            _Job(args, mirror, "").check()  # so that a rejected release leaves no extension behind
+            # A rejected release must leave no extension behind.
+            _Job(args, server, mirror, "").check()
         # The extensions come first: a machine needs them together with the release.
         for extension in (*extensions, ""):
-            job = _Job(args, mirror, extension)
+            job = _Job(args, server, mirror, extension)
             published, routes = retrying(job.run, progress.warn)
         if mirror and not args.dry_run:
             mirror.forget_payloads()
@@ -145,6 +150,36 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
+def _warn_of_lost_extensions(args: argparse.Namespace, server: Client | None, name: str) -> None:
+    """Compare a release with the previous version, and with the older ones that machines run."""
+    found = server.call(releases.list_releases) if server else listing.read(args.repo)
+    older = [
+        one for one in found.versions if parse(one.version) < parse(name) and not one.withdrawn
+    ]
+    has = publish.extensions(args.release)
+    lost = {one.version: {*one.extensions} - {*has} for one in older}
+    if not any(lost.values()):
+        return
+    relevant = {older[-1].version, *_running_versions(args, server)}
+    origins = {extension: old for old in lost if old in relevant for extension in lost[old]}
+    for extension, old in sorted(origins.items()):
+        progress.warn(
+            printable(f"warning: {old} has the extension {extension}, but {name} does not.")
+            + f"\n  Machines that use it cannot update to {name}. To keep it, add it to "
+            "os.extensions in the recipe, and build a new version."
+        )
+
+
+def _running_versions(args: argparse.Namespace, server: Client | None) -> list[str]:
+    if server:
+        return list(server.call(status.fleet_status).versions)
+    try:
+        with context.opened(target.database(args), args.repo, create=False, reading=True) as fleet:
+            return list(status.fleet_status(fleet).versions)
+    except UserError:  # a repository needs no database on this computer
+        return []
+
+
 def _submit(
     args: argparse.Namespace, client: Client | None, mirror: Mirror | None
 ) -> tuple[Candidate, Submitted]:
@@ -153,8 +188,9 @@ def _submit(
     if mirror is None:
         local = DirectoryLink(args.repo)
         builder.follow_roots(args.keys, lambda name: local.read(f"metadata/{name}"))
-    jobs = [_Job(args, mirror, name) for name in ("", *publish.extensions(args.release))]
+    jobs = [_Job(args, client, mirror, name) for name in ("", *publish.extensions(args.release))]
     system, *_ = (job.check() for job in jobs)
+    _warn_of_lost_extensions(args, client, system.version)
     with remote.reach(client, args) as server, cache.scratch(paths.cache_dir()) as scratch:
         channel = submit.choose_channel(server, args.channel, system)
         if args.dry_run or not system.new:
@@ -175,6 +211,7 @@ class _Job:
     """Publishes the release or one of its extensions, in --repo or through a server's mirror."""
 
     args: argparse.Namespace
+    server: Client | None
     mirror: Mirror | None
     extension: str
 
@@ -210,6 +247,7 @@ class _Job:
                 f"warning: the recipe of {previous} sets os.server, but that of {name} does not.\n"
                 "  Machines without SERVER in their own update.conf cannot update from it."
             )
+        _warn_of_lost_extensions(self.args, self.server, name)
         previous, dropped = publish.dropped_variants(self.release, self.repository)
         if dropped:
             progress.warn(

@@ -6,13 +6,14 @@ import argparse
 import re
 from datetime import timedelta
 
-from proa.cli import options, target
+from proa.cli import options, progress, target
 from proa.server.fleet import rollouts
 from proa.server.fleet.context import UNKNOWN_EXIT
 from proa.server.fleet.overview import Overview, Variant, Wave
 from proa.server.fleet.words import count
 from proa.server.model import Rules, State
 from proa.wire.errors import UserError
+from proa.wire.text import printable
 
 EPILOG = """\
 The first wave has one machine of each variant, the next ones 10, 100, 1,000 and so on. A wave opens
@@ -124,6 +125,10 @@ def run(args: argparse.Namespace) -> int:
         else:
             new = server.call(rollouts.take_back, _channel(server, args), args.to)
         server.changed(new, _text(new))
+    for warning in new.warnings:
+        progress.warn(f"warning: {printable(warning)}")
+    if new.warnings and new.current:
+        progress.warn(f"To stop this rollout, run `proa rollout stop {new.channel}`.")
     return 0
 
 

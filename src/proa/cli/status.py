@@ -13,6 +13,7 @@ from proa.cli import options, progress
 from proa.lab import process, up
 from proa.lab.machines.shell import ShellError
 from proa.lab.site import Site
+from proa.wire.errors import UserError
 
 EPILOG = """\
 examples:
@@ -45,7 +46,10 @@ def run(args: argparse.Namespace) -> int:
 
         return fleet_status.show(args)
     site = Site(paths.data_dir(), paths.cache_dir())
-    machine = up.existing(site, args.name, running=False)
+    try:
+        machine = up.existing(site, args.name, running=False)
+    except UserError as error:
+        raise UserError(error.message, hint=_hint(args), code=error.code) from None
     record = machine.record
     seconds = up.uptime(machine)
     server_runs = record.server is not None and process.is_running(record.server)
@@ -97,6 +101,16 @@ def run(args: argparse.Namespace) -> int:
         silent = f"The machine does not answer over SSH. See: {paths.command()} console{name} --log"
         print(f"\n{silent if report is None else report}")
     return 0 if machine.is_running else NOT_RUNNING
+
+
+def _hint(args: argparse.Namespace) -> str:
+    """Return what to run if there is no test machine."""
+    from proa.cli import target
+
+    proa = paths.command()
+    fleet = f"the machines of {target.server_url(args) or 'an update server'}"
+    hints = [f"to create a test machine: {proa} up", f"to see {fleet}: {proa} status --fleet"]
+    return "\n  ".join(reversed(hints) if target.server_url(args) else hints)
 
 
 def _parsed(text: str | None) -> object:

@@ -16,7 +16,16 @@ from proa.server.vulnerabilities import fixes
 from proa.server.vulnerabilities.fixes import Fixes
 from proa.server.vulnerabilities.tracker import Tracker
 from proa.wire import changelogs, pe, variant
-from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, UKI, USR, Manifest, Package
+from proa.wire.manifest import (
+    MANIFEST,
+    PAYLOAD_FILES,
+    RECIPE_FILE,
+    RECIPE_KEY,
+    UKI,
+    USR,
+    Manifest,
+    Package,
+)
 
 _OLD_SERVER = Fixes(note="The fixes are unknown: upgrade proa on the server.")
 _ENGINES = ("docker.io", "containerd")
@@ -43,6 +52,29 @@ class Packages:
         """Return the changes that are not among those ``shown``."""
         pairs = zip(vars(self).values(), vars(shown).values(), strict=True)
         return Packages(*(tuple(one for one in own if one not in known) for own, known in pairs))
+
+
+@dataclass(frozen=True)
+class Files:
+    """The paths of the recipe's own files that differ between two releases."""
+
+    added: tuple[str, ...] = ()
+    removed: tuple[str, ...] = ()
+    changed: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Sources:
+    """What changes besides the packages: the recipe, and the files of ``proa`` itself.
+
+    ``keys`` are those of the recipe that differ. ``files`` is None if a release does not record
+    them, and ``recipe`` is then all that is known.
+    """
+
+    recipe: bool = False
+    keys: tuple[str, ...] = ()
+    files: Files | None = None
+    proa: bool = False
 
 
 @dataclass(frozen=True)
@@ -107,6 +139,7 @@ class Changes:
     usr: Sizes = Sizes()
     fixes: Fixes = _OLD_SERVER
     variants: tuple[VariantChanges, ...] = ()
+    sources: Sources = Sources()
 
 
 def compare(repository: Path, old: str, new: str, tracker: Tracker | None = None) -> Changes:
@@ -140,7 +173,27 @@ def _compare(
         Sizes(_size(before), _size(after)),
         fixes.between(old.packages, new.packages, tracker, logs),
         tuple(_variant(name, old, new, parts.get("")) for name in others),
+        compare_sources(before, after),
     )
+
+
+def compare_sources(old: Manifest, new: Manifest) -> Sources:
+    """Return which files and keys of the recipe differ."""
+
+    def differs(name: str) -> bool:
+        return old.inputs.get(name) != new.inputs.get(name)
+
+    def names(contents: Manifest, prefix: str) -> set[str]:
+        return {name.removeprefix(prefix) for name in contents.inputs if name.startswith(prefix)}
+
+    shared = names(old, RECIPE_KEY) & names(new, RECIPE_KEY)
+    if not shared:
+        return Sources(differs("recipe"), proa=differs("system files"))
+    keys = tuple(sorted(key for key in shared if differs(RECIPE_KEY + key)))
+    had, has = names(old, RECIPE_FILE), names(new, RECIPE_FILE)
+    changed = {path for path in had & has if differs(RECIPE_FILE + path)}
+    files = Files(*(tuple(sorted(paths)) for paths in (has - had, had - has, changed)))
+    return Sources(bool(keys) or files != Files(), keys, files, differs("system files"))
 
 
 def _variant(name: str, old: Contents, new: Contents, part: Current | None) -> VariantChanges:

@@ -148,3 +148,11 @@ def test_a_build_of_a_published_version_warns_first(proa, published, monkeypatch
     monkeypatch.setattr("proa.factory.build.build", lambda *_: Path("release"))
     assert proa("build --version 1.1.0 --out a").err.startswith("warning: 1.1.0 is already")
     assert "warning" not in proa("build --version 1.2.0 --out a").err
+
+
+def test_status_without_a_test_machine_names_the_fleet(proa, monkeypatch):
+    monkeypatch.setenv("PROA_SERVER", "https://updates.example.org")
+    result = proa("status")
+    assert result.status == 1
+    hint = result.err.splitlines()[1]
+    assert "https://updates.example.org" in hint and hint.endswith("status --fleet")

@@ -4,12 +4,14 @@ from dataclasses import replace
 
 import pytest
 
+from proa.factory import build, recipe
 from proa.server import changes
 from proa.server.changes import Download, PackageChange, Packages
 from proa.wire.manifest import Manifest, Package
 from proa.wire.pe import Kernel
 from proa.wire.version import parse
 from support.hosts import Host
+from support.releases import edit
 
 KERNEL = Kernel("linux", "initrd", ("quiet",))
 
@@ -72,3 +74,41 @@ def test_withdrawn_versions_and_dropped_extensions_can_be_compared(tmp_path):
     assert "Extension podman: 12 kB (raw image)" in shown
     assert "none, 1.0.0 is withdrawn" in host.ok("changes 1.1.0 1.0.0").out
     assert not (tmp_path / "server.db").exists()
+
+
+def publish_recipe(host, version, text, *, records=True):
+    file = host.home / "recipe.toml"
+    file.write_text(f'[os]\nextends = "proa"\nversion = "{version}"\n{text}')
+    plan = recipe.load(file)
+    inputs = build.own_inputs(plan) | (recipe.fingerprints(plan) if records else {})
+    host.ok(f"publish {edit(host.release(version), inputs=inputs)} --no-payloads")
+
+
+def test_changed_files_and_keys_of_the_recipe_are_shown(tmp_path):
+    def file(name, content="", mode="0644"):
+        return f'[[files]]\npath = "/etc/{name}"\ncontent = "{content}"\nmode = "{mode}"\n'
+
+    host = Host(tmp_path)
+    host.ok("keys init")
+    new = file("same") + file("text", "new") + file("mode", mode="0755") + file("new")
+    publish_recipe(host, "0.9.0", "", records=False)
+    publish_recipe(host, "1.0.0", "".join(map(file, ("same", "text", "mode", "old"))))
+    for version in ("1.1.0", "1.2.0"):
+        publish_recipe(host, version, f'[units]\nmask = ["docker.service"]\n{new}')
+
+    assert host.json("changes 1.0.0 1.1.0")["sources"] == {
+        "recipe": True,
+        "keys": ["units.mask"],
+        "files": {
+            "added": ["/etc/new"],
+            "removed": ["/etc/old"],
+            "changed": ["/etc/mode", "/etc/text"],
+        },
+        "proa": False,
+    }
+    shown = host.ok("changes 1.0.0 1.1.0").out
+    assert "Files:    1 added, 1 removed, 2 changed" in shown
+    assert "Recipe:   changes in units.mask" in shown
+    assert "changed  /etc/text" in shown
+    assert "Recipe:" not in host.ok("changes 1.1.0 1.2.0").out
+    assert "too old to record" in host.ok("changes 0.9.0 1.0.0").out

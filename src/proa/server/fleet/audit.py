@@ -8,11 +8,12 @@ import re
 import threading
 from collections import Counter
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from proa.server import contents, metadata
 from proa.server.fleet.context import UNKNOWN_EXIT, USAGE_EXIT, Fleet
+from proa.server.fleet.words import count
 from proa.server.metadata import Current
 from proa.server.store import machines
 from proa.server.vulnerabilities import audit, exposure
@@ -45,9 +46,10 @@ def audit_fleet(
         raise UserError("the limit is negative", code=USAGE_EXIT)
     parts, counts = metadata.parts(fleet.repository), Counter[Build]()
     with fleet.store.read() as db:
-        for cell, number in machines.cells(db).items():
-            flavour = variant.flavour(cell.variant)
-            counts[Build(cell.version, flavour if flavour in variant.FLAVOURS else "")] += number
+        cells = machines.cells(db)
+    for cell, number in cells.items():
+        flavour = variant.flavour(cell.variant)
+        counts[Build(cell.version, flavour if flavour in variant.FLAVOURS else "")] += number
     if release:
         contents.published(parts, release)
         builds = (Build(release, flavour) for flavour in ("", *variant.FLAVOURS))
@@ -55,7 +57,11 @@ def audit_fleet(
     with _ASSESSING:
         found = _assess(_choose(parts, counts), fleet.feed.tracker)
     select = Selection(*_parse_name(name, found), release, unimportant, limit)
-    return audit.summarize(found, counts, fleet.feed, fleet.now, select)
+    result = audit.summarize(found, counts, fleet.feed, fleet.now, select)
+    if missing := sum(n for c, n in cells.items() if c.missing and release in ("", c.version)):
+        note = f"The counts include {count(missing)} that stopped reporting."
+        return replace(result, notes=(*result.notes, note))
+    return result
 
 
 @dataclass(frozen=True)

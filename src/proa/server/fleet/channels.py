@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from sqlalchemy import Connection
 
-from proa.server.fleet import rollouts, supervisor
+from proa.server.fleet import risks, rollouts, supervisor
 from proa.server.fleet.context import UNKNOWN_EXIT, Fleet, check_name, published
 from proa.server.model import Channel, Group, State
 from proa.server.store import channels, machines
@@ -25,6 +25,13 @@ class ListedChannel:
     withdrawn: bool
     rollout: str | None
     rollout_state: State | None
+
+
+@dataclass(frozen=True)
+class ChangedChannel(Channel):
+    """A channel with its new version. `warnings` are what speaks against that version."""
+
+    warnings: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -59,7 +66,7 @@ def set_channel(
     create: bool = False,
     allow_downgrade: bool = False,
     force: bool = False,
-) -> Channel:
+) -> ChangedChannel:
     """Offer a published version to all machines of a channel at once. This ends its rollouts.
 
     A missing channel is created only with `create`, as the name is probably misspelled. With
@@ -71,12 +78,13 @@ def set_channel(
         if channel not in (known := channels.channels(db)) and not create:
             hint = f"Channels: {', '.join(known)}. Add --create to create a new one."
             raise UserError(f"there is no channel {channel}", hint=hint, code=UNKNOWN_EXIT)
+        warnings = tuple(risks.of(db, fleet, channel, version))
         rollouts.drop_queued(db, fleet, channel)
         supervisor.end(db, channel, fleet.actor, fleet.now)
         new = Channel(channel, version, allow_downgrade)
         channels.save_channel(db, new, fleet.now)
         fleet.log(db, "channel", channel, f"now points to {version}")
-    return new
+    return ChangedChannel(channel, version, allow_downgrade, warnings)
 
 
 def list_groups(fleet: Fleet) -> list[ListedGroup]:

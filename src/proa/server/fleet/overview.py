@@ -10,7 +10,7 @@ from datetime import timedelta
 from sqlalchemy import Connection
 
 from proa.server.catalogue import Catalogue
-from proa.server.fleet import effects, membership, pace, policy, variants, waves
+from proa.server.fleet import effects, membership, pace, policy, risks, variants, waves
 from proa.server.fleet.context import Fleet
 from proa.server.fleet.waves import ByVariant, Tally, among
 from proa.server.fleet.words import count, duration
@@ -83,6 +83,7 @@ class Overview:
     `effects` says what each possible action would do: `stop`, `continue`, `force` or `back`.
     `running` machines run the version. `unsigned` ones count although they do not sign their
     reports, and `unapproved` ones do not count. `variants` is empty unless the release has several.
+    `warnings` are what spoke against the version, only in the answer to the rollout's start.
     """
 
     id: int
@@ -106,6 +107,7 @@ class Overview:
     ends_at: str | None
     rules: Rules
     variants: list[Variant] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
 
 
 def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
@@ -123,6 +125,11 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
     )
     left = seconds_until(rollout, rollout.last_wave + 1, settings.pulse(db), slow=bool(unsigned))
     may_return = policy.may_go_back(rollout, fleet.catalogue(), fleet.now)
+    sentence = summary(rollout)
+    if rollout.state is State.TAKEN_BACK and running and not may_return:
+        sentence += f" Without your signature, {rollout.version} stays on {count(running)}."
+    # A download also fails if the version lacks an extension.
+    is_stuck = rollout.state in waves.LIVE and any(c.status is Status.FAILED for c in counted)
     return Overview(
         id=rollout.id,
         channel=rollout.channel,
@@ -130,7 +137,7 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
         previous=rollout.previous,
         state=rollout.state,
         current=rollout.current,
-        summary=summary(rollout),
+        summary=sentence,
         waits_for=_scouts(rollout, by_variant)
         or _waits_for(db, rollout, counts, running, may_return),
         wave=rollout.wave,
@@ -140,6 +147,11 @@ def of(db: Connection, fleet: Fleet, rollout: Rollout) -> Overview:
             *_variant_notes(db, rollout, by_variant),
             *_stranded(rollout, cells, fleet.catalogue()),
             *_notes(rollout, counted, unsigned, unapproved),
+            *(
+                risks.lost_extensions(db, fleet, rollout.channel, rollout.version)
+                if is_stuck
+                else ()
+            ),
         ],
         effects=effects.of(rollout, counts, running, may_return) if rollout.current else {},
         running=running,

@@ -93,7 +93,7 @@ def describe(progress: Progress, waits_for: str = "") -> str:
         Status.OFFERED: f"{version} blocked" if waits_for else f"{version} offered",
         Status.DOWNLOADING: f"downloading {version}",
         Status.DOWNLOADED: f"{version} downloaded",
-        Status.STAGED: f"{version} staged; {waits_for or 'waiting for a reboot'}",
+        Status.STAGED: f"{version} staged; {waits_for or 'waiting to start'}",
         Status.DEFERRED: f"{version} deferred",
         Status.FAILED: f"update to {version} failed" if version else "update failed",
         Status.ROLLED_BACK: f"rolled back from {version}" if version else "rolled back",

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from sqlalchemy import Connection
 
-from proa.server.fleet import membership, overview, supervisor, variants, waves
+from proa.server.fleet import membership, overview, risks, supervisor, variants, waves
 from proa.server.fleet.context import (
     STATE_EXIT,
     UNKNOWN_EXIT,
@@ -61,12 +61,13 @@ def start_rollout(
         advances = current is not None and current.state in (State.RUNNING, State.NEEDS_APPROVAL)
         _check_new(db, new, current, is_queued=advances and not now)
         ids = tuple(dict.fromkeys(_canary(db, new, name) for name in rules.canaries))
+        warnings = risks.of(db, fleet, channel, version)
         drop_queued(db, fleet, channel)
         new = channels.save_rollout(db, replace(new, id=0, rules=replace(rules, canaries=ids)))
         fleet.log(db, "rollout", channel, f"rollout of {version}: requested")
         if now or not advances:
             new = supervisor.begin(db, new, fleet.actor, fleet.now)
-        return overview.of(db, fleet, new)
+        return replace(overview.of(db, fleet, new), warnings=warnings)
 
 
 def stop_rollout(fleet: Fleet, channel: str) -> Overview:

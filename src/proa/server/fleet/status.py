@@ -67,7 +67,7 @@ class FleetStatus:
     """Whether anything is wrong, in one `sentence`, and all `issues`, the most urgent first.
 
     Of all `machines`, `behind` lack the version of their channel. `versions` counts those that are
-    not missing. So does `variants`, for approved machines. `url` is where machines reach the
+    not `missing`. So does `variants`, for approved machines. `url` is where machines reach the
     server, if it is known.
     """
 
@@ -79,6 +79,7 @@ class FleetStatus:
     versions: dict[str, int]
     url: str | None
     variants: dict[str, int] = field(default_factory=dict)
+    missing: int = 0
 
 
 @dataclass(frozen=True)
@@ -114,7 +115,8 @@ def fleet_status(fleet: Fleet) -> FleetStatus:
         if cell.variant and not cell.missing and cell.trust is not Trust.PENDING:
             running[cell.variant] += number
     total, by_variant = sum(cells.values()), dict(sorted(running.items()))
-    return FleetStatus(level, sentence, issues, total, behind, versions, url, by_variant)
+    missing = sum(number for cell, number in cells.items() if cell.missing)
+    return FleetStatus(level, sentence, issues, total, behind, versions, url, by_variant, missing)
 
 
 def version_history(fleet: Fleet, hours: int = 24) -> list[Point]:

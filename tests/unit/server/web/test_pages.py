@@ -135,6 +135,28 @@ def test_the_page_of_releases_says_if_only_another_variant_reboots(server, monke
     assert "intel-microcode" in page
 
 
+def test_the_releases_page_shows_changed_files_as_text(server, monkeypatch):
+    sources = changes.Sources(True, ("units.mask",), changes.Files(added=("/etc/<b>",)))
+    found = replace(releases.compare_releases(server.fleet, "1.0.0", "1.1.0"), sources=sources)
+    monkeypatch.setattr(releases, "compare_releases", lambda *_: found)
+    page = visit(server, "view").get("/releases").text
+    assert "/etc/&lt;b&gt;</th><td>added" in page
+    assert "The recipe changes in units.mask." in page
+
+
+def test_counts_say_whether_they_include_missing_machines(server):
+    server.run(86400, lambda: len(server.listed(missing=True)) == 3, step=60)
+    server.ask(fleet.app("m1"))
+    client = visit(server, "view")
+    for path, verb in (
+        ("/", "leave out"),
+        ("/releases", "leave out"),
+        ("/vulnerabilities", "include"),
+    ):
+        text = re.sub("<.*?>", "", client.get(path).text)
+        assert f"The counts {verb} 2 machines that stopped reporting." in text
+
+
 def test_the_fleet_page_shows_the_last_run_of_the_autopilot_as_text(server):
     client = visit(server, "view")
     autopilot.report_run(server.fleet, "alpha", True, "Shipped <b>1.1.0</b>.")

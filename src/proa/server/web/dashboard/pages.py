@@ -43,7 +43,7 @@ _SELECTIONS: dict[str, tuple[str, dict[str, Any]]] = {
     **{
         one.value: (label, {"status": one})
         for one, label in (
-            (Status.STAGED, "Waiting for a reboot"),
+            (Status.STAGED, "Update staged"),
             (Status.ROLLED_BACK, "Rolled back"),
             (Status.DEFERRED, "Update deferred"),
             (Status.FAILED, "Installation failed"),
@@ -150,6 +150,7 @@ def _releases(fleet: Fleet, query: QueryParams) -> Context:
     return {
         "listing": listing,
         "running": running.versions,
+        "missing": running.missing,
         "issues": [issue for issue in running.issues if issue.topic == "releases"],
         "channels": channels.list_channels(fleet),
         "commonest": commonest,

@@ -1,0 +1,60 @@
+"""Warn about a version before a channel gets it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+
+from sqlalchemy import Connection
+
+from proa.server import contents, metadata
+from proa.server.fleet import blocks, waves
+from proa.server.fleet.context import Fleet
+from proa.server.fleet.words import count
+from proa.server.model import State
+from proa.server.store import channels, machines
+from proa.wire.errors import UserError
+from proa.wire.text import printable
+
+_RECENT_ROLLOUTS = 100
+_HALTED = (State.STOPPED, State.PAUSED, State.TAKEN_BACK)
+
+
+def of(db: Connection, fleet: Fleet, channel: str, version: str) -> list[str]:
+    """Return what speaks against offering a version to a channel, as sentences."""
+    return [*_failures(db, version), *lost_extensions(db, fleet, channel, version)]
+
+
+def _failures(db: Connection, version: str) -> Iterator[str]:
+    """Say where a version's last rollout has halted, or else a machine has rolled back from it."""
+    rollouts = reversed(channels.last_rollouts(db, _RECENT_ROLLOUTS))
+    last = {one.channel: one for one in rollouts if one.version == version and one.started_at}
+    halted = {name: one for name, one in last.items() if one.state in _HALTED}
+    for name, rollout in halted.items():
+        reason = f": {rollout.reason}" if rollout.reason else ""
+        state = rollout.state.replace("-", " ")
+        yield printable(f"The rollout of {version} on {name} was {state}{reason}.")
+    for group, followed in channels.followed(db).items():
+        cause = blocks.blocking(blocks.reports(db, group, version))
+        if cause and followed.name not in halted:
+            yield printable(f"{version} has failed on {cause.name} in {group}: {cause.reason}.")
+
+
+def lost_extensions(db: Connection, fleet: Fleet, channel: str, version: str) -> Iterator[str]:
+    """Say which extensions a version lacks, although the channel's machines may use them."""
+    running = Counter[str]()
+    for cell, number in machines.cells(db, channels.followers(db, channel)).items():
+        if not cell.pin and waves.running_version(cell.version):
+            running[cell.version] += number
+    try:
+        parts = metadata.parts(fleet.repository)
+    except UserError:  # the fleet's status reports this
+        return
+    for name, part in parts.items():
+        number = sum(n for old, n in running.items() if contents.manifest_file(part, old))
+        if name and number and not contents.manifest_file(part, version):
+            yield (
+                f"{version} lacks the extension {name}, which up to {count(number)} may use. Those "
+                f'that do cannot update. Add "{name}" to os.extensions in the recipe, and ship a '
+                "new version."
+            )
