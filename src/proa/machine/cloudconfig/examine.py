@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from proa.machine.cloudconfig.changes import WriteFile
+from proa.machine.cloudconfig.changes import Change, WriteFile
 from proa.machine.cloudconfig.document import MAX_BYTES, Problem
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.plan import Given, plan_for
@@ -104,10 +104,14 @@ def joins_cluster(data: bytes) -> bool:
     return bool(config.proa.cluster or config.etcd.variables)
 
 
+def changes(data: bytes) -> tuple[Change, ...]:
+    """Return what a document changes on any machine."""
+    return plan_for(Given(data, metadata=_CLOUD, environment=_STAND_INS)).changes
+
+
 def written_files(data: bytes) -> set[str]:
     """Return the paths of the files that a document writes."""
-    plan = plan_for(Given(data, metadata=_CLOUD, environment=_STAND_INS))
-    return {change.path for change in plan.changes if isinstance(change, WriteFile)}
+    return {change.path for change in changes(data) if isinstance(change, WriteFile)}
 
 
 def show(*verdicts: Verdict, as_json: bool) -> None:

@@ -50,10 +50,10 @@ def remembered(machine: Machine, instance_id: str) -> History:
     """Return what earlier boots of this instance did.
 
     If the disk was copied from another instance, return only what is done once per disk, and which
-    access has to be revoked.
+    access has to be revoked. Raises :class:`FileProblem` if the record cannot be read.
     """
+    file = files.read(machine.root, STATE, _MAX_STATE)
     try:
-        file = files.read(machine.root, STATE, _MAX_STATE)
         if file is None:  # during an update, that means the previous release found no document
             return History(instance_id, {}, release="" if _is_on_trial(machine) else None)
         content = json.loads(file.content)
@@ -78,9 +78,10 @@ def remembered(machine: Machine, instance_id: str) -> History:
             scheduled=tuple(map(str, content.get("scheduled", ()))),
             held=tuple(map(str, content.get("held", ()))),
         )
-    except (files.FileProblem, OSError, ValueError, TypeError, AttributeError, RecursionError):
-        # Without this file, each change is compared with the files on disk.
-        return History(instance_id, {})
+    except (ValueError, TypeError, AttributeError, RecursionError):
+        # Each change is compared with the files on disk. As after an update, boots hold back those
+        # that could harm a machine in use.
+        return History(instance_id, {}, release="")
 
 
 def version(machine: Machine) -> str:
@@ -114,14 +115,17 @@ def remember(machine: Machine, history: History, outcome: Outcome) -> None:
         outcome.results.append(Result("record of applied changes", "failed", str(error)))
 
 
-def apply_and_remember(machine: Machine, changes: Sequence[Change], history: History) -> Outcome:
+def apply_and_remember(
+    machine: Machine, changes: Sequence[Change], history: History, document: str = ""
+) -> Outcome:
     """Make the changes, and save after each what must not be done twice."""
     from proa.machine.cloudconfig.apply.run import apply
 
-    outcome = apply(
-        changes, machine, history.fingerprints, lambda so_far: remember(machine, history, so_far)
-    )
-    remember(machine, history, outcome)
+    def save(outcome: Outcome) -> None:
+        remember(machine, history, outcome)
+
+    outcome = apply(changes, machine, history.fingerprints, save, document)
+    save(outcome)
     return outcome
 
 
@@ -144,11 +148,17 @@ def plan_input(machine: Machine, source: Source, history: History, *, online: bo
     )
 
 
-def keep_scripts(machine: Machine, undone: History) -> None:
-    """Remember the scripts that have run, although the rest of this history was rolled back."""
+def keep_scripts(machine: Machine, undone: History, *, as_done: bool) -> None:
+    """Remember the scripts that have run, although the rest of this history was rolled back.
+
+    Unless they count ``as_done``, their document runs its next script, even if that ran before.
+    """
     from proa.machine.cloudconfig.changes import ONCE
 
-    prefixes = ("script:", f"{ONCE}script:")
-    if ran := {n: value for n, value in undone.fingerprints.items() if n.startswith(prefixes)}:
-        history = remembered(machine, "")
+    history, prefixes = remembered(machine, ""), ("script:", f"{ONCE}script:")
+    changed = undone.fingerprints.items() - history.fingerprints.items()
+    ran = {name: value for name, value in changed if name.startswith(prefixes)}
+    if not as_done:
+        ran = {name: "" for name in ran if "@" in name and not name.endswith(":unfinished")}
+    if ran:
         remember(machine, history, Outcome(remembered={**history.fingerprints, **ran}))

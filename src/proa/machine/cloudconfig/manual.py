@@ -1,42 +1,103 @@
-"""Plan a document that a running machine applies in addition to its own."""
+"""Plan and apply a document that a running machine applies in addition to its own."""
 
 from __future__ import annotations
 
 import re
+from collections.abc import Sequence
 from pathlib import Path
 
 from proa.machine import containers, update
-from proa.machine.cloudconfig.changes import AuthorizeKeys, Change, ChangePower, ImportKeys
+from proa.machine.cloudconfig.apply import Outcome, added, certificates, mounting, sections
+from proa.machine.cloudconfig.changes import (
+    DNS_SERVERS,
+    GROUP_DOCUMENT,
+    SSHD,
+    SUDOERS,
+    TIME_SERVERS,
+    AuthorizeKeys,
+    Change,
+    ChangePower,
+    CommandUnit,
+    CommandUnits,
+    ImportKeys,
+    RunScript,
+    SetMounts,
+    Trust,
+    WriteFile,
+    fingerprint,
+)
 from proa.machine.cloudconfig.document import MAX_BYTES, Problem
 from proa.machine.cloudconfig.document.metadata import NO_METADATA
-from proa.machine.cloudconfig.history import History, plan_input, remembered
-from proa.machine.cloudconfig.machine import Machine
+from proa.machine.cloudconfig.history import History, apply_and_remember, plan_input, remembered
+from proa.machine.cloudconfig.machine import MAX_FILE, Machine, root_ids
 from proa.machine.cloudconfig.plan import Plan, plan_for
+from proa.machine.cloudconfig.plan.workload import DOCKER_CONF
 from proa.machine.cloudconfig.sources import Source
+from proa.machine.system import files
 from proa.machine.system.record import replace
+
+_REPLACED = {
+    f"file:{TIME_SERVERS}": TIME_SERVERS,
+    f"file:{DNS_SERVERS}": DNS_SERVERS,
+    Trust.identity: certificates.OWN,
+    SetMounts.identity: mounting.FSTAB,
+}
+"""What a document of an earlier release has written without a section, and no boot removes."""
+
+
+def name_of(file: str) -> str:
+    """Return the name of a document. It replaces what an earlier one with this name has added."""
+    return "file-" + re.sub("[^A-Za-z0-9_-]", "_", Path(file).name.partition(".")[0])
 
 
 def plan(machine: Machine, file: str, content: bytes) -> Plan:
     """Return the plan for a document. It removes no SSH keys: those of the cloud are not in it."""
-    # Another document with the same name replaces the containers of this one.
-    name = re.sub("[^A-Za-z0-9_-]", "_", Path(file).name.partition(".")[0])
-    found = plan_source(machine, Source(file, NO_METADATA, content), f"file-{name}")
-    keeping = tuple(
-        replace(change, keep=True) if isinstance(change, AuthorizeKeys | ImportKeys) else change
-        for change in found.changes
-    )
-    return replace(found, changes=keeping)
+    found = plan_source(machine, Source(file, NO_METADATA, content), name_of(file))
+    wanted = [change for change in found.changes if not _is_needless_default(machine, change)]
+    paths = [one.path for one in wanted if isinstance(one, WriteFile)]
+    existing = [path for path in paths if files.exists(machine.root, path)]
+    return replace(found, changes=tuple(_as_addition(change, existing) for change in wanted))
+
+
+def _is_needless_default(machine: Machine, change: Change) -> bool:
+    """Return whether the default for a cluster would replace the machine's settings of Docker."""
+    is_default = isinstance(change, WriteFile) and not change.overwrite and not change.root_parents
+    return is_default and change.paths == (DOCKER_CONF,) and files.exists(machine.root, DOCKER_CONF)
+
+
+def _as_addition(change: Change, existing: Sequence[str]) -> Change:
+    """Return a change for a running machine, which has these ``existing`` files of the document."""
+    match change:
+        case AuthorizeKeys() | ImportKeys():
+            return replace(change, keep=True)
+        case CommandUnit():
+            return _restarting(change, existing)
+        case CommandUnits(commands):
+            return CommandUnits(tuple(_restarting(one, existing) for one in commands))
+    return change
+
+
+def _restarting(command: CommandUnit, paths: Sequence[str]) -> CommandUnit:
+    """Let "start" restart a unit whose files change. Otherwise, it would keep its old settings."""
+    if command.command != "start" or command.files or command.once:
+        return command
+    own = rf"/(etc|run)/systemd/system/{re.escape(command.name)}(\.d/.+)?"
+    return replace(command, files=tuple(path for path in paths if re.fullmatch(own, path)))
 
 
 def plan_source(machine: Machine, source: Source, document: str = "boot") -> Plan:
     """Return the plan for a source, without regard to what earlier boots did.
 
-    Only the containers, extensions and kernel arguments of an earlier ``document`` are removed.
+    Only the containers, extensions and kernel arguments of an earlier ``document`` are removed, and
+    the sudo rules and sshd settings of a group.
     """
     earlier = remembered(machine, "").fingerprints
     own = (containers.DECLARED, update.EXTENSIONS, update.KERNEL_ARGUMENTS)
     folders = tuple(f"file:{folder}/" for folder in own)
     removable = {name: "" for name in earlier if name.startswith(folders)}
+    if document == GROUP_DOCUMENT:
+        access = (f"file:{SUDOERS}", f"file:{SSHD}")
+        removable |= {name: "" for name in access if f"{name}@{document}" in earlier}
     given = plan_input(machine, source, History("", removable), online=True)
     return plan_for(replace(given, document=document))
 
@@ -54,3 +115,42 @@ def from_file(path: Path) -> Source:
 def changes(planned: Plan) -> tuple[Change, ...]:
     """Return the changes to make: all but a reboot or a power-off."""
     return tuple(change for change in planned.changes if not isinstance(change, ChangePower))
+
+
+def history_for(machine: Machine, file: str, wanted: Sequence[Change]) -> History:
+    """Return what was done so far, as it counts for the document in a file."""
+    history = remembered(machine, "")
+    record = added.with_known(history.fingerprints, wanted, name_of(file), history.instance_id)
+    return replace(history, fingerprints=record)
+
+
+def apply(machine: Machine, file: str, wanted: Sequence[Change]) -> Outcome:
+    """Make the changes of a document. Its scripts run if they have changed."""
+    return apply_and_remember(machine, wanted, history_for(machine, file, wanted), name_of(file))
+
+
+def apply_again(machine: Machine, file: str, wanted: Sequence[Change]) -> Outcome:
+    """Make the changes of a document that this or an earlier release has applied before."""
+    history, document = history_for(machine, file, wanted), name_of(file)
+    record = dict(history.fingerprints)
+    for change in wanted:
+        shared, name = change.identity or "", added.identity(change, document)
+        if shared in _REPLACED and name not in record and record.get(shared) == fingerprint(change):
+            _put_in_section(machine, _REPLACED[shared], document)
+            record[name] = record[shared]
+    repeated = [one for one in wanted if not (isinstance(one, RunScript) and one.only_once)]
+    return apply_and_remember(machine, repeated, replace(history, fingerprints=record), document)
+
+
+def _put_in_section(machine: Machine, path: str, document: str) -> None:
+    """Mark what an earlier release has written for a document, with the owner's edits."""
+    file = files.read(machine.root, path, MAX_FILE)
+    if file is None or sections.without(file.content) != file.content:
+        return
+    content = file.content
+    if path == mounting.FSTAB:
+        for old, new in zip(mounting.OWN_MARKS, sections.marks(document), strict=True):
+            content = content.replace(f"{old}\n".encode(), f"{new}\n".encode())
+    else:
+        content = sections.section(document, content)
+    files.write(machine.root, path, content, file.mode, *root_ids())

@@ -14,9 +14,9 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from proa.machine.cloudconfig.apply import Result
+from proa.machine.cloudconfig.apply import Result, added
 from proa.machine.cloudconfig.apply.run import apply
-from proa.machine.cloudconfig.changes import ACCOUNT_FILES, Change
+from proa.machine.cloudconfig.changes import ACCOUNT_FILES, Change, fingerprint
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, root_ids
 from proa.machine.cloudconfig.trial import paths_of
 from proa.machine.system import CommandFailed, files
@@ -48,6 +48,7 @@ def rehearse(
     changes: Sequence[Change],
     machine: Machine,
     remembered: Mapping[str, str],
+    document: str,
     *,
     secrets: bool = False,
 ) -> Rehearsal:
@@ -87,16 +88,20 @@ def rehearse(
             say=lambda text: None,
             sleep=lambda seconds: None,
         )
-        outcome = apply((c for c in changes if c.can_rehearse), rehearsed, remembered)
+        possible = (change for change in changes if change.can_rehearse)
+        outcome = apply(possible, rehearsed, remembered, document=document)
         differences = _differences(machine.root, copy, secrets)
     not_rehearsed = (
-        _not_rehearsed(change, remembered) for change in changes if not change.can_rehearse
+        _not_rehearsed(change, remembered, document)
+        for change in changes
+        if not change.can_rehearse
     )
     return Rehearsal((*outcome.results, *not_rehearsed), differences, tuple(programs))
 
 
-def _not_rehearsed(change: Change, remembered: Mapping[str, str]) -> Result:
-    if change.identity in remembered:
+def _not_rehearsed(change: Change, remembered: Mapping[str, str], document: str) -> Result:
+    earlier = remembered.get(added.identity(change, document))
+    if earlier is not None and (not added.is_separate(change) or earlier == fingerprint(change)):
         return Result(change.describe(), "unchanged", "it was done for an earlier document")
     return Result(change.describe(), "done", "not rehearsed")
 

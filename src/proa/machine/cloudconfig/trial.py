@@ -28,7 +28,7 @@ from typing import Any
 
 from proa.machine import containers
 from proa.machine.cloudconfig import history
-from proa.machine.cloudconfig.apply import Context
+from proa.machine.cloudconfig.apply import Context, certificates
 from proa.machine.cloudconfig.apply.units import RELOADS
 from proa.machine.cloudconfig.changes import (
     AuthorizeKeys,
@@ -213,14 +213,24 @@ def revert(machine: Machine, *, early: bool = False) -> tuple[str, ...]:
     files.remove(machine.root, APPLIED)  # if interrupted from here on, the next boot continues
     added = _added_units(manifest)
     _retire_units(machine, manifest, added, early=early)
-    undone = history.remembered(machine, "")
+    try:
+        undone = history.remembered(machine, "")
+    except files.FileProblem as error:  # the files must still be restored
+        undone = None
+        failed.append(str(error))
     for entry in sorted(manifest["files"], key=lambda one: one.get("kind") != "absent"):
         try:
             _restore(machine, entry)
         except (files.FileProblem, OSError, KeyError, TypeError) as error:
             failed.append(f"{entry.get('path', '?')}: {error}")
-    if early:  # one of them may have caused this boot, and a group tries the document again
-        history.keep_scripts(machine, undone)
+    if any(entry.get("path") == certificates.OWN for entry in manifest["files"]):
+        try:
+            if certificates.refresh_after_undo(machine) and not early:
+                machine.run(RELOADS["container engines"], b"")
+        except (files.FileProblem, CommandFailed, OSError) as error:
+            failed.append(f"trusted certificates: {error}")
+    if undone:  # a script may have caused this boot, and a group tries the document again
+        history.keep_scripts(machine, undone, as_done=early)
     for directory in manifest.get("directories", ()):
         with contextlib.suppress(OSError):  # a program has stored something in it
             if files.is_directory(machine.root, directory):

@@ -23,6 +23,7 @@ from proa.machine.cluster.tasks import (
     reboots,
     registration,
     reporting,
+    sharing,
 )
 from proa.machine.system import etcd_settings
 from proa.machine.system.errors import MachineError
@@ -37,6 +38,7 @@ _TASKS = (
     registration.run,
     dns.run,
     configuration.run,
+    sharing.run,
     reboots.run,
     reporting.run,
 )

@@ -17,10 +17,11 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from proa.machine import containers
-from proa.machine.cloudconfig import history, manual, trial
-from proa.machine.cloudconfig.changes import Change
+from proa.machine.cloudconfig import history, manual, started, trial
+from proa.machine.cloudconfig.apply import Result
+from proa.machine.cloudconfig.changes import Change, RunScript
 from proa.machine.cloudconfig.machine import Machine, run_program
-from proa.machine.cluster import group, joining, members, worker
+from proa.machine.cluster import activity, group, joining, members, worker
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.cluster.group import Outcome, Version
 from proa.machine.containers import deploy
@@ -38,7 +39,8 @@ _GOOD = Outcome(Verdict.GOOD)
 _CUT_OFF = Outcome(Verdict.BAD, "the cluster did not answer any more")
 _START_SECONDS = 5.0
 """Services may fail some seconds after they have started."""
-_TRIAL_MINUTES = 30  # longer than any wait for the images of containers
+_JOB_MINUTES = 30
+_TRIAL_MINUTES = 120  # longer than all waits together
 _HEALTH_SECONDS = 60.0
 _CLUSTER_SECONDS = 12.0
 _OUTAGE = re.compile(
@@ -69,7 +71,10 @@ def restore(system: System, machine: Machine) -> Outcome:
     _undo(system, machine)
     plan = manual.plan(machine, group.DOCUMENT, system.path(group.DOCUMENT).read_bytes())
     with trial.exclusive(machine):
-        return _GOOD if plan.refused else _apply(machine, manual.changes(plan))
+        if plan.refused:
+            return _GOOD
+        changes = manual.changes(plan)
+        return _outcome(changes, manual.apply_again(machine, group.DOCUMENT, changes).results)
 
 
 def attempt(system: System, machine: Machine, version: Version) -> Outcome:
@@ -89,19 +94,22 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
         return Outcome(Verdict.INCONCLUSIVE, "the cluster does not answer")
     begun = system.monotonic()
     before, failed = observe.condition(system), _failed_containers(system)
+    work = _Work(system, machine, changes)
     with trial.exclusive(machine):
         records = (history.STATE, group.DOCUMENT, group.APPLIED)
         minutes = _TRIAL_MINUTES + int(settings.read(system).health_timeout / 60)
         trial.begin(machine, changes, minutes, records)
     try:
         with trial.exclusive(machine):
-            outcome = _apply(machine, changes)
-        outcome, after = (
-            _check(system, urls, before, failed, begun) if outcome == _GOOD else (outcome, None)
-        )
+            results = manual.apply(machine, group.DOCUMENT, changes).results
+        outcome, after = _outcome(changes, results), None
+        if outcome == _GOOD:
+            outcome = work.wait(urls)
+        if outcome == _GOOD:
+            outcome, after = _check(system, urls, before, failed, begun)
         if outcome == _GOOD:
             return _keep(system, machine, version)
-        was_full = worker.is_disk_full(system)
+        was_full, undoing = worker.is_disk_full(system), _Work(system, machine, changes)
     finally:
         _undo(system, machine)
     if was_full and worker.is_disk_full(system):
@@ -110,18 +118,49 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
         return Outcome(Verdict.INCONCLUSIVE, outcome.reason)
     if after is None:
         return outcome
-    system.sleep(_START_SECONDS)
-    judgement = judge(
-        before,
-        after,
-        _settle(system, before, begun, returned=True),
-        change=health.Change.CONFIGURATION,
-    )
+    undoing.wait()
+    returned = _settle(system, before, begun, returned=True)
+    judgement = judge(before, after, returned, change=health.Change.CONFIGURATION)
+    if judgement.verdict is Verdict.INCONCLUSIVE and (script := _new_script(changes, results)):
+        # That the problem remains does not clear the version, so no other machine may try it.
+        return Outcome(Verdict.BAD, f"{outcome.reason}; {script} cannot be undone")
     return Outcome(judgement.verdict, judgement.sentence)
 
 
-def _apply(machine: Machine, changes: Sequence[Change]) -> Outcome:
-    results = history.apply_and_remember(machine, changes, history.remembered(machine, "")).results
+class _Work:
+    """What units and container engines begin to do from now on."""
+
+    def __init__(self, system: System, machine: Machine, changes: Sequence[Change]) -> None:
+        self._system, self._jobs = system, started.Jobs(machine, changes)
+        self._earlier = activity.of_engines(system)
+
+    def wait(self, urls: Sequence[str] = ()) -> Outcome:
+        """Wait until all of it has ended. Meanwhile, the members at ``urls`` must answer."""
+        system = self._system
+        begun = busy = system.monotonic()
+        patience = settings.read(system).health_timeout
+        while (now := system.monotonic()) < busy + _START_SECONDS:
+            system.sleep(1)
+            if units := self._jobs.unfinished():
+                if now > begun + 60 * _JOB_MINUTES:
+                    reason = f"{', '.join(units)} did not finish within {_JOB_MINUTES} minutes"
+                    return Outcome(Verdict.BAD, reason)
+                busy = system.monotonic()
+            # An engine may also keep a connection, or a container that never starts, on purpose.
+            elif now < begun + patience and activity.of_engines(system) - self._earlier:
+                busy = system.monotonic()
+            if urls and not _answers(system, urls):  # or the others would give up on this machine
+                return _CUT_OFF
+        return _GOOD
+
+
+def _new_script(changes: Sequence[Change], results: Sequence[Result]) -> str:
+    """Return the description of a changed script that has run, or ""."""
+    scripts = {one.describe() for one in changes if isinstance(one, RunScript) and one.only_once}
+    return next((one.what for one in results if one.what in scripts and one.status == "done"), "")
+
+
+def _outcome(changes: Sequence[Change], results: Sequence[Result]) -> Outcome:
     failed = [one for one in results if one.status == "failed"]
     if not failed:
         return _GOOD
@@ -144,9 +183,6 @@ def _check(
     begun: float,
 ) -> tuple[Outcome, Condition | None]:
     """Return the outcome so far, and the condition if it is worse than ``before``."""
-    system.sleep(_START_SECONDS)
-    if not _answers(system, urls):  # first, or the others would give up on this machine
-        return _CUT_OFF, None
     _wait_for_containers(system)
     # The previous version of such a container runs again, so the condition does not show it.
     for name, one in _failed_containers(system).items():

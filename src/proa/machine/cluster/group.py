@@ -2,7 +2,7 @@
 
 Each version of it is a cloud-config in etcd, signed with the key of the machine where it was
 pushed. So only root can change the configuration of a group, although every local user can write to
-etcd.
+etcd. If all machines can decrypt it, it is encrypted too (``cluster.encryption``).
 
 Every machine of the group follows the versions and decides for itself when to apply the newest one:
 first one machine alone, and when that has succeeded, a tenth of the group at a time. Each one
@@ -24,7 +24,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass
 from typing import Literal
 
-from proa.machine.cluster import joining
+from proa.machine.cluster import encryption, joining
 from proa.machine.cluster.etcd import Entry, Etcd
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -35,6 +35,7 @@ GROUPS = "/proa/groups/"
 """The prefix of the keys below, after the name of the group.
 
 * ``versions/N``: a signed :class:`Version`
+* ``encrypted/N``: the same with encryption, where older releases do not look for it
 * ``failed/N``: the ``machine`` that could not apply this version, and the ``reason``
 * ``machines/NAME``: the ``version`` that a machine has applied
 * ``applying/NAME``: a machine that waits for its turn, or the version that it has ``started``
@@ -91,7 +92,7 @@ class Failure:
 
 @dataclass(frozen=True)
 class Group:
-    """What etcd has about a group. ``versions`` are signed, by number.
+    """What etcd has about a group. ``versions`` are as stored, by number.
 
     ``applied`` has the version of each machine. ``started`` has the machines that apply a version
     now, and ``waiting`` those that want to, in their order. ``revisions`` has the last change of
@@ -152,7 +153,8 @@ def parse(name: str, entries: Mapping[str, Entry], revision: int = 0) -> Group:
         found[kind][rest] = entry
     applying = sorted(found["applying"].items(), key=lambda item: item[1].created)
     started = {machine: _number(entry, "started") for machine, entry in applying}
-    versions = {int(n): entry.value for n, entry in found["versions"].items() if _is_number(n)}
+    stored = found["encrypted"] | found["versions"]
+    versions = {int(n): entry.value for n, entry in stored.items() if _is_number(n)}
     applied = {machine: _number(one, "version") for machine, one in found["machines"].items()}
     return Group(
         name=name,
@@ -223,18 +225,15 @@ def signed(system: System, version: Version) -> str:
     return joining.sign(system, asdict(version))
 
 
-async def push(system: System, etcd: Etcd, version: Version) -> None:
-    """Store a version. Raises :class:`MachineError` if there is already one with its number."""
-    key = f"{GROUPS}{version.group}/versions/{version.number}"
-    if not await etcd.replace(key, signed(system, version), changed=0):
-        message = f"somebody else has just pushed version {version.number} of {version.group}"
-        raise MachineError(Code.BUSY, message, "look at it with `proactl group diff`")
-
-
-def opened(system: System, group: str, number: int, signed: str) -> Version:
+def opened(system: System, group: str, number: int, stored: str) -> Version:
     """Return a version after checking who has signed it, or raise :class:`MachineError`."""
+    if not encryption.is_readable(system, stored):
+        message = f"version {number} of group {group} is not encrypted for this machine yet"
+        hint = "wait a minute; if no member of the cluster can read it, push the document again"
+        raise MachineError(Code.UNEXPECTED, message, hint)
     try:
-        version = Version(**joining.verify(system, signed))
+        text = encryption.decrypt(system, stored) if encryption.is_encrypted(stored) else stored
+        version = Version(**joining.verify(system, text))
     except (MachineError, ValueError, TypeError):
         version = None
     if version is None or (version.group, version.number) != (group, number):
@@ -271,7 +270,7 @@ def last_applied(system: System, name: str) -> tuple[int, int]:
 def remember(system: System, version: Version) -> None:
     """Record that this machine has applied a version."""
     applied = {"group": version.group, "number": version.number, "time": version.time}
-    system.files.replace(system.path(DOCUMENT), version.document)
+    system.files.replace(system.path(DOCUMENT), version.document, 0o600)
     system.files.replace(system.path(APPLIED), json.dumps(applied))
 
 
@@ -334,3 +333,9 @@ async def retry(etcd: Etcd, group: Group) -> None:
     for machine in group.retries[group.newest]:
         await etcd.delete(group.key(f"retries/{group.newest}/{machine}"))
     await etcd.delete(group.key(f"failed/{group.newest}"))
+
+
+async def remove(etcd: Etcd, group: Group) -> None:
+    """Delete all keys of a group, the versions last, so that this can be repeated."""
+    for key in sorted(group.revisions, key=lambda key: key.startswith(("versions", "encrypted"))):
+        await etcd.delete(group.key(key))

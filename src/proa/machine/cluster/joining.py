@@ -15,7 +15,7 @@ from urllib.parse import urlsplit
 
 from proa.machine.system import FetchError, http
 from proa.machine.system.assignments import assignments
-from proa.machine.system.errors import Code, MachineError, raise_if_sudo_helps
+from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.etcd_settings import AUTHORITY, CERTIFICATE, KEY
 from proa.machine.system.machine import System
 from proa.machine.system.openssl import openssl
@@ -69,8 +69,9 @@ def joined(system: System) -> Answer | None:
     """Return the answer with which this machine has joined, or None. This needs root."""
     try:
         answer = join.load_answer(system.path(_ANSWER).read_bytes())
-    except (OSError, JoinError) as error:
-        raise_if_sudo_helps(error)
+    except FileNotFoundError:
+        return None
+    except JoinError:  # the machine joins again with its key, and keeps its name
         return None
     # Older releases also saved answers without members. The agent finds them again.
     return answer if answer.members else replace(answer, members={answer.name: answer.address})

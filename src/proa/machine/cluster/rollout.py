@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from proa.machine.cluster import encryption
 from proa.machine.cluster.etcd import Entry
 from proa.machine.cluster.group import MAX_TRIES, Failure, Group, Retry
+
+_OLDER = "its release cannot read encrypted versions; update it, or push the document again"
 
 
 @dataclass(frozen=True)
@@ -29,14 +32,26 @@ class Progress:
     split: bool
 
 
+def of_group(name: str, up: Mapping[str, Entry]) -> list[str]:
+    """Return the machines of a group among those that are ``up``."""
+    return sorted(machine for machine, one in up.items() if one.document.get("group") == name)
+
+
+def is_older(description: Entry) -> bool:
+    """Return whether a machine's release neither decrypts versions nor runs changed scripts."""
+    return "format" not in description.document
+
+
 def progress(group: Group, up: Mapping[str, Entry]) -> Progress:
     """Return the progress. ``up`` describes the machines of the whole cluster that are up."""
-    names = sorted(name for name, one in up.items() if one.document.get("group") == group.name)
+    names = of_group(group.name, up)
     newest, versions = group.newest, {name: group.applied.get(name, 0) for name in names}
     behind = [name for name in names if versions[name] != newest]
     failed, retries = group.failed.get(newest), group.retries[newest]
     exhausted = any(group.tries(name, newest) >= MAX_TRIES for name in behind)
     stopped = failed is not None or exhausted or (group.paused and bool(behind))
+    is_encrypted = encryption.is_encrypted(group.versions[newest])
+    older = {name: _OLDER for name in behind if is_encrypted and is_older(up[name])}
     return Progress(
         applied=[name for name in names if name not in behind],
         applying=[name for name in behind if group.started.get(name) == newest],
@@ -44,7 +59,7 @@ def progress(group: Group, up: Mapping[str, Entry]) -> Progress:
         down=sorted({*group.applied, *group.started, *retries}.difference(up)),
         failed=failed,
         inconclusive={} if failed else retries,
-        blocked=group.blocked,
+        blocked={**older, **group.blocked},
         versions=versions,
         stopped=stopped,
         split=stopped and len(set(versions.values())) > 1,

@@ -7,6 +7,7 @@ import os
 import sys
 from dataclasses import asdict
 
+from proa.machine.cloudconfig import first_boot
 from proa.machine.cluster import group, joining
 from proa.machine.cluster.group import Outcome, Version
 from proa.machine.system import CommandFailed, programs
@@ -15,7 +16,7 @@ from proa.wire.health import Verdict
 
 DISK_FULL = "its disk is full"
 
-# The agent stays small: it imports neither cloud-config nor the updater.
+# The agent stays small: it imports neither the changes of cloud-config nor the updater.
 _MANIFEST = "/var/lib/proa/config-try/manifest.json"
 _UNIT = "proa-group-config.service"
 _MAX_SECONDS = 24 * 3600
@@ -31,6 +32,8 @@ def obstacle(system: System) -> str:
     jobs = system.run(["systemctl", "list-jobs", "--no-legend"], 60).output.split()
     if "shutdown.target" in jobs:
         return "it is shutting down"
+    if first_boot.is_unfinished(system):
+        return first_boot.REASON
     is_new = ["systemctl", "is-active", "proa-trial.service"]
     if "proa-health.service" in jobs and system.run(is_new, 60).code == 0:
         return "a new release is on trial"

@@ -39,6 +39,7 @@ nothing was changed; 4 some changes failed
 """
 
 OK, REFUSED, FAILED = 0, 3, 4
+_VERBS = {"done": "done", "kept": "kept", "failed": "failed"}
 
 APPLIED = "/var/lib/proa/config-applied.json"
 """The result of the last ``apply``. Undoing a trial restores the one before it."""
@@ -106,9 +107,9 @@ def run(system: System, options: argparse.Namespace) -> int:
     try:
         if options.action == "diff":
             return _diff(machine, options)
+        if options.action == "apply":
+            return _apply(machine, options)
         with trial.exclusive(machine):
-            if options.action == "apply":
-                return _apply(machine, options)
             if options.action == "confirm":
                 trial.confirm(machine)
                 _print(options, {"confirmed": True}, "changes kept")
@@ -129,14 +130,14 @@ def run(system: System, options: argparse.Namespace) -> int:
 
 
 def _diff(machine: Machine, options: argparse.Namespace) -> int:
-    from proa.machine.cloudconfig import history, rehearsal
+    from proa.machine.cloudconfig import manual, rehearsal
 
     plan = _planned(machine, options)
     if plan is None:
         return REFUSED
-    earlier = history.remembered(machine, "")
+    earlier = manual.history_for(machine, options.file, plan.changes).fingerprints
     rehearsed = rehearsal.rehearse(
-        plan.changes, machine, earlier.fingerprints, secrets=options.show_secrets
+        plan.changes, machine, earlier, manual.name_of(options.file), secrets=options.show_secrets
     )
     document = {
         "format": 1,
@@ -237,7 +238,7 @@ def _clock(seconds: float) -> str:
 
 
 def _apply(machine: Machine, options: argparse.Namespace) -> int:
-    from proa.machine.cloudconfig import history, manual, trial
+    from proa.machine.cloudconfig import history, manual, started, trial
 
     plan = _planned(machine, options)
     if plan is None:
@@ -246,16 +247,24 @@ def _apply(machine: Machine, options: argparse.Namespace) -> int:
     words = [str(problem) for problem in plan.problems]
     if len(changes) < len(plan.changes):
         words.append("power_state is ignored here; reboot the machine yourself")
+    with trial.exclusive(machine):
+        # Half of a trial is left for the owner. Without one, the caller may be a unit that the
+        # others wait for.
+        end = time.monotonic() + 30 * (options.minutes or 0)
+        if options.minutes:
+            trial.begin(machine, changes, options.minutes, (history.STATE, APPLIED))
+            words += [f"cannot be undone: {what}" for what in trial.cannot_undo(machine, changes)]
+        jobs = started.Jobs(machine, changes)
+        outcome = manual.apply(machine, options.file, changes)
+        _record(machine, options.file, _lines(outcome.results, **_VERBS))
+        if options.minutes:
+            trial.applied(machine)
+    while (unfinished := jobs.unfinished()) and time.monotonic() < end:
+        machine.sleep(1)
     if options.minutes:
-        trial.begin(machine, changes, options.minutes, (history.STATE, APPLIED))
-        words += [f"cannot be undone: {what}" for what in trial.cannot_undo(machine, changes)]
-    earlier = history.remembered(machine, "")
-    outcome = history.apply_and_remember(machine, changes, earlier)
-    results = _lines(outcome.results, done="done", kept="kept", failed="failed")
-    _record(machine, options.file, results)
-    if options.minutes:
-        trial.applied(machine)
-    words += results
+        outcome.results += started.failures(machine, changes)
+    words += _lines(outcome.results, **_VERBS)
+    words += [f"not finished yet: {unit}; see systemctl status {unit}" for unit in unfinished]
     if options.minutes:
         unless = "sudo proactl config confirm"
         words.append(f"on trial: undone in {options.minutes} minutes unless: {unless}")
@@ -263,6 +272,7 @@ def _apply(machine: Machine, options: argparse.Namespace) -> int:
         "format": 1,
         "problems": [asdict(problem) for problem in plan.problems],
         "changes": [asdict(result) for result in outcome.results],
+        "unfinished": unfinished,
         "trial_minutes": options.minutes,
     }
     _print(options, document, "\n".join(words) or "nothing to change")

@@ -5,13 +5,13 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import re
 import time
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 
 from proa.machine.commands import cluster
+from proa.machine.commands.progress import log
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
@@ -25,14 +25,16 @@ its own. One machine applies a new version first. If nothing is worse than befor
 follow, a tenth of them at a time. If not, it undoes the changes, and no other machine applies them.
 
 examples:
-  sudo proactl group push web web.yaml -m "Add the new certificate"
-  proactl group status web             show how far the newest version is, and why it failed
-  proactl group history web            list all versions
-  proactl group diff web               compare the newest version with the one before it
-  sudo proactl group rollback web      push the version before the newest one again
-  sudo proactl group retry web         try the newest version again after it has stopped
+  sudo proactl group push stable web.yaml -m "Add the new certificate"
+  proactl group status                 show how far the newest version is, and why it failed
+  proactl group history                list all versions
+  proactl group diff                   compare the newest version with the one before it
+  sudo proactl group rollback stable   push the version before the newest one again
+  sudo proactl group retry stable      try the newest version again after it has stopped
+  sudo proactl group remove web        delete all versions of a group without machines
 
-The group of a machine is GROUP in its /etc/proa/update.conf, like for updates.
+The group of a machine is GROUP in its /etc/proa/update.conf, like for updates. Without a name,
+status, history and diff show the group of this machine.
 
 exit status: 0 success; 1 failure; 2 usage; 3 the document was rejected; 4 the newest version has
 failed on a machine
@@ -58,8 +60,12 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     diff = actions.add_parser("diff", help="show what a version changed")
     rollback = actions.add_parser("rollback", help="push an earlier version again")
     retry = actions.add_parser("retry", help="try the newest version again")
-    for action in (push, status, history, diff, rollback, retry):
+    remove = actions.add_parser("remove", help="delete all versions of a group without machines")
+    for action in (push, rollback, retry, remove):
         action.add_argument("group", metavar="GROUP")
+    for action in (status, history, diff):
+        action.add_argument("group", metavar="GROUP", nargs="?", help="default: this machine's")
+    for action in actions.choices.values():
         action.add_argument(
             "--json", action="store_true", default=argparse.SUPPRESS, help="print one JSON object"
         )
@@ -67,6 +73,15 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     push.add_argument("-m", "--message", default="", help="why you change it")
     for action in (diff, rollback):
         action.add_argument("version", type=int, nargs="?", metavar="VERSION")
+    diff.add_argument(
+        "--show-secrets", action="store_true", help="also show passwords and private files"
+    )
+    for action in (push, rollback):
+        action.add_argument(
+            "--unencrypted",
+            action="store_true",
+            help="let local users read its secrets, if machines with an older release need that",
+        )
 
 
 def run(system: System, options: argparse.Namespace) -> int:
@@ -78,11 +93,13 @@ def run(system: System, options: argparse.Namespace) -> int:
     async def work(etcd: Etcd) -> int:
         from proa.machine.cluster import group, machines
 
+        options.group = options.group or _own_group(system)
         found = await group.load(etcd, options.group)
         if options.action == "push":
             return await _push(system, etcd, options, found, document, options.message)
         if not found.versions:
-            hint = f"push one with `proactl group push {options.group} FILE`"
+            hint = _no_machines(system, found, await machines.up(etcd))
+            hint = hint or f"push one with `proactl group push {options.group} FILE`"
             raise MachineError(Code.UNEXPECTED, f"group {options.group} has no configuration", hint)
         if options.action == "rollback":
             number = options.version or _previous(found, found.newest)
@@ -94,12 +111,30 @@ def run(system: System, options: argparse.Namespace) -> int:
             text = f"machines without version {found.newest} try it again"
             _print(options, {"group": options.group, "number": found.newest}, text)
             return 0
+        if options.action == "remove":
+            return await _remove(etcd, options, found, await machines.up(etcd))
         if options.action == "status":
             return _status(system, options, found, await machines.up(etcd))
         show = {"history": _history, "diff": _diff}[options.action]
         return show(system, options, found)
 
     return cluster.connected(system, work)
+
+
+def _own_group(system: System) -> str:
+    from proa.machine.update import settings
+
+    return settings.read(system).group
+
+
+def _no_machines(system: System, found: Group, up: Mapping[str, Entry]) -> str:
+    """Say so if a group has no machines, not even some that are down."""
+    from proa.machine.cluster import rollout
+
+    own = _own_group(system)
+    if own == found.name or rollout.of_group(found.name, up) or found.applied.keys() - up.keys():
+        return ""
+    return f"no machine is in group {found.name}; this machine is in {own}"
 
 
 def _checked(options: argparse.Namespace) -> str | None:
@@ -125,7 +160,7 @@ async def _push(
 ) -> int:
     import socket
 
-    from proa.machine.cluster import group, machines
+    from proa.machine.cluster import encryption, group, machines, pushing
 
     # After the cluster has returned to a snapshot, machines have versions that etcd has lost.
     applied = await machines.highest(etcd, options.group, "configuration", below=10**8)
@@ -138,9 +173,35 @@ async def _push(
         message=message,
         time=int(time.time()),
     )
-    await group.push(system, etcd, version)
+    up, (known, _) = await machines.up(etcd), await encryption.readers(etcd)
+    warnings = list(pushing.warnings(version, up))
+    if older := encryption.not_ready(known, [*up, *found.applied]):
+        allowed = options.unencrypted
+        warnings.append(pushing.without_encryption(system, version, older, allowed=allowed))
+    if empty := _no_machines(system, found, up):
+        warnings.append(f"{empty}; to undo this, run `sudo proactl group remove {found.name}`")
+    for warning in warnings:
+        log(f"warning: {warning}")
+    readers = None if older else [one for one in known.values() if one]
+    await pushing.store(system, etcd, found, version, readers)
     follow = f"follow it with `proactl group status {options.group}`"
-    _print(options, asdict(version), f"pushed version {version.number}; {follow}")
+    result = {**asdict(version), "encrypted": not older, "warnings": warnings}
+    _print(options, result, f"pushed version {version.number}; {follow}")
+    return 0
+
+
+async def _remove(
+    etcd: Etcd, options: argparse.Namespace, found: Group, up: Mapping[str, Entry]
+) -> int:
+    from proa.machine.cluster import group, pushing, rollout
+
+    progress = rollout.progress(found, up)
+    if names := [*progress.versions, *progress.down]:
+        message = f"group {found.name} still has machines: {pushing.listed(names)}"
+        hint = "change their GROUP, or remove lost ones with `sudo proactl cluster remove NAME`"
+        raise MachineError(Code.UNEXPECTED, message, hint)
+    await group.remove(etcd, found)
+    _print(options, {"group": found.name, "removed": True}, f"removed group {found.name}")
     return 0
 
 
@@ -164,7 +225,8 @@ def _status(
     progress = rollout.progress(found, up)
     title = f"version {newest.number}, {_day(newest)} by {newest.author}"
     lines = [f"{title}: {newest.message}" if newest.message else title]
-    lines += rollout.describe(found, progress)
+    empty = _no_machines(system, found, up)
+    lines += [empty] if empty else rollout.describe(found, progress)
     _print(options, {**asdict(newest), **asdict(progress)}, "\n".join(lines))
     return FAILED if progress.failed else 0
 
@@ -174,9 +236,12 @@ def _previous(found: Group, number: int) -> int:
 
 
 def _history(system: System, options: argparse.Namespace, found: Group) -> int:
+    from proa.machine.cluster import encryption
+
     versions = [
         _version(system, options.group, found, number)
         for number in sorted(found.versions, reverse=True)
+        if number == found.newest or encryption.is_readable(system, found.versions[number])
     ]
     lines = [f"{one.number:>3}  {_day(one)}  {one.author}  {one.message}" for one in versions]
     _print(options, [asdict(one) for one in versions], "\n".join(line.rstrip() for line in lines))
@@ -190,18 +255,32 @@ def _diff(system: System, options: argparse.Namespace, found: Group) -> int:
         old = _version(system, options.group, found, previous)
     else:
         old = replace(new, number=0, document="")
-    lines = list(_lines(old, new))
+    lines = list(_lines(old, new, secrets=options.show_secrets))
     _print(options, {"from": old.number, "to": new.number, "lines": lines}, "\n".join(lines))
     return 0
 
 
-def _lines(old: Version, new: Version) -> Iterator[str]:
+def _lines(old: Version, new: Version, *, secrets: bool) -> Iterator[str]:
+    """Yield a unified diff. A line whose secret has changed is in it, even if that is hidden."""
     import difflib
 
-    names = (f"version {old.number}", f"version {new.number}")
-    documents = (old.document.splitlines(), new.document.splitlines())
-    for line in difflib.unified_diff(*documents, *names, lineterm=""):
-        yield re.sub(r"(enrol[_-]token\W+[0-9a-f]{8}\.)[\w-]+", r"\1(hidden)", line)
+    from proa.machine.cloudconfig import hiding
+
+    documents = (old.document, new.document)
+    before, after = (text.splitlines() if secrets else hiding.hidden(text) for text in documents)
+    names, at_old, at_new = (f"version {old.number}", f"version {new.number}"), 0, 0
+    lines = difflib.unified_diff(
+        old.document.splitlines(), new.document.splitlines(), *names, lineterm=""
+    )
+    for number, line in enumerate(lines):
+        if line.startswith("@@"):
+            at_old, at_new = (int(one[1:].partition(",")[0]) - 1 for one in line.split()[1:3])
+        if number < 2 or line.startswith("@@"):
+            yield line
+            continue
+        yield line[0] + (before[at_old] if line[0] == "-" else after[at_new])
+        at_old += line[0] != "+"
+        at_new += line[0] != "-"
 
 
 def _day(version: Version) -> str:

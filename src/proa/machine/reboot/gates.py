@@ -1,4 +1,4 @@
-"""What this machine itself waits for before a reboot: a reboot window, and its users."""
+"""What this machine itself waits for before a reboot: its scripts, a window, and its users."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from proa.machine.cloudconfig import first_boot
 from proa.machine.reboot import windows
 from proa.machine.system.machine import System, running
 from proa.machine.update import progress, trial
@@ -125,6 +126,8 @@ def expected_time(system: System, config: Config, description: str) -> float:
 
 def obstacle(system: System, config: Config, reboot: Reboot) -> Wait | None:
     """Return what speaks against a reboot now on this machine. Operators do not wait."""
+    if reboot.waits_for_trial and first_boot.is_unfinished(system):
+        return Wait(first_boot.REASON, 5, local=True)
     if reboot.by:
         return None
     if config.reboot_problem:

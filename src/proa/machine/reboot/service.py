@@ -1,8 +1,8 @@
 """Wait until the machine may reboot, and reboot it: the program of ``proa-reboot.service``.
 
-It runs while a reboot is pending. It waits for a reboot window, users, the other machines of the
-cluster, and the owner's programs, in this order. After the reboot, it reports the verdict, waits
-until nothing is worse than before, and then lets other machines reboot.
+It runs while a reboot is pending. It waits for the scripts of the first boot, a reboot window,
+users, the other machines of the cluster, and the owner's programs, in this order. After the reboot,
+it reports the verdict, waits until nothing is worse than before, and then lets others reboot.
 """
 
 from __future__ import annotations

@@ -359,6 +359,26 @@ def test_a_damaged_state_file_is_ignored(lab: Lab, content: bytes) -> None:
     assert lab.hostname == "web-1"
 
 
+def test_a_damaged_state_file_does_not_repeat_scripts(lab: Lab) -> None:
+    (lab.root / "var/lib/proa").mkdir(parents=True)
+    (lab.root / history.STATE[1:]).write_text("{")
+    (lab.root / "usr/lib").mkdir(parents=True, exist_ok=True)
+    (lab.root / "usr/lib/os-release").write_text("IMAGE_VERSION=1.0.0\n")
+    lab.plug("config-2", drive(b"#cloud-config\nruncmd: [echo hello]\n"))
+    lab.boot()
+    lab.boot("final")
+    assert not lab.scripts
+    assert "held back" in str(lab.status["changes"])
+
+
+def test_an_unreadable_state_file_does_not_count_as_a_first_boot(lab: Lab) -> None:
+    (lab.root / history.STATE[1:]).mkdir(parents=True)
+    lab.plug("config-2", drive(b"#cloud-config\nwrite_files: [{path: /etc/edited}]\n"))
+    assert lab.boot() == cloudinit.UNEXPECTED
+    assert history.STATE in str(lab.status["problems"])
+    assert not (lab.root / "etc/edited").exists()
+
+
 def test_invalid_metadata_is_ignored_with_a_warning() -> None:
     planned = plan(None, Metadata(hostname="not a name", ssh_keys=("x", KEY)))
     assert not planned.refused

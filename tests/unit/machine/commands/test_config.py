@@ -481,9 +481,25 @@ coreos:
     assert not (fake.root / "etc/systemd/system/old.service.d").exists()
 
 
+def test_a_trial_waits_for_its_units_and_reports_their_failure(fake, monkeypatch, capsys):
+    def ask(command, stdin=b""):
+        if "list-jobs" in command:
+            jobs = next(listings, "")
+            fake.failed = set() if jobs else {"a.service", "other.service"}
+            return 0, jobs
+        return fake._ask(command)
+
+    listings = iter(["3 old.service start running", "9 a.service start running"])
+    monkeypatch.setattr("proa.machine.cloudconfig.machine.ask_program", ask)
+    body = "coreos: {units: [{name: a.service, command: start, content: '[Service]'}]}"
+    assert fake.call("apply", "--try", "1", fake.document(body)) == config.FAILED
+    output = capsys.readouterr().out
+    assert "failed: unit a.service" in output and "other.service" not in output
+
+
 def test_revert_clears_only_the_failures_of_the_trial(fake: Fake) -> None:
     fake.active, fake.failed = {"shop.service"}, {"b.service"}
-    assert fake.call("apply", "--try", "10", fake.document(BODY)) == 0
+    assert fake.call("apply", "--try", "10", fake.document(BODY)) == config.FAILED
     fake.failed |= {"a.service", "shop.service", "nightly.service"}
     assert fake.call("revert") == 0
     cleared = {line.split()[-1] for line in fake.commands if "reset-failed" in line}

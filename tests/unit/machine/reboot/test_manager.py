@@ -11,6 +11,7 @@ from pathlib import Path
 
 import pytest
 
+from proa.machine.cloudconfig import first_boot
 from proa.machine.cluster import access
 from proa.machine.cluster.etcd import Unavailable
 from proa.machine.reboot import manager, service
@@ -78,6 +79,41 @@ def test_a_machine_does_not_reboot_while_a_configuration_is_on_trial(machine):
     path.parent.mkdir()
     path.touch()
     assert step(machine) == "a configuration is on trial"
+
+
+FINAL = "91 proa-cloudinit-final.service start running\n"
+SCRIPT = FINAL + "95 proa-script@runcmd.service start running\n"
+
+
+@pytest.mark.parametrize(
+    ("jobs", "done", "waits"),
+    [
+        (FINAL, [], True),
+        (SCRIPT, ["script:runcmd", "script:runcmd:unfinished"], True),
+        (SCRIPT, ["script:runcmd"], False),  # a script that runs at every boot
+        (FINAL, ["script:runcmd", "script:runcmd:unfinished"], False),  # it has rebooted
+        ("", [], False),
+    ],
+)
+def test_a_reboot_waits_for_scripts_that_run_only_once(machine, monkeypatch, jobs, done, waits):
+    record = {"scheduled": ["script:runcmd"], "wishes": dict.fromkeys(done, "")}
+    (machine.root / "var/lib/proa/cloudinit.json").write_text(json.dumps(record))
+    run = machine.run
+    monkeypatch.setattr(
+        machine, "run", lambda c, t: Completed(0, jobs) if "list-jobs" in c else run(c, t)
+    )
+    assert (first_boot.REASON in manager.schedule(machine.system(), Config())) == waits
+    step(machine)
+    assert machine.restarting != waits
+
+
+@pytest.mark.parametrize("group", [True, False])
+def test_only_a_request_for_this_machine_interrupts_the_first_boot(machine, group):
+    (machine.root / "run/systemd").mkdir(exist_ok=True)
+    (machine.root / "run/systemd/first-boot").touch()
+    manager.request(machine.system(), Config(), "anna", group=group)
+    step(machine)
+    assert machine.restarting != group
 
 
 def test_users_and_programs_get_five_minutes(machine: Machine) -> None:

@@ -25,6 +25,8 @@ class Context:
 
     same: bool = False
     ours: bool = False
+    document: str = ""
+    """The name of an added document, for a change that it makes separately (``added.py``)."""
     record: dict[str, str] = field(default_factory=dict)
     """What the next boot will remember."""
     written: set[str] = field(default_factory=set)

@@ -11,7 +11,7 @@ import os
 import re
 from collections.abc import Iterable, Sequence
 
-from proa.machine.cloudconfig.apply import Context, placing
+from proa.machine.cloudconfig.apply import Context, placing, sections
 from proa.machine.cloudconfig.changes import (
     EnsureGroup,
     EnsureUser,
@@ -240,7 +240,7 @@ def write_sudo_rules(machine: Machine, change: WriteFile, context: Context) -> t
 
     link = files.is_link(machine.root, change.path)
     file = None if link else files.read(machine.root, change.path, MAX_FILE)
-    if (file and file.content == change.content) or is_valid(change.content):
+    if (file and sections.without(file.content) == change.content) or is_valid(change.content):
         return placing.write_file(machine, change, context)
     head, *rules = change.content.decode().splitlines(keepends=True)
     machine.run(change.check, head.encode())  # if visudo itself fails, the old rules stay

@@ -222,7 +222,7 @@ def _unescaped(text: str) -> str:
 def swaps(machine: Machine) -> list[str]:
     try:
         text = (machine.root / "proc/swaps").read_text("utf-8", "surrogateescape")
-    except OSError:
+    except FileNotFoundError:  # a kernel without swap
         return []
     return [_unescaped(line.split()[0]) for line in text.split("\n")[1:] if line.split()]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import re
 
-from proa.machine.cloudconfig.apply import Context
+from proa.machine.cloudconfig.apply import Context, sections
 from proa.machine.cloudconfig.changes import Trust
 from proa.machine.cloudconfig.document.pem import certificates_in
 from proa.machine.cloudconfig.document.values import digest
@@ -17,7 +17,7 @@ from proa.machine.cloudconfig.machine import MAX_FILE, Machine, Status, root_ids
 from proa.machine.system import files
 from proa.machine.system.files import FileProblem
 
-OWN = "/etc/ca-certificates/cloud-config.pem"
+(OWN,) = Trust.paths
 CERTS = "/etc/ssl/certs"
 BUNDLE = f"{CERTS}/ca-certificates.crt"
 DEFAULTS = "/usr/share/proa/etc/ssl/certs"
@@ -31,7 +31,8 @@ _PREFIX = "cloud-config-"
 def trust(machine: Machine, change: Trust, context: Context) -> tuple[Status, str]:
     head = _HEAD + (_ALONE if change.remove_defaults else "")
     file = files.read(machine.root, OWN, MAX_FILE)
-    if file and file.content == "".join((head, *change.trusted)).encode():
+    own = file and (sections.without(file.content) if context.same else file.content)
+    if own == "".join((head, *change.trusted)).encode() and not context.document:
         return ("done" if refresh(machine) else "unchanged"), ""
     valid, errors = [], []
     for index, certificate in enumerate(change.trusted):
@@ -43,15 +44,19 @@ def trust(machine: Machine, change: Trust, context: Context) -> tuple[Status, st
     if errors and not valid:
         raise FileProblem("; ".join(errors))
     text = "".join((head, *valid)).encode()
-    if file is None or file.content != text:
-        if file and context.same:
-            refresh(machine)
-            return "kept", f"{OWN} was edited on the machine"
-        files.write(machine.root, OWN, text, 0o644, *root_ids())
-        if files.exists(machine.root, "/run/containerd"):  # they have read the old ones
-            context.stale.add("container engines")
+    status: Status = "unchanged"
+    if context.document:
+        status, _ = sections.write(machine, OWN, text, 0o644, context)
+    elif own != text:
+        status = "kept" if own and context.same else "done"
+        if status == "done":
+            files.write(machine.root, OWN, text, 0o644, *root_ids())
+    if status == "done" and files.exists(machine.root, "/run/containerd"):
+        context.stale.add("container engines")  # they have read the old ones
     refresh(machine)
-    return "failed" if errors else "done", "; ".join(errors)
+    if status == "kept":
+        return status, f"{OWN} was edited on the machine"
+    return "failed" if errors else status, "; ".join(errors)
 
 
 def refresh(machine: Machine) -> bool:
@@ -75,6 +80,13 @@ def refresh(machine: Machine) -> bool:
     with files.replacing(machine.root, BUNDLE, 0o644, *root_ids()) as bundle:
         bundle.writelines((base, own))
     return True
+
+
+def refresh_after_undo(machine: Machine) -> bool:
+    """Like :func:`refresh`, also if the owner's certificates are gone."""
+    if not files.exists(machine.root, OWN):
+        files.write(machine.root, OWN, b"", 0o644, *root_ids())
+    return refresh(machine)
 
 
 def _bundle_is(machine: Machine, base: bytes, own: bytes) -> bool:

@@ -6,7 +6,7 @@ import os
 import re
 import struct
 
-from proa.machine.cloudconfig.apply import Context
+from proa.machine.cloudconfig.apply import Context, sections
 from proa.machine.cloudconfig.apply.blocks import (
     find,
     link_of,
@@ -86,20 +86,28 @@ def swap_header(size: int) -> bytes:
 # mounts.
 
 FSTAB = "/etc/fstab"
-_BEGIN = "# proa cloud-config: begin (written at boot; put your own lines outside)"
-_END = "# proa cloud-config: end"
+OWN_MARKS = (
+    "# proa cloud-config: begin (written at boot; put your own lines outside)",
+    "# proa cloud-config: end",
+)
 
 
 def set_mounts(machine: Machine, change: SetMounts, context: Context) -> tuple[Status, str]:
     file = files.read(machine.root, FSTAB, MAX_FILE)
     old = file.content.decode("utf-8", "surrogateescape") if file else ""
-    is_written = context.same and _BEGIN in old.split("\n")
+    marks = sections.marks(context.document) if context.document else OWN_MARKS
+    is_written = context.same and marks[0] in old.split("\n")
     if is_written and not context.formatted:
         return "unchanged", ""
     lines = [_fstab_line(machine, line) for line in change.lines]
     if is_written:
-        lines = _with_new_uuids(split_at(old, _BEGIN, _END)[1], lines, context.formatted)
-    new = with_section(old, _BEGIN, _END, lines)
+        lines = _with_new_uuids(split_at(old, *marks)[1], lines, context.formatted)
+        new = with_section(old, *marks, lines)
+    elif context.document:
+        new = _with_added(with_section(old, *marks, ()), lines, context)
+    else:
+        alone = sections.without(file.content if file else b"")
+        new = with_section(alone.decode("utf-8", "surrogateescape"), *marks, lines)
     if new == old:
         return "unchanged", ""
     content = new.encode("utf-8", "surrogateescape")
@@ -107,6 +115,23 @@ def set_mounts(machine: Machine, change: SetMounts, context: Context) -> tuple[S
     files.write(machine.root, FSTAB, content, mode, *root_ids())
     machine.run(("systemctl", "daemon-reload"), b"")  # systemd generates units from the lines
     return "done", ""
+
+
+def _with_added(text: str, lines: list[str], context: Context) -> str:
+    """Return fstab with the section of an added document. No place may have two lines."""
+    own = split_at(text, *OWN_MARKS)[1]
+    lines = [line for line in lines if line not in own]
+    places = set(map(_place, lines))
+    if not places.isdisjoint(map(_place, own)):
+        context.record[SetMounts.identity] = ""  # the next boot restores its own line
+    kept = (f"{line}\n" for line in text.splitlines() if _place(line) not in places)
+    return "".join(kept) + sections.section(context.document, "\n".join(lines).encode()).decode()
+
+
+def _place(line: str) -> str:
+    """Return the mount point in a line of fstab, or the device of swap."""
+    fields = line.partition("#")[0].split()
+    return "" if len(fields) < 3 else fields[0] if fields[2] == "swap" else fields[1]
 
 
 def _with_new_uuids(written: list[str], wanted: list[str], uuids: set[str]) -> list[str]:

@@ -74,6 +74,10 @@ def with_section(text: str, begin: str, end: str, lines: Sequence[str]) -> str:
 
 
 def write_file(machine: Machine, change: WriteFile, context: Context) -> tuple[Status, str]:
+    if context.document:
+        from proa.machine.cloudconfig.apply import sections  # not at boot
+
+        return sections.write(machine, change.path, change.content, change.mode or 0o644, context)
     if change.source:
         return _download(machine, change, context)
     if change.append:
@@ -87,6 +91,12 @@ def _write(machine: Machine, change: WriteFile, context: Context) -> tuple[Statu
     uid, gid = owner_ids(machine, change.owner or "root:root")
     link = files.is_link(machine.root, path)
     file = None if link else files.read(machine.root, path, MAX_FILE)
+    if file and context.same and file.content != content:
+        from proa.machine.cloudconfig.apply import sections  # most files are unchanged
+
+        own = sections.without(file.content)
+        if own != file.content:  # other documents have added to it
+            file = replace(file, content=own) if own else None
     if file and (file.content, file.mode, file.uid, file.gid) == (content, mode, uid, gid):
         return "unchanged", ""
     # systemd-tmpfiles restores some links of the image at each boot. These are no edits.
@@ -210,6 +220,10 @@ def _download(machine: Machine, change: WriteFile, context: Context) -> tuple[St
 
 
 def remove_file(machine: Machine, change: RemoveFile, context: Context) -> tuple[Status, str]:
+    if context.document:
+        from proa.machine.cloudconfig.apply import sections  # not at boot
+
+        return sections.write(machine, change.path, b"", 0o777, context)
     if context.same or not files.exists(machine.root, change.path):
         return "unchanged", ""
     files.remove(machine.root, change.path)

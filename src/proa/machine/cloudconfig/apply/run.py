@@ -38,13 +38,15 @@ def apply(
     machine: Machine,
     remembered: Mapping[str, str],
     remember: Callable[[Outcome], None] = lambda so_far: None,
+    document: str = "",
 ) -> Outcome:
     """Make the changes in their order. ``remembered`` comes from the last boot's outcome.
 
     ``remember`` saves the outcome so far. It is called before each program of the owner, which may
     reboot the machine at once, and after each change that must not be made twice.
+    ``document`` is the name of one that the machine applies in addition to its own.
     """
-    run = _Run(tuple(changes), machine, remembered, remember)
+    run = _Run(tuple(changes), machine, remembered, remember, document)
     for change in run.plan:
         status, note = run.step(change)
         run.outcome.results.append(Result(change.describe(), status, note))
@@ -66,7 +68,9 @@ class _Run:
         machine: Machine,
         earlier: Mapping[str, str],
         remember: Callable[[Outcome], None],
+        document: str,
     ) -> None:
+        self.document = document
         self.plan, self.machine, self.earlier, self.remember = plan, machine, earlier, remember
         self.record = dict(earlier)
         self.saved = earlier
@@ -76,8 +80,13 @@ class _Run:
 
     def step(self, change: Change) -> tuple[Status, str]:
         name, context = change.identity or "", self.context
-        new = self._compare(change)
-        if change.only_once and name in self.earlier:
+        if self.document:
+            from proa.machine.cloudconfig.apply import added  # not at boot
+
+            name = added.identity(change, self.document)
+            context.document = self.document if added.is_separate(change) else ""
+        new = self._compare(change, name)
+        if change.only_once and name in self.earlier and (context.same or not context.document):
             if not context.same:
                 return "kept", "it was done already, and is not repeated for a changed document"
             return "unchanged", _INTERRUPTED if f"{name}:unfinished" in self.earlier else ""
@@ -88,6 +97,8 @@ class _Run:
             self.outcome.results += _reload(self.machine, context)
         if name and not (isinstance(change, AuthorizeKeys | ImportKeys) and change.keep):
             self.record[name] = new
+        if context.document:
+            added.tell_boots(self.record, change, context.document)
         if name and isinstance(change, RunScript):
             self.record[f"{name}:unfinished"] = ""
         if change.starts_programs and not self._save() and change.only_once:
@@ -98,12 +109,12 @@ class _Run:
             self._save()
         return status, note
 
-    def _compare(self, change: Change) -> str:
+    def _compare(self, change: Change, name: str) -> str:
         """Compare the change with what earlier boots did. Return the fingerprint to remember."""
-        context, old = self.context, self.earlier.get(change.identity or "", "")
+        context, old = self.context, self.earlier.get(name, "")
         new = fingerprint(change, like=old) if change.identity else "none"
         differs = bool(change.identity and self.earlier) and old != new
-        corrected = self.earlier.get(key := f"{change.identity}:corrected", "").split()
+        corrected = self.earlier.get(key := f"{name}:corrected", "").split()
         if corrected and corrected != [old, new]:  # the document has changed since
             self.record.pop(key, None)
             old = corrected[1] if corrected[0] == old else old
@@ -125,7 +136,7 @@ class _Run:
         self.record.pop(f"{name}:unfinished", None)
         if isinstance(change, RunScript) and change.frequency == "until reboot":
             retry = retry or not self._is_stopping()
-        if retry and name in self.record and grants_access(name):
+        if retry and name in self.record and (grants_access(name) or self.context.document):
             self.record[name] = ""  # a later document must still revoke what is there
         elif retry:
             self.record.pop(name, None)

@@ -24,11 +24,14 @@ _NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.-]{0,99}")
 _INSTANCE_ID = re.compile(r"[A-Za-z0-9._:/-]{1,256}")
 
 
-def run(machine: Machine, change: RunScript, _context: Context) -> tuple[Status, str]:
+def run(machine: Machine, change: RunScript, context: Context) -> tuple[Status, str]:
     timeout = None if change.stage == "final" else EARLY_TIMEOUT
-    code = execute(machine, change.name, change.content, change.instance_id, timeout)
+    name = change.name
+    if context.document and files.exists(machine.root, f"{FOLDER}/{name}"):
+        name = f"{name}.{context.document}"[:100]  # the script of another document still runs
+    code = execute(machine, name, change.content, change.instance_id, timeout)
     if code:
-        return "failed", f"exit status {code}; see journalctl -u {unit_of(change.name)}"
+        return "failed", f"exit status {code}; see journalctl -u {unit_of(name)}"
     return "done", ""
 
 

@@ -84,9 +84,12 @@ def command(machine: Machine, change: CommandUnit, context: Context) -> tuple[St
         return "unchanged", ""
     if reason := _why_absent(machine, change.name):
         return "skipped", reason
-    verb = change.command if context.written.isdisjoint(change.files) else "restart"
-    machine.run(("systemctl", "--no-block", verb, "--", change.name), b"")
+    machine.run(("systemctl", "--no-block", _verb(change, context), "--", change.name), b"")
     return "done", ""
+
+
+def _verb(change: CommandUnit, context: Context) -> str:
+    return change.command if context.written.isdisjoint(change.files) else "restart"
 
 
 def command_all(machine: Machine, change: CommandUnits, context: Context) -> tuple[Status, str]:
@@ -96,7 +99,8 @@ def command_all(machine: Machine, change: CommandUnits, context: Context) -> tup
     unsure = [item for item in commands if context.written or not exists(machine, item.name)]
     problems = _load_problems(machine, unsure) if unsure else []
     # A failed command is reported by its unit. The script must not be a second failed unit.
-    script = "".join(f"systemctl {item.command} -- '{item.name}'; " for item in commands) + "exit 0"
+    lines = (f"systemctl {_verb(item, context)} -- '{item.name}'; " for item in commands)
+    script = "".join(lines) + "exit 0"
     run = ("systemd-run", "--quiet", "--no-block", "--collect", "--description=Unit commands")
     properties = ("Type=oneshot", "DefaultDependencies=no", "Conflicts=shutdown.target")
     options = (f"--property={item}" for item in properties)

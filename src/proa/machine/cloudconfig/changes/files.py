@@ -18,6 +18,13 @@ SUDOERS = "/etc/sudoers.d/90-proa-cloud-config"
 SSHD = "/etc/ssh/sshd_config.d/05-proa-cloud-config.conf"
 """sshd uses the first value that it reads: this file comes before the image's ~proa.conf."""
 CLUSTER_CONF = "/etc/proa/cluster.conf"
+TIME_SERVERS = "/etc/systemd/timesyncd.conf.d/50-cloud-config.conf"
+DNS_SERVERS = "/etc/systemd/resolved.conf.d/50-cloud-config.conf"
+_LOCKSMITH = "/run/systemd/system/locksmithd.service.d/20-cloudinit.conf"
+SHARED_FILES = (SUDOERS, SSHD, TIME_SERVERS, DNS_SERVERS, _LOCKSMITH)
+"""Files with the settings of all documents (``apply/sections.py``)."""
+GROUP_DOCUMENT = "file-group"
+"""The name of the group's configuration among the documents of a machine."""
 _TITLES = {
     SUDOERS: "sudo rules",
     SSHD: "sshd settings",
@@ -168,7 +175,7 @@ class Trust(BaseChange):
     remove_defaults: bool = False
     identity = "ca_certs"
     formerly = ("TrustCertificates", "trust")
-    reversible = False
+    paths = ("/etc/ca-certificates/cloud-config.pem",)
 
     def describe(self) -> str:
         alone = ", and no others" if self.remove_defaults else ""

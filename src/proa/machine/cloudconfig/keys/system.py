@@ -4,7 +4,16 @@ from __future__ import annotations
 
 import re
 
-from proa.machine.cloudconfig.changes import Change, EnableUnit, Home, Power, Trust, WriteFile
+from proa.machine.cloudconfig.changes import (
+    DNS_SERVERS,
+    TIME_SERVERS,
+    Change,
+    EnableUnit,
+    Home,
+    Power,
+    Trust,
+    WriteFile,
+)
 from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.document.parse import Text
 from proa.machine.cloudconfig.document.pem import certificates_in
@@ -84,8 +93,7 @@ def _clock(keys: NtpKeys) -> tuple[Change, ...]:
         return ()
     enable = EnableUnit("systemd-timesyncd.service")
     if servers := _setting("NTP", *keys.servers, *keys.pools):
-        path = "/etc/systemd/timesyncd.conf.d/50-cloud-config.conf"
-        return WriteFile(path, f"[Time]\n{servers}".encode()), enable
+        return WriteFile(TIME_SERVERS, f"[Time]\n{servers}".encode()), enable
     return (enable,)
 
 
@@ -196,8 +204,7 @@ class SystemKeys(IgnoredKeys, EndingKeys, SettingKeys, DiskKeys, CommandKeys):
 def read_system(keys: SystemKeys) -> System:
     settings: list[Change] = [*keys.locale, *keys.ca_certs, *keys.ntp]
     if keys.manage_resolv_conf:
-        path = "/etc/systemd/resolved.conf.d/50-cloud-config.conf"
-        settings.append(WriteFile(path, f"[Resolve]\n{keys.resolv_conf}".encode()))
+        settings.append(WriteFile(DNS_SERVERS, f"[Resolve]\n{keys.resolv_conf}".encode()))
     else:
         reason = 'is ignored without "manage_resolv_conf: true", as in cloud-init'
         keys.at("resolv_conf").advise(reason)

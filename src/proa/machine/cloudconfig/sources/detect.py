@@ -107,7 +107,9 @@ def deadline(facts: Facts) -> int | None:
 def _setting_problems(facts: Facts) -> Iterator[Problem]:
     """Yield warnings about unknown and invalid settings."""
     for key in facts.settings:
-        if key not in ("DATASOURCE", "DEADLINE"):
+        if key.startswith("/"):  # why a file cannot be read
+            yield Problem("warning", f"{printable(key, 200)}; ignored")
+        elif key not in ("DATASOURCE", "DEADLINE"):
             name = printable(key)
             message = f"{known.SETTINGS[0]}: unknown setting {name}; ignored"
             yield Problem("warning", message)

@@ -186,13 +186,15 @@ def _share(root: Path) -> str:
 def _settings(root: Path) -> dict[str, str]:
     """Read ``KEY=value`` lines. The first file that has a key overrides the others.
 
-    Invalid lines are returned as keys, to be reported.
+    Invalid lines and errors are returned as keys, to be reported.
     """
     settings: dict[str, str] = {}
     for path in SETTINGS:
-        content = None
-        with contextlib.suppress(files.FileProblem, OSError):
+        try:
             content = files.read(root, path, _MAX_FACT * 4)
+        except (files.FileProblem, OSError) as error:
+            settings[str(error)] = ""
+            continue
         if content is None:
             continue
         from proa.wire.text import decode, plain  # few machines have these files

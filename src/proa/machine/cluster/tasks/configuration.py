@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 
-from proa.machine.cluster import group, machines, worker
+from proa.machine.cluster import encryption, group, machines, worker
 from proa.machine.cluster.etcd import EtcdError, Lease
 from proa.machine.cluster.group import Group, Outcome
 from proa.machine.cluster.machines import Absences
@@ -50,13 +50,19 @@ async def _step(node: Node, state: Group, lease: Lease, absences: Absences) -> f
     elif action in ("nothing", "leave"):
         await lease.hold({})
         return _BUSY_SECONDS if state.started else _IDLE_SECONDS
-    elif reason := await asyncio.to_thread(worker.obstacle, node.system):
+    elif reason := await asyncio.to_thread(_obstacle, node, state):
         await lease.hold({state.key(f"blocked/{node.name}"): json.dumps({"reason": reason})})
     elif action == "apply":
         await _apply(node, state, lease)
     else:
         await lease.hold({state.key(f"applying/{node.name}"): "{}"})
     return _BUSY_SECONDS
+
+
+def _obstacle(node: Node, state: Group) -> str:
+    if not encryption.is_readable(node.system, state.versions[state.target]):
+        return "no member has encrypted the version for it yet"
+    return worker.obstacle(node.system)
 
 
 async def _release_lost(node: Node, state: Group, absences: Absences) -> None:

@@ -116,7 +116,8 @@ def test_a_script_that_reboots_during_a_trial_does_not_run_at_the_next_attempt(t
 def test_a_script_that_cannot_be_recorded_does_not_run(tmp_path):
     fake = Rebooting(tmp_path)
     (tmp_path / history.STATE[1:]).mkdir(parents=True)
-    assert fake.boot_once(plan(RUNCMD).changes).failed
+    changes, empty = plan(RUNCMD).changes, history.History("", {})
+    assert history.apply_and_remember(fake.machine(), changes, empty).failed
     assert fake.ran == []
 
 

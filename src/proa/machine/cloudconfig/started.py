@@ -1,0 +1,65 @@
+"""Find out what a document has started that is not finished yet.
+
+Changes only queue jobs for units, because at boot these may need units that start later.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from proa.machine.cloudconfig.apply import Result
+from proa.machine.cloudconfig.changes import Change, CommandUnit, CommandUnits
+from proa.machine.cloudconfig.machine import Machine
+from proa.machine.system import CommandFailed
+
+_MAX_JOBS = 3
+"""A unit with more jobs keeps restarting, and waiting does not end that."""
+
+
+class Jobs:
+    """The jobs that systemd gets from now on, also from the scripts and units of the changes."""
+
+    def __init__(self, machine: Machine, changes: Iterable[Change]) -> None:
+        self._machine, self._named = machine, {one.name for one in commands(changes)}
+        self._earlier = set(self._listed())
+        self._seen: dict[str, set[str]] = {}
+
+    def unfinished(self) -> list[str]:
+        """Return the units that have a job. Those of timers count only if a change names them."""
+        units = []
+        for number, unit in self._listed().items():
+            if unit in self._named or not (number in self._earlier or self._has_timer(unit)):
+                self._seen.setdefault(unit, set()).add(number)
+                if len(self._seen[unit]) <= _MAX_JOBS:
+                    units.append(unit)
+        return sorted(units)
+
+    def _listed(self) -> dict[str, str]:
+        output = self._systemctl("list-jobs", "--no-legend", "--full")
+        return dict(re.findall(r"(?m)^ *(\d+) +(\S+)", output))
+
+    def _has_timer(self, unit: str) -> bool:
+        return ".timer" in self._systemctl("show", "--property=TriggeredBy", "--", unit)
+
+    def _systemctl(self, *arguments: str) -> str:
+        code, output = self._machine.ask(("systemctl", *arguments), b"")
+        if code:
+            raise CommandFailed(f"systemctl {arguments[0]} failed ({code})")
+        return output
+
+
+def commands(changes: Iterable[Change]) -> list[CommandUnit]:
+    """Return the commands for units."""
+    groups = (one.commands if isinstance(one, CommandUnits) else (one,) for one in changes)
+    return [one for group in groups for one in group if isinstance(one, CommandUnit)]
+
+
+def failures(machine: Machine, changes: Iterable[Change]) -> list[Result]:
+    """Return a result for each unit that the changes have started, and that has failed."""
+    starts = ("start", "restart", "reload-or-restart")
+    units = {one.name for one in commands(changes) if one.command in starts}
+    command = ("systemctl", "list-units", "--plain", "--no-legend", "--full", "--state=failed")
+    failed = re.findall(r"(?m)^\S+", machine.ask(command, b"")[1])
+    names = sorted(units.intersection(failed))
+    return [Result(f"unit {name}", "failed", f"see journalctl -u {name}") for name in names]
