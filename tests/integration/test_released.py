@@ -169,7 +169,8 @@ def test_everything_runs_after_the_update(web, release):
     web.ask("proa publish", release, "--no-payloads")
     web.ask("proa channel set", "alpha", OLD)
     site.proa("machines", "approve", "--all")
-    assert "depends on unsigned reports" in site.proa("rollout", "start", "alpha", NEW)
+    started = site.proa("rollout", "start", "alpha", NEW)
+    assert ("depends on unsigned reports" in started) is not web.had("proa token create")
     web.version = OLD
     web.ask("proactl update --check")
     web.ask("proactl update")
