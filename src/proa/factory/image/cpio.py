@@ -20,8 +20,14 @@ def padded(data: bytes) -> bytes:
 
 
 def archive(files: Mapping[str, bytes]) -> bytes:
-    """Return an archive with files and their directories."""
+    """Return an archive with files and their directories.
+
+    Each file starts at a multiple of 16 bytes, which Intel requires of microcode.
+    """
     directories = {str(parent) for name in files for parent in PurePosixPath(name).parents[:-1]}
-    entries = [head(name, DIRECTORY) for name in sorted(directories)]
-    entries += [head(name, FILE, len(data)) + padded(data) for name, data in sorted(files.items())]
-    return b"".join(entries) + head("TRAILER!!!", 0)
+    result = b"".join(head(name, DIRECTORY) for name in sorted(directories))
+    for name, data in sorted(files.items()):
+        # The kernel ignores zeros after a name.
+        zeros = "\0" * (-(len(result) + len(head(name, FILE))) % 16)
+        result += head(name + zeros, FILE, len(data)) + padded(data)
+    return result + head("TRAILER!!!", 0)

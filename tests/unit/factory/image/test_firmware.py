@@ -1,11 +1,12 @@
 """Microcode and firmware are copied from their packages, with their licences."""
 
+import re
 import subprocess
 
 import pytest
 
 from proa.factory import locks, recipe
-from proa.factory.image import firmware
+from proa.factory.image import cpio, firmware
 from proa.wire import pe
 from support.machine import make_pe
 
@@ -50,7 +51,20 @@ def test_only_the_files_of_the_chosen_drivers_are_copied(tmp_path):
     assert (tree / "usr/lib/firmware/nic/fw.bin").read_text() == "two"
     assert (tree / "usr/share/licenses/firmware-nic/copyright").read_text() == COPYRIGHT
     archive = (tree / firmware.MICROCODE).read_bytes()
-    assert b"kernel/x86/microcode/GenuineIntel.bin\0AB" in archive
+    assert re.search(b"kernel/x86/microcode/GenuineIntel.bin\0+AB", archive)
+
+
+@pytest.mark.parametrize("amd", range(17))
+def test_microcode_starts_at_a_multiple_of_16_bytes(amd):
+    files = {"AuthenticAMD.bin": b"a" * amd, "GenuineIntel.bin": b"microcode of Intel"}
+    archive = cpio.archive({f"kernel/x86/microcode/{name}": data for name, data in files.items()})
+    start = archive.index(b"microcode of Intel")
+    assert start % 16 == 0
+    # The kernel finds the content from the size of the name, and allows 17 more bytes in that.
+    name = archive.index(b"kernel/x86/microcode/GenuineIntel.bin\0")
+    size = int(archive[name - 16 : name - 8], 16)
+    assert -(-(name + size) // 4) * 4 == start
+    assert size - len("kernel/x86/microcode/GenuineIntel.bin") < 18
 
 
 def test_new_microcode_is_a_new_kernel(tmp_path):
