@@ -5,6 +5,9 @@ from __future__ import annotations
 import dataclasses
 import os
 import shutil
+import subprocess
+import sys
+import tarfile
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -39,6 +42,28 @@ def built(caches: Path, out: Path, root: Path) -> Path:
     return build.build(options, print)
 
 
+def built_on_another_host(caches: Path, out: Path, root: Path) -> Path:
+    """Like :func:`built`, on a host with another name and other settings for the network."""
+    script = """
+        set -e
+        hostname another-host
+        for name in hostname hosts resolv.conf; do
+            [ -e /etc/$name ] || continue
+            { cat /etc/$name; echo '# another-host'; } > "$0/$name"
+            mount --bind "$0/$name" /etc/$name
+        done
+        no_proxy=another-host${no_proxy:+,$no_proxy} exec "$@"
+    """
+    options = ["--version", "7.0.0", "--root", root, "--recipe", root.with_name("recipe.toml")]
+    command = [sys.executable, "-m", "proa.cli", "build", *options, "--out", out]
+    subprocess.run(
+        ["unshare", "--mount", "--uts", "sh", "-c", script, root.parent, *command],
+        env={**os.environ, "PROA_CACHE": str(caches)},
+        check=True,
+    )
+    return out
+
+
 def another_cache(first: Path, second: Path) -> Path:
     """Create a second cache, in which the SDK and the packages must be installed again.
 
@@ -53,13 +78,15 @@ def another_cache(first: Path, second: Path) -> Path:
 
 
 @pytest.mark.usefixtures("release")
-def test_a_build_from_the_cache_is_identical_to_one_from_nothing(work: Path) -> None:
+def test_a_build_from_the_cache_is_identical_to_one_from_nothing_on_another_host(
+    work: Path,
+) -> None:
     # The trusted root can be any file.
     root = work / "root.json"
     root.write_text("{}")
     first_release = built(paths.cache_dir(), work / "one", root)
     elsewhere = another_cache(paths.cache_dir(), work / "another" / "cache")
-    second_release = built(elsewhere, work / "another" / "two", root)
+    second_release = built_on_another_host(elsewhere, work / "another" / "two", root)
     first, second = (
         manifest.load((out / manifest.MANIFEST).read_bytes())
         for out in (first_release, second_release)
@@ -115,6 +142,14 @@ def test_a_release_is_rebuilt_from_its_lock_without_a_mirror_and_a_cache(work, m
 def hashes(release: Path) -> dict[Path, str]:
     files = (file for file in release.rglob("*") if file.is_file())
     return {file.relative_to(release): digest.of_file(file) for file in files}
+
+
+def test_the_scripts_of_packages_see_neither_the_name_nor_the_resolver_of_the_host():
+    own = recipe.load(recipe.DEFAULT).packages
+    with tarfile.open(build.prepare(own, paths.cache_dir(), print)[2]) as tar:
+        assert tar.extractfile("./etc/hostname").read() == b"localhost\n"
+        assert tar.extractfile("./etc/ssh/ssh_host_rsa_key.pub").read().endswith(b"@localhost\n")
+        assert "./etc/.resolv.conf.systemd-resolved.bak" not in tar.getnames()
 
 
 def test_the_sbom_of_a_release_is_valid(release):

@@ -83,6 +83,8 @@ cd "$SDK"
 pivot_root . mnt
 cd /work
 umount -l /mnt
+# The scripts of some packages write the hostname to their settings.
+/usr/bin/hostname localhost
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 LC_ALL=C.UTF-8 TZ=UTC \
     SOURCE_DATE_EPOCH="$EPOCH" PYTHONDONTWRITEBYTECODE=1 ${PROXIES} "$@"
 """
@@ -91,6 +93,7 @@ exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 LC_ALL=C.
 _NAMESPACES = (
     "--mount",
     "--propagation=private",
+    "--uts",
     "--pid",
     "--mount-proc",
     "--fork",

@@ -14,7 +14,7 @@ from proa.factory.progress import Report
 from proa.wire.errors import UserError
 
 # Increase this when the same packages give another result.
-_REVISION = 5
+_REVISION = 6
 
 # The build tools that can change the result.
 _INSTALLERS = ("apt", "dpkg", "mmdebstrap", "tar")
@@ -33,10 +33,14 @@ _TSS = (
     ' echo tss:x:59: >> "$1"/etc/group'
 )
 
+# mmdebstrap copies these files from the host, and the scripts of packages copy them further.
+_FORGET_HOST = 'rm -f "$1"/etc/resolv.conf "$1"/etc/hostname && hostname > "$1"/etc/hostname'
+
 _OPTIONS = (
     "--format=tar",
     "--dpkgopt=path-exclude=/usr/share/info/*",
     '--setup-hook=mkdir -p "$1"/etc/kernel "$1"/etc/initramfs-tools',
+    f"--setup-hook={_FORGET_HOST}",
     f"--essential-hook={_TSS}",
     f"--customize-hook={_BYTE_CODE}",
 )
