@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator
 
 import pytest
@@ -27,3 +28,28 @@ def stage() -> Iterator[Tour]:
 )
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
+
+
+# A container that is created but not started is the process `runc init`.
+PROGRAM_OF_INIT = """
+set -e
+cd "$(mktemp -d)"
+mkdir rootfs
+cp /usr/sbin/runc writable
+runc spec
+jq '.process += {terminal: false, args: ["/usr/bin/true"]} |
+    .mounts += [{source: "/usr", destination: "/usr", options: ["rbind", "ro"]}]' config.json >new
+mv new config.json
+for program in runc ./writable; do
+    $program create test </dev/null >/dev/null 2>&1
+    readlink /proc/"$(runc state test | jq .pid)"/exe
+    runc delete --force test
+done
+"""
+
+
+def test_runc_copies_itself_only_if_its_program_is_writable(stage: Tour) -> None:
+    output = stage.run(f"sudo TMPDIR=/var/tmp sh -c {shlex.quote(PROGRAM_OF_INIT)}")
+    read_only, writable = output.splitlines()
+    assert read_only == "/usr/sbin/runc"
+    assert writable.startswith("/memfd:runc_cloned")

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from proa.factory.debian import archive, dpkg
 from proa.factory.debian.sdk import Sdk
-from proa.factory.image import defaults, leftovers
+from proa.factory.image import defaults, leftovers, runc
 from proa.factory.recipe import Recipe
 from proa.wire import variant
 from proa.wire.errors import UserError
@@ -123,6 +123,7 @@ def make(
     for unit in _AFTER_SSH:
         _start_after_ssh(tree / _UNITS / unit)
     _create_users_once(tree)
+    runc.skip_copy(tree)
     defaults.prepare_logins(tree)
     overlay(files, tree)
     # sudo requires this mode.

@@ -69,32 +69,16 @@ def container(tour: Tour) -> list[str]:
     # As the first process of a container, busybox ignores SIGTERM, which delays a reboot.
     options = "--restart=always --stop-signal=KILL -p 8080:80"
     run = f"sudo docker run -d --name hello {options} hello"
-    retried = _start_container(tour, run)
+    tour.run(run, timeout=600)
     wait_for_page(tour)
     shown = tour.run("sudo docker ps --format '{{.Names}}: {{.Image}}, {{.Status}}, {{.Ports}}'")
     expect(before == "inactive", f"docker.service was {before} before its first use")
     return [
         "docker.service was inactive until its first use",
         f"$ {run}",
-        *retried,
         shown,
         f"GET {page_url(tour)} → {poller.fetch(page_url(tour)).strip()}",
     ]
-
-
-def _start_container(tour: Tour, run: str) -> list[str]:
-    """Run the container. If that needs a second attempt, return the log of the first."""
-    try:
-        tour.run(run, timeout=600)
-    except ShellError as error:
-        # The likely cause: runc seals a copy of itself in memory, and on a slow machine that
-        # sometimes fails with EBUSY while the kernel compacts memory.
-        if not (tour.emulated and "read init-p" in error.output):
-            raise
-        log = tour.run("sudo journalctl -n 20 _TRANSPORT=kernel + _COMM=dockerd + _PID=1")
-        tour.run("sudo docker start hello", timeout=600)
-        return ["runc died, so the container was started again:", *log.splitlines()]
-    return []
 
 
 def build_second(tour: Tour) -> list[str]:
