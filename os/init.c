@@ -158,16 +158,29 @@ static void load(const char *alias) {
     fclose(list);
 }
 
-/* Load drivers for devices without a driver. `pattern` selects their modalias files. */
+/* Load the driver of a device in /sys. Its alias is in its uevent: some devices, such as memory cards,
+ * have no file modalias. */
+static void load_driver(const char *device) {
+    static const char key[] = "MODALIAS=";
+    static char line[4096];
+    char path[512];
+    snprintf(path, sizeof path, "%s/driver", device);
+    if (!access(path, F_OK)) return;
+    snprintf(path, sizeof path, "%s/uevent", device);
+    FILE *uevent = fopen(path, "re");
+    if (!uevent) return;
+    while (fgets(line, sizeof line, uevent)) {
+        line[strcspn(line, "\n")] = 0;
+        if (!strncmp(line, key, strlen(key))) load(line + strlen(key));
+    }
+    fclose(uevent);
+}
+
+/* Load drivers for the devices in /sys that match a pattern. */
 static void load_drivers(const char *pattern) {
     glob_t found;
     if (glob(pattern, 0, NULL, &found) == 0) {
-        for (size_t i = 0; i < found.gl_pathc; i++) {
-            char driver[512];
-            int directory = (int)(strrchr(found.gl_pathv[i], '/') - found.gl_pathv[i]);
-            snprintf(driver, sizeof driver, "%.*s/driver", directory, found.gl_pathv[i]);
-            if (access(driver, F_OK)) load(text_of(found.gl_pathv[i]));
-        }
+        for (size_t i = 0; i < found.gl_pathc; i++) load_driver(found.gl_pathv[i]);
         globfree(&found);
     }
 }
@@ -431,7 +444,7 @@ static const char *open_root(const struct disk *disk) {
         const char *events = text_of("/sys/kernel/uevent_seqnum");
         if (strncmp(seen, events, sizeof seen)) {
             snprintf(seen, sizeof seen, "%s", events);
-            load_drivers("/sys/bus/*/devices/*/modalias");
+            load_drivers("/sys/bus/*/devices/*");
         }
     }
     if (WIFEXITED(status) && WEXITSTATUS(status) == WANTS_REBOOT) {
@@ -501,16 +514,16 @@ static void mount_disk(void) {
 
     /* Try virtual disks first, because the drivers of real controllers take much longer. */
     struct disk disk;
-    load_drivers("/sys/bus/virtio/devices/*/modalias");
-    load_drivers("/sys/bus/vmbus/devices/*/modalias");
-    load_drivers("/sys/bus/xen/devices/*/modalias");
+    load_drivers("/sys/bus/virtio/devices/*");
+    load_drivers("/sys/bus/vmbus/devices/*");
+    load_drivers("/sys/bus/xen/devices/*");
     for (char seen[32] = "";; usleep(20000)) {
         /* The kernel counts an event for each new disk or controller. */
         const char *events = text_of("/sys/kernel/uevent_seqnum");
         if (strncmp(seen, events, sizeof seen)) {
             snprintf(seen, sizeof seen, "%s", events);
             if (find_disk(root_hash, &disk)) break;
-            load_drivers("/sys/bus/*/devices/*/modalias");
+            load_drivers("/sys/bus/*/devices/*");
         }
         struct timespec now;
         clock_gettime(CLOCK_MONOTONIC, &now);
@@ -554,7 +567,7 @@ static const char *find_ext4(size_t offset, const uint8_t value[16], bool requir
         const char *events = text_of("/sys/kernel/uevent_seqnum");
         if (strncmp(seen, events, sizeof seen)) {
             snprintf(seen, sizeof seen, "%s", events);
-            load_drivers("/sys/bus/*/devices/*/modalias");
+            load_drivers("/sys/bus/*/devices/*");
             device = ext4_device(offset, value);
             quiet = 0;
         }
@@ -614,7 +627,7 @@ int main(void) {
     mount_or_fail("tmpfs", "/run", "tmpfs", MS_NOSUID | MS_NODEV, "mode=0755,size=20%,nr_inodes=800k");
 
     load("required");
-    load_drivers("/sys/bus/platform/devices/efivars*/modalias"); /* keeps the log of a panic */
+    load_drivers("/sys/bus/platform/devices/efivars*"); /* keeps the log of a panic */
     if (access(IN_MEMORY, F_OK)) {
         mount_disk();
     } else {

@@ -11,16 +11,14 @@ import shutil
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from fnmatch import fnmatchcase
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import frames
 from proa.wire.errors import UserError
+from proa.wire.initrd import BUILTIN, LOAD, REQUIRED, module_name
 
 _TIME = 1  # seconds since 1970, the same in all releases, so that initrds rarely change
-
-# Buses of disks, and of the firmware. Aliases of devices start with the name of the bus.
-_BUSES = ("acpi", "mmc", "nd", "pci", "platform", "scsi", "usb", "virtio", "vmbus", "xen")
 
 _COMPILE = (
     *("musl-gcc", "-std=gnu17", "-O2", "-Wall", "-Wextra", "-Werror", "-static"),
@@ -72,7 +70,8 @@ def make(
     for name in {name for _, names in lines for name in names}:
         shutil.copyfile(modules / kernel_modules.paths[name], tree / "modules" / name)
     text = "".join(f"{pattern} {' '.join(names)}\n" for pattern, names in lines)
-    (tree / "modules/load").write_text(text)
+    (tree / LOAD).write_text(text)
+    shutil.copyfile(modules / "modules.builtin", tree / BUILTIN)
     _pack(work, target, tools)
 
 
@@ -103,18 +102,18 @@ def load_list(
     does not have one of its modules.
     """
     always: list[str] = []
-    for name in map(_name, required):
+    for name in map(module_name, required):
         if name in modules.paths:
             always += [each for each in _with_needs(modules, name) if each not in always]
         elif name not in modules.builtin:
             raise UserError(
                 f"the kernel has no module {name!r} (see initrd.required in the recipe)"
             )
-    lines = [("required", always)]
+    lines = [(REQUIRED, always)]
+    wanted = [module_name(driver) for driver in drivers]
     for pattern, name in modules.aliases:
-        if pattern.partition(":")[0].rstrip("*") in _BUSES and any(
-            fnmatchcase(name, _name(driver)) for driver in drivers
-        ):
+        # The alias of a device starts with its bus and a colon.
+        if ":" in pattern and any(fnmatchcase(name, driver) for driver in wanted):
             lines.append((pattern, [*_with_needs(modules, name)]))
     return lines
 
@@ -133,7 +132,7 @@ def read_modules(directory: Path) -> Modules:
         paths,
         needs,
         [(fields[1], fields[2]) for fields in aliases if fields[0] == "alias"],
-        frozenset(map(_name, builtin)),
+        frozenset(map(module_name, builtin)),
     )
 
 
@@ -142,12 +141,7 @@ def read_dependencies(text: str) -> tuple[dict[str, str], dict[str, list[str]]]:
     paths, needs = {}, {}
     for line in text.splitlines():
         path, _, rest = line.partition(":")
-        paths[_name(path)] = path
+        paths[module_name(path)] = path
         # depmod lists the module to load first at the end.
-        needs[_name(path)] = [_name(other) for other in reversed(rest.split())]
+        needs[module_name(path)] = [module_name(other) for other in reversed(rest.split())]
     return paths, needs
-
-
-def _name(module: str) -> str:
-    """Return the kernel's name for a module or its file."""
-    return PurePosixPath(module).name.removesuffix(".ko").replace("-", "_")

@@ -26,6 +26,7 @@ from proa.factory.progress import Report
 from proa.factory.takeover import disks, network
 from proa.factory.takeover.look import Server
 from proa.factory.takeover.remote import Remote, Unreachable
+from proa.wire import initrd as drivers
 from proa.wire import manifest
 from proa.wire.errors import UserError
 
@@ -211,6 +212,8 @@ class Rebooting:
             if self._has_returned():
                 message = f"Proa did not start, and {self._server.system} runs again"
                 hint = "kexec does not work on this server; use an image (docs/guides/platforms.md)"
+                if self._server.is_small:  # the initrd reads /usr from the old disk
+                    hint = f"the initrd lacks the driver of the disk, or {hint}"
                 raise UserError(message, hint=hint)
             return False
         self.new.become_root()
@@ -280,6 +283,7 @@ def install(
     names = disks.identify(server.layout, found)
     if not names:
         _give_up(new, server, f"cannot identify the disks of {server.hostname}")
+    check_drivers(new, server, release, names)
     archive = io.BytesIO()
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for file, data in seed.items():
@@ -304,6 +308,20 @@ def install(
         script = shlex.quote(_INSTALL.replace("COMMAND", command))
         new.run(f"systemd-run --quiet --unit=install sh -c {script}")
         follow(new, server, report)
+
+
+def check_drivers(new: Remote, server: Server, release: Release, names: Sequence[str]) -> None:
+    """Return to the old system unless the release can boot from these disks.
+
+    The installer checks this too, but not that of an earlier release.
+    """
+    initrd = drivers.read(release.directory / manifest.UKI)
+    for name in names:
+        output = new.run(f"sh -s /sys/class/block/{name}", stdin=drivers.SCRIPT.encode())
+        try:
+            drivers.check(initrd, release.version, f"/dev/{name}", drivers.parse_devices(output))
+        except drivers.Unreachable as error:
+            _give_up(new, server, f"{error.message}; {error.hint}")
 
 
 def _give_up(new: Remote, server: Server, message: str) -> NoReturn:

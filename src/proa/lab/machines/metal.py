@@ -68,7 +68,10 @@ def create(
 
 
 class Metal(Machine):
-    """``attached`` are the disks that are in the machine, in boot order."""
+    """``attached`` are the disks that are in the machine, in boot order.
+
+    ``options`` are further arguments for QEMU.
+    """
 
     def __init__(
         self, directory: Path, record: Record, emulator: Emulator, key: Path, *, has_tpm: bool
@@ -76,13 +79,18 @@ class Metal(Machine):
         super().__init__(directory, record)
         self.emulator, self.key, self.has_tpm = emulator, key, has_tpm
         self.attached: list[str] = []
+        self.options: list[str] = []
         self._bays: dict[str, int] = {}
         self._kernel: Kernel | None = None
 
     @property
     def hardware(self) -> Hardware:
         return dataclasses.replace(
-            super().hardware, disks=self.attached, tpm=self.has_tpm, kernel=self._kernel
+            super().hardware,
+            disks=self.attached,
+            tpm=self.has_tpm,
+            kernel=self._kernel,
+            options=self.options,
         )
 
     # --- power ---

@@ -62,6 +62,7 @@ class Hardware:
 
     ``disks`` replace the single disk of an ordinary machine. They are in boot order, and the first
     is ``/dev/vda``. Each name is a serial number, and stands for the file ``NAME.qcow2``.
+    ``options`` are further arguments for QEMU, such as other disk controllers.
     """
 
     firmware: Firmware
@@ -74,6 +75,7 @@ class Hardware:
     disks: Sequence[str] | None = None
     tpm: bool = False
     kernel: Kernel | None = None
+    options: Sequence[str] = ()
 
 
 def accelerator_options(accelerator: Accelerator) -> list[str]:
@@ -120,6 +122,7 @@ def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = No
         ),
         *("-serial", "chardev:console"),
         *("-qmp", f"unix:{QMP},server=on,wait=off"),
+        *hardware.options,
     ]
     for name, value in (hardware.credentials or {}).items():
         # QEMU's option syntax requires commas in values to be doubled.

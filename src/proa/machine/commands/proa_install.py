@@ -140,6 +140,7 @@ def _install(system: System, options: argparse.Namespace) -> int:
     for other in disk.others_with_proa(system, disks):
         remedy = f"detach it, or erase it with `sudo wipefs --all {other.node}`"
         log(f"warning: {other} has Proa, too, and the machine may start from it; {remedy}")
+    write.check_drivers(system, disks, release, log)
     where = " and ".join(str(one.node) for one in disks)
     if options.dry_run:
         print(f"would install {version} on {where}")

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 import uuid
 
-from proa.machine.boot import mirror, slot
+from proa.machine.boot import Loaders, mirror, slot
 from proa.machine.disks import choose, clone, member, raid, status, sync
 from proa.machine.disks.member import Member
 from proa.machine.install import disk as disks
+from proa.machine.install import drivers, firmware
 from proa.machine.install.disk import Disk
 from proa.machine.system.errors import Code, MachineError
-from proa.machine.system.machine import System, size_words
+from proa.machine.system.machine import System, running, size_words
 
 _MIB = 1 << 20
 _NEXT_DISK = b"\xcd\x18"  # int 0x18 lets a BIOS try its next disk
@@ -27,7 +28,8 @@ def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> Non
         raid.forget_unplugged(system)
         (source, others), states = sync.disks(system), raid.states(system)
         working = raid.working(system)
-        if name in working:
+        if name in working:  # the command may have been interrupted before its last step
+            _add_entries(system, source, disk, report)
             return
         if len(working) > 1:
             hint = f"to replace one, run `sudo mdadm {raid.DEVICE} --fail PARTITION` first"
@@ -38,21 +40,33 @@ def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> Non
             sync.spread_usr(system)
         if erase or own is None or choose.has_own_data(own):
             _check(system, source, disk, erase=erase)
+            erased = firmware.doomed(system, [disk.node])
             report(f"partitioning {disk.node}")
             try:
                 prepare(system, source, disk)
             except OSError as error:
                 message = f"cannot write {disk.node}: {error.strerror}"
                 raise MachineError(Code.SLOT_FAILED, message, _FAILING) from None
+            firmware.remove_entries(system, erased, report)
         sync.run(system, report, first=name)
+        if name in raid.working(system):
+            _add_entries(system, source, disk, report)
     if note := status.notes(system).get(name):
         raise MachineError(Code.SLOT_FAILED, f"{disk.node} {note}", _FAILING)
+
+
+def _add_entries(system: System, source: Member, disk: Disk, report: clone.Report) -> None:
+    """Put both disks in the boot order. The new one comes second, because it lacks the data."""
+    nodes = dict.fromkeys([system.path(str(source)), disk.node])
+    firmware.add_entries(system, nodes, report)
 
 
 def _check(system: System, source: Member, disk: Disk, *, erase: bool) -> None:
     root = next(one for one in slot.table(system.path(str(source))).entries() if one.name == "ROOT")
     needed = 512 * root.first_lba + (source.raid.needed if source.raid else 0) + 2 * _MIB
     disks.check(system, disk, needed)
+    if image := Loaders(system).image(slot.find(system).running):
+        drivers.check(system, image, str(running(system).version), [disk])
     if not erase and (content := disks.content(system, disk)):
         hint = f"to delete everything on it, run `sudo proactl disk add {disk.node} --erase`"
         size = size_words(disk.size)

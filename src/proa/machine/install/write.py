@@ -14,11 +14,12 @@ import io
 import os
 import tarfile
 import tempfile
+import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.boot import gpt, secure
-from proa.machine.install import root
+from proa.machine.install import drivers, firmware, root
 from proa.machine.install.disk import Disk, check_unused, erase, reread, stop_arrays
 from proa.machine.system import downloads, http
 from proa.machine.system.disk import Target
@@ -62,6 +63,19 @@ class _Region:
         return self._hash.hexdigest()
 
 
+def check_drivers(system: System, disks: Sequence[Disk], release: Release, report: Report) -> None:
+    """Raise :class:`MachineError` unless the release's initrd can find these disks."""
+    size = release.manifest.files[manifest.UKI].size
+    report(f"downloading the boot image ({size_words(size)}) to check its drivers")
+    try:
+        data = _download(system, release, manifest.UKI, Mirrors(system, downloads.PATIENCE, report))
+    except (http.FetchError, Unusable) as error:
+        raise MachineError(Code.DOWNLOAD_FAILED, f"{error}; no disk was changed") from None
+    with tempfile.NamedTemporaryFile() as image:
+        Path(image.name).write_bytes(data)
+        drivers.check(system, Path(image.name), str(release.manifest.version), disks)
+
+
 def install(
     system: System,
     disk: Disk,
@@ -89,14 +103,18 @@ def install(
         hint = "turn Secure Boot off, or build the release with the key of `proa keys secure-boot`"
         raise MachineError(Code.PAYLOAD_MISMATCH, f"{message}; {disk.node} was not changed", hint)
     starts, pieces = _starts(pieces), _with_table(disk, pieces, keep)
-    for one in filter(None, (disk, layout.mirror)):
+    disks = [disk, *filter(None, [layout.mirror])]
+    for one in disks:
         check_unused(system, one)  # again: the download and a question have taken time
+    local = [one.node for one in disks if not drivers.is_image(one)]
+    erased = firmware.doomed(system, local, keep)
     # `proa install` lets a server return to its old system until now.
     system.run(["systemctl", "stop", "proa-return.timer"], 60)
     try:
         if layout.mirror:  # it must not start the old system
             erase(system, layout.mirror)
         (stop_arrays if keep else erase)(system, disk)
+        firmware.remove_entries(system, erased, report)
         with system.files.target(disk.node) as target:
             _write(system, target, release, starts, pieces, mirrors, report, progress)
             disk = _complete(system, disk)
@@ -112,13 +130,14 @@ def install(
         message, hint = f"{error}; {disk.node} does not boot now", "run proa-install again"
         raise MachineError(Code.DOWNLOAD_FAILED, message, hint) from None
     except OSError as error:
-        nodes = " or ".join(str(one.node) for one in filter(None, (disk, layout.mirror)))
+        nodes = " or ".join(str(one.node) for one in disks)
         message = f"cannot write {nodes}: {error.strerror}; it does not boot now"
         hint = "the disk may be failing: look for I/O errors with `journalctl -k`"
         raise MachineError(Code.SLOT_FAILED, message, hint) from None
     except MachineError as error:
         message = f"{error.message}; {disk.node} does not boot now"
         raise MachineError(Code.SLOT_FAILED, message, "run proa-install again") from None
+    firmware.add_entries(system, local, report)
 
 
 def _download_pieces(
@@ -160,7 +179,9 @@ def _with_table(disk: Disk, pieces: dict[int, bytes], keep: Sequence[str]) -> di
     table = _table(pieces)
     end = max(entry.last_lba + 1 for entry in table.entries()) * table.sector
     table = table.on_disk(disk.size, list(_kept(disk, keep, end)))
-    backup, primary = table.copies()
+    # A boot entry of the firmware names its disk by this ID.
+    esp = next(entry for entry in table.entries() if entry.name == "ESP")
+    backup, primary = table.with_uuids({esp.index: uuid.uuid4()}).copies()
     start = bytearray(pieces[0])
     for position, data in primary:
         start[position : position + len(data)] = data

@@ -9,6 +9,7 @@ import pytest
 from proa.factory.takeover import disks, run
 from proa.factory.takeover.look import Server
 from proa.factory.takeover.remote import Remote, Unreachable
+from proa.wire import initrd
 from proa.wire.errors import UserError
 
 SERVER = Server(
@@ -96,6 +97,17 @@ def test_a_failure_before_the_first_write_returns_to_the_old_system() -> None:
         run.follow(server, SERVER, lambda _: None)
     assert server.left == "systemctl reboot"
     assert "reboots into Debian" in (error.value.hint or "")
+
+
+def test_a_server_whose_disk_the_release_would_not_find_returns_to_the_old_system(monkeypatch):
+    monkeypatch.setattr(disks, "parse", lambda _: ())
+    monkeypatch.setattr(disks, "identify", lambda *_: ["sda"])
+    monkeypatch.setattr(initrd, "read", lambda _: initrd.Initrd([], frozenset({"sd_mod"})))
+    server = Fake("modalias,sd_mod,scsi:t-0x00\nmodalias,isci,pci:v00008086d00001D6B")
+    release = run.Release("1.1.0", Path(), Path())
+    with pytest.raises(UserError, match=r'/dev/sda: .* driver isci; add drivers = \["isci"\]'):
+        run.install(server, SERVER, release, {}, print, rehearse=True)
+    assert server.left == "systemctl reboot"
 
 
 def test_a_server_with_half_a_disk_stays_up() -> None:

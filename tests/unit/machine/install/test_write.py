@@ -30,7 +30,10 @@ OLD = b"\xaa"
 MIRROR = "http://one/"
 START = MIB  # of the first partition, the boot partition
 END = 9 * MIB  # of the last one
-TABLE = 33 * 512  # bytes of the second partition table, at the end of the disk
+
+
+def table_of(image: bytes) -> gpt.Found:
+    return gpt.load(lambda at, size: image[at : at + size], len(image))
 
 
 class Target:
@@ -89,8 +92,12 @@ class Target:
         """Return whether the new system boots. It must be complete, and so must an old one."""
         found = self.path.read_bytes()
         if found[START : START + MIB] == self.image[START : START + MIB]:
-            assert found[:END] == self.image[:END]
-            assert found[-TABLE:] == self.image[-TABLE:]
+            assert found[:512] + found[START:END] == self.image[:512] + self.image[START:END]
+            new, release = (table_of(disk) for disk in (found, self.image))
+            assert new.intact
+            assert new.table.with_uuids({1: release.table.entries()[0].uuid}).array == (
+                release.table.array
+            )
             return True
         if found[: 2 * MIB] == OLD * 2 * MIB:
             assert found == OLD * len(self.image)
@@ -106,6 +113,19 @@ def test_the_disk_gets_the_release_and_the_configuration(target: Target) -> None
     target.install()
     assert target.check()
     assert target.seed == SEED
+
+
+def test_a_new_installation_replaces_the_boot_entry_of_the_last_one(target: Target) -> None:
+    variables = target.system.path("/sys/firmware/efi/efivars")
+    variables.mkdir(parents=True)
+    ids = set()
+    for _ in range(2):
+        target.install()
+        esp = table_of(target.path.read_bytes()).table.entries()[0].uuid
+        (entry,) = variables.glob("Boot0*")
+        assert esp.bytes_le in entry.read_bytes()
+        ids.add(esp)
+    assert len(ids) == 2
 
 
 def test_a_power_cut_at_any_moment(target: Target) -> None:
