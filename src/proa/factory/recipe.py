@@ -10,19 +10,15 @@ import dataclasses
 import hashlib
 import os
 import re
-import tomllib
-import unicodedata
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
-from difflib import get_close_matches
 from pathlib import Path
 from typing import Any
 
-from proa.factory import needs, system
+from proa.factory import needs, system, toml
 from proa.factory.debian import lock
 from proa.wire.errors import UserError
 from proa.wire.manifest import CHANNEL_NAME, RECIPE_FILE, RECIPE_KEY, SHORT_NAME
-from proa.wire.text import decode, plain
 from proa.wire.variant import CLOUD, FLAVOURS, GENERIC
 from proa.wire.version import VersionError, parse
 
@@ -176,15 +172,18 @@ def _load(path: Path, extended_by: tuple[Path, ...]) -> Recipe:
         content = path.read_bytes()
     except OSError as error:
         raise RecipeError(f"cannot read the recipe {path}: {error.strerror}") from None
-    text = re.sub(r"\r\n?", "\n", decode(content))
-    document = _parse(path, text)
+    text = toml.text_of(content)
+    try:
+        document = toml.parse(text)
+    except ValueError as error:
+        raise RecipeError(f"{path}: {error}") from None
     source = _Source(path, text)
     base = Recipe()
     extends = document.get("os", {}) if isinstance(document.get("os"), dict) else {}
     if isinstance(parent := extends.get("extends"), str):
         base_path = DEFAULT if parent == "proa" else (path.parent / parent).absolute()
         if parent.strip().lower() in ("proa", "") and not base_path.is_file():
-            raise source.error("os", "extends", _unknown("recipe", parent, ["proa"]))
+            raise source.error("os", "extends", toml.unknown("recipe", parent, ["proa"]))
         base = _load(base_path, (*extended_by, path))
     recipe = _merge(base, document, source)
     if parent is None and not recipe.id:
@@ -192,23 +191,6 @@ def _load(path: Path, extended_by: tuple[Path, ...]) -> Recipe:
         raise source.error("os", "", problem)
     _check(recipe, source)
     return recipe if extended_by else _complete(recipe, source)
-
-
-def _parse(path: Path, text: str) -> dict[str, Any]:
-    if "\0" in text:
-        raise RecipeError(f"{path} is not a text file")
-    try:
-        return tomllib.loads(text)
-    except tomllib.TOMLDecodeError as error:
-        message = f"{path}: {error}"
-    # They cannot simply be replaced, because the content of a file may need them.
-    if at := re.search(r"\(at line (\d+),", message):
-        line = text.split("\n")[int(at[1]) - 1]
-        if odd := next((character for character in line if plain(character) != character), ""):
-            message += f": the line has a {unicodedata.name(odd).lower()}; type it again in ASCII"
-        elif line.startswith("```"):
-            message += ": remove the ``` of Markdown"
-    raise RecipeError(message)
 
 
 @dataclass(frozen=True)
@@ -222,21 +204,9 @@ class _Source:
         return RecipeError(self.message(table, key, problem))
 
     def message(self, table: str, key: str, problem: str) -> str:
-        line = _line_of(self.text, table, key)
+        line = toml.line_of(self.text, table, key)
         where = f"{table}.{key}" if table and key else (table or key)
         return f"{self.path}, line {line}: {where}: {problem}"
-
-
-def _line_of(text: str, table: str, key: str) -> int:
-    """Return the line of ``key`` in ``[table]``, or the line of the table if there is no key."""
-    current, table_line = "", 1
-    for number, line in enumerate(text.splitlines(), 1):
-        if header := re.match(r"\s*\[\[?\s*([A-Za-z0-9_.-]+)\s*\]\]?", line):
-            current = header.group(1)
-            table_line = number if current == table else table_line
-        elif current == table and re.match(rf"\s*[\"']?{re.escape(key)}[\"']?\s*=", line):
-            return number
-    return table_line
 
 
 def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe:
@@ -253,14 +223,14 @@ def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe
             if homes := _homes(table):
                 raise source.error("", table, f"belongs below {homes}")
             known = [*_KEYS, "extensions", "files"]
-            raise source.error(table, "", _unknown("table", table, known))
+            raise source.error(table, "", toml.unknown("table", table, known))
         if not isinstance(content, dict):
             raise source.error("", table, "must be a table")
         for key, value in content.items():
             if key not in rules:
                 if homes := _homes(key):
                     raise source.error(table, key, f"belongs below {homes}")
-                raise source.error(table, key, _unknown("key", key, list(rules)))
+                raise source.error(table, key, toml.unknown("key", key, list(rules)))
             field = rules[key]
             if not field:
                 if not isinstance(value, str) and "id" not in content:
@@ -305,12 +275,6 @@ def _homes(key: str) -> str:
     return " or ".join(f"[{table}]" for table, keys in _KEYS.items() if key in keys)
 
 
-def _unknown(kind: str, name: str, known: list[str]) -> str:
-    close = get_close_matches(name.lower(), known, 1)
-    meant = f"; did you mean {close[0]!r}?" if close else f"; known are {', '.join(known)}"
-    return f"no such {kind}{meant}"
-
-
 def _files(content: Any, source: _Source) -> tuple[ExtraFile, ...]:
     if not isinstance(content, list) or not all(isinstance(item, dict) for item in content):
         raise source.error("files", "", "write each file as [[files]]")
@@ -318,7 +282,7 @@ def _files(content: Any, source: _Source) -> tuple[ExtraFile, ...]:
     for item in content:
         for key in item:
             if key not in _FILE_KEYS:
-                raise source.error("files", key, _unknown("key", key, list(_FILE_KEYS)))
+                raise source.error("files", key, toml.unknown("key", key, list(_FILE_KEYS)))
         path, text, mode = item.get("path"), item.get("content"), item.get("mode", "0644")
         if not isinstance(path, str) or not _is_clean(path):
             raise source.error("files", "path", "must be an absolute path below /usr or /etc")
@@ -347,7 +311,7 @@ def _extensions(content: Any, source: _Source) -> dict[str, Extension]:
         for key, words in values.items():
             pattern = _EXTENSION_KEYS.get(key)
             if pattern is None:
-                raise source.error(table, key, _unknown("key", key, list(_EXTENSION_KEYS)))
+                raise source.error(table, key, toml.unknown("key", key, list(_EXTENSION_KEYS)))
             if not isinstance(words, list) or not all(
                 isinstance(word, str) and pattern.fullmatch(word) for word in words
             ):
@@ -417,7 +381,7 @@ def _complete(recipe: Recipe, source: _Source) -> Recipe:
 def _unknown_extension(name: str, recipe: Recipe) -> str:
     if not recipe.extensions:
         return f"{name!r}: no such extension; define it in [extensions.NAME]"
-    return f"{name!r}: {_unknown('extension', name, sorted(recipe.extensions))}"
+    return f"{name!r}: {toml.unknown('extension', name, sorted(recipe.extensions))}"
 
 
 def _unmet_needs(recipe: Recipe, source: _Source) -> Iterator[str]:
