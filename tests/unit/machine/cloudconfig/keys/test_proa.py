@@ -93,7 +93,7 @@ def test_a_failing_health_check_prevents_the_commit(tmp_path: Path) -> None:
         root=root,
         run=lambda command, timeout: run_command(command[command.index("--") + 1 :], timeout),
     )
-    assert checks.scripts(system)["check web"].problem == "/etc/proa/health.d/web: the web is down"
+    assert checks.scripts(system)["check web"].detail == "/etc/proa/health.d/web: the web is down"
 
 
 # Settings.
