@@ -223,10 +223,11 @@ def test_the_rollback_brings_everything_back_and_the_log_begins_with_the_cause(t
 def work(table, stopped, replaced):
     """Stop one instance in each row, replace one with a broken one, and add a broken one."""
     for row in table.rows:
-        table.root(table.command("stop", row, stopped))
         for column in (replaced, f"after-{replaced}"):
             table.root(f"echo works >/srv/t/{row}-{column}\n")
             table.root(table.command("start", row, column, next(table.free_ports)))
+        # Last, because applying a document starts all declared containers.
+        table.root(table.command("stop", row, stopped))
 
 
 def test_a_good_release_is_committed_while_the_owner_stops_and_replaces_things(table):

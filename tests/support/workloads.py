@@ -103,7 +103,7 @@ WAYS = {
         " pull: never, ports: ['$port:$port'], command: [$(echo $app | sed \"s/[^ ]*/'&',/g\")],"
         " volumes: ['/srv/t:/srv/t', '/usr/lib/os-release:/srv/t/os-release:ro']}]}\""
         " >/srv/t/$name.yaml; proactl config apply /srv/t/$name.yaml",
-        "systemctl stop container-$name",
+        "systemctl start proa-containers; systemctl stop container-$name",
         "unit container-NAME.service",
     ),
     "service": Way(

@@ -69,9 +69,18 @@ def settle(
     started, reported, full = system.uptime, "", before is not None
     # The owner's checks run only when everything else has settled.
     checked = {part: was for part, was in (before or {}).items() if Kind.of(part).needs_program}
+
+    def look() -> Condition:
+        found = watch.follow(states(system, with_workload=full))
+        return {part: finding for part, finding in found.items() if part in only or not only}
+
     while True:
-        seen, elapsed = watch.follow(states(system, with_workload=full)), system.uptime - started
-        seen = {part: finding for part, finding in seen.items() if part in only or not only}
+        seen = look()
+        if full and watch.failed(seen):
+            # A look takes several questions, between which the owner may stop or restart a unit.
+            system.sleep(_POLL)
+            seen = look()
+        elapsed = system.uptime - started
         if failed := watch.failed(seen):
             return failed
         waiting = watch.waits_for({**seen, **checked}, elapsed)
