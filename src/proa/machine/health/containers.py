@@ -132,7 +132,8 @@ def _one_for_each_swarm_service(containers: Sequence[Seen], began: float) -> Ite
 def of_container(container: Seen, boot: Survey, now: float, *, quiet: bool = False) -> Finding:
     """Return the finding for a container."""
     inspected, config = container.inspected, container.inspected["Config"]
-    starters = boot.starters(container.time("StartedAt"))
+    # At boot, the jobs of other workloads run at the same time as its service.
+    starters = [] if _belongs_to_service(container) else boot.starters(container.time("StartedAt"))
     is_permanent = container.has_restart_policy or units.starts_at_boot(starters)
     image, command = config["Image"], [config.get("Entrypoint"), config.get("Cmd")]
     ports, created = inspected["HostConfig"].get("PortBindings"), _seconds(inspected["Created"])
