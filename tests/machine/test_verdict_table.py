@@ -266,12 +266,13 @@ def test_after_the_commit_only_what_fails_by_itself_counts(table):
         table.root(f"echo dies . >/srv/t/{row}-dies\n")
     # As a crash would: without a command to an engine or to systemd.
     table.root("kill -KILL $(grep -la 'app.[a-z]*-dies' /proc/*/cmdline | cut -d/ -f3) || true\n")
-    found = set()
+    # systemd forgets a unit with --collect when it fails, as if the owner had removed it.
+    found, crashed = set(), {(row, "dies") for row in table.rows if row != "transient"}
 
     def all_are_found():
         found.update(cells(table, worse(), good))
         print(found)
-        return found >= {(row, "dies") for row in table.rows}
+        return found >= crashed
 
     table.wait_until(all_are_found, "the crashes")
-    assert found == {(row, "dies") for row in table.rows}
+    assert found == crashed

@@ -16,6 +16,7 @@ from proa.wire.findings import Cause, Condition, Finding, Kind, Role, State, des
 MAX_INCONCLUSIVE = 2
 """After so many inconclusive results in a row, a group waits: the change may damage data."""
 _LONGEST_JOB = 6 * 3600
+_NOT_EXPECTED = Finding(State.STOPPED, role=Role.TEMPORARY, cause=Cause.STOPPED)
 
 
 class Change(Enum):
@@ -224,7 +225,9 @@ def expected_after_commit(before: Condition, after: Condition) -> Condition:
     """Return ``after`` with what is known from ``before``: a reboot hides a problem for a while."""
     expected = dict(after)
     for part, now in after.items():
-        if Kind.of(part).is_port:  # the trial is too short to see whether it comes and goes
+        if is_owners_doing(part, before, after):
+            expected[part] = _NOT_EXPECTED
+        elif Kind.of(part).is_port:  # the trial is too short to see whether it comes and goes
             is_steady = part in before and before[part].role is Role.PERMANENT
             expected[part] = now if is_steady else replace(now, role=Role.TEMPORARY)
     for part, was in before.items():
@@ -235,9 +238,8 @@ def expected_after_commit(before: Condition, after: Condition) -> Condition:
 
 def without_owners_changes(before: Condition, after: Condition) -> Condition:
     """Return ``before`` for another boot, in which what the owner has stopped need not run."""
-    stopped = Finding(State.STOPPED, role=Role.TEMPORARY, cause=Cause.STOPPED)
     changed = (part for part in (*before, *after) if is_owners_doing(part, before, after))
-    return {**before, **dict.fromkeys(changed, stopped)}
+    return {**before, **dict.fromkeys(changed, _NOT_EXPECTED)}
 
 
 # --- Sentences ----------------------------------------------------------------------------------

@@ -190,6 +190,12 @@ def test_what_was_broken_before_stays_broken_after_the_commit_although_a_reboot_
     assert worse(health.expected_after_commit({}, {}), failed, Change.TIME) != []
 
 
+def test_what_the_owner_has_replaced_during_the_trial_may_fail_after_the_commit():
+    replaced = replace(UP, definition="b", defined_after_boot=True)
+    expected = health.expected_after_commit(WEB, {"container web": replaced})
+    assert worse(expected, {"container web": replace(CRASHED, definition="b")}, Change.TIME) == []
+
+
 def test_what_the_owner_has_stopped_in_one_boot_need_not_run_in_the_next():
     before = health.without_owners_changes(WEB, {"container web": STOPPED})
     assert worse(before, {"container web": NOT_STARTED}) == []
