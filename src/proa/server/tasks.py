@@ -58,6 +58,16 @@ def check_database(site: Site) -> Task:
     return task
 
 
+def checkpoint(site: Site) -> Task:
+    """Return the task that keeps SQLite's log short. Update checks would otherwise wait for it."""
+
+    def task() -> float:
+        site.store.checkpoint()
+        return 0.5
+
+    return task
+
+
 def announce(announcer: Announcer) -> Task:
     """Return the task that stores this server's URLs when no older one runs any more."""
 

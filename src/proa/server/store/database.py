@@ -105,6 +105,13 @@ class Store:
         finally:
             self._writer.release()
 
+    def checkpoint(self) -> None:
+        """Copy SQLite's log to its file while others write, so that no writer has to do it."""
+        if self.path:
+            with self._transaction("write") as db:
+                self._check_file(self.path)
+                db.exec_driver_sql("PRAGMA wal_checkpoint(PASSIVE)")
+
     def first_server(self) -> sqlite.FirstServer | postgresql.FirstServer:
         """Return the lock that only one running server has. Closing the database frees it."""
         lock: sqlite.FirstServer | postgresql.FirstServer

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from typing import Generic, TypeVar
 
 from proa.server.repository.metadata import Unreadable
@@ -21,6 +22,7 @@ class Batcher(Generic[Item, Result]):
 
     def __init__(self, work: Callable[[Sequence[Item]], Sequence[Result]]) -> None:
         self._work = work
+        self._thread = ThreadPoolExecutor(1, thread_name_prefix="batch")
         self._waiting: list[tuple[Item, asyncio.Future[Result]]] = []
         self._task: asyncio.Task[None] | None = None
 
@@ -51,8 +53,9 @@ class Batcher(Generic[Item, Result]):
                 await asyncio.sleep(0)
 
     async def _run(self, batch: list[tuple[Item, asyncio.Future[Result]]]) -> None:
+        items = [item for item, _ in batch]
         try:
-            results = await asyncio.to_thread(self._work, [item for item, _ in batch])
+            results = await asyncio.wrap_future(self._thread.submit(self._work, items))
         except Exception as error:
             is_general = isinstance(error, Unavailable) and not error.is_about_data
             is_general |= isinstance(error, Unreadable)

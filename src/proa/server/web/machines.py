@@ -18,11 +18,15 @@ from proa.server.fleet import checks, fleet_lock
 from proa.server.fleet.checks import CheckRequest
 from proa.server.fleet.enrolment import Replayed
 from proa.server.fleet.log_limit import LogLimit
-from proa.server.web import proxies
+from proa.server.web import check_parsing, proxies
 from proa.server.web.batching import Batcher
+from proa.server.web.check_parsing import ReceivedCheck
 from proa.server.web.site import Site
 from proa.wire import cluster_state, join, omaha, report
 from proa.wire.omaha import OmahaError
+from proa.wire.report import ForgedError
+
+Answer = omaha.Response | Replayed | ForgedError | OmahaError
 
 _REPORT = report.HEADER.lower()
 _PROTO = re.compile(r'\bproto="?(\w+)', re.IGNORECASE)
@@ -56,34 +60,29 @@ class _Handlers:
         """Answer an update check."""
         body = await read_body(request, omaha.MAX_BYTES)
         headers = dict(request.headers.items())
-        try:
-            header = headers.get(_REPORT)
-            signed = None if header is None else report.verify(header, body)
-            parsed = omaha.load_request(body, checks.MAX_APPS)
-        except report.ForgedError as error:
-            self._site.checks["forged"] += 1
-            return PlainTextResponse(f"{error}\n", 403)
-        except OmahaError as error:
-            self._site.checks["invalid"] += 1
-            return PlainTextResponse(f"{error.message}\n", 400)
         host = (headers.get("host") or request.url.netloc)[:_MAX_HOST]
         base = self._site.public_url or f"{scheme(request, headers)}://{host}"
         ip = proxies.client_address(request, self._site.trusted_proxies)
+        check = ReceivedCheck(body=body, signature=headers.get(_REPORT), base=base, ip=ip)
         try:
-            answer = await self._batcher.submit(
-                CheckRequest(request=parsed, base=base, ip=ip, signed=signed)
-            )
+            answer = await self._batcher.submit(check)
         except Exception:
             self._site.checks["failed"] += 1
             raise
         self._site.checks[_result(answer)] += 1
-        if isinstance(answer, Replayed):
-            return PlainTextResponse(f"{answer}\n", 409, {report.LAST_NUMBER: str(answer.last)})
-        return Response(_dump(answer), media_type="text/xml")
+        return _response(answer)
 
-    def _answer(self, batch: Sequence[CheckRequest]) -> list[omaha.Response | Replayed]:
+    def _answer(self, batch: Sequence[ReceivedCheck]) -> list[Answer]:
         site = self._site
-        return checks.answer(site.store, site.catalogue(), batch, site.clock(), self._log_limit)
+        parsed = check_parsing.parse(batch)
+        valid = [check for check in parsed if isinstance(check, CheckRequest)]
+        answers: list[omaha.Response | Replayed] = []
+        if valid:
+            answers = checks.answer(
+                site.store, site.catalogue(), valid, site.clock(), self._log_limit
+            )
+        in_order = iter(answers)
+        return [next(in_order) if isinstance(check, CheckRequest) else check for check in parsed]
 
     async def join(self, request: Request) -> Response:
         """Let a machine join a cluster, or renew its certificate."""
@@ -127,8 +126,20 @@ class _Handlers:
         return Response()
 
 
-def _result(answer: omaha.Response | Replayed) -> str:
+def _response(answer: Answer) -> Response:
+    if isinstance(answer, omaha.Response):
+        return Response(_dump(answer), media_type="text/xml")
+    if isinstance(answer, Replayed):
+        return PlainTextResponse(f"{answer}\n", 409, {report.LAST_NUMBER: str(answer.last)})
+    return PlainTextResponse(f"{answer}\n", 403 if isinstance(answer, ForgedError) else 400)
+
+
+def _result(answer: Answer) -> str:
     """Return one of ``metrics.RESULTS``."""
+    if isinstance(answer, ForgedError):
+        return "forged"
+    if isinstance(answer, OmahaError):
+        return "invalid"
     if isinstance(answer, Replayed):
         return "replayed"
     app = answer.apps[0]
