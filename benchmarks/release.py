@@ -3,6 +3,8 @@
     sudo env PYTHONPATH=src python -m benchmarks.release > benchmarks/results/release.txt
     sudo env PYTHONPATH=src python -m benchmarks.release --only autopilot \
         > benchmarks/results/autopilot.txt
+    sudo env PYTHONPATH=src python -m benchmarks.release --only first-run \
+        > benchmarks/results/first-run.txt
 
 Compares this checkout with commit d5325f6, each with the commands of its README, and the build with
 mkosi. All start with the build tools installed, and with Proa's own packages downloaded.
@@ -23,7 +25,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks import autopilot, mkosi
+from benchmarks import autopilot, first_run, mkosi
 
 from proa import paths
 from proa.factory import build, cache, progress, recipe
@@ -159,13 +161,26 @@ def show_autopilot(results: dict[str, Figures]) -> None:
         print(f"{row:28}" + "".join(f"{one[row]:10.1f}" for one in results.values()))
 
 
+def show_first_run(seconds: dict[str, float]) -> None:
+    print(f"{os.cpu_count()} processors, pace {progress.pace():.2f}; `./proa up`, empty cache")
+    for name, value in seconds.items():
+        print(f"{name:28}{value:10.1f} s")
+    peer = first_run.RELEASED
+    print(f"{f'proa / {peer}':28}{seconds['proa'] / seconds[peer]:10.3f}")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
-    parser.add_argument("--only", choices=("qemu", "nspawn", "mkosi", RELEASED, "autopilot"))
+    parser.add_argument(
+        "--only", choices=("qemu", "nspawn", "mkosi", RELEASED, "autopilot", "first-run")
+    )
     only, packages = parser.parse_args().only, recipe.load(recipe.DEFAULT).packages
     progress.pace()
     if only == "autopilot":
         show_autopilot(autopilot.measure(say))
+        return
+    if only == "first-run":
+        show_first_run(first_run.measure(say))
         return
     build.prepare(packages, paths.cache_dir(), say)
     with cache.scratch(paths.cache_dir()) as work:

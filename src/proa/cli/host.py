@@ -25,10 +25,10 @@ _LOCK = {
     "apt": "apt-get",
     "debian-archive-keyring": "/usr/share/keyrings/debian-archive-keyring.gpg",
 }
-_BUILD = _LOCK | {"mmdebstrap": "mmdebstrap", "util-linux": "unshare", "mount": "mount"}
+_BUILD = _LOCK | {"util-linux": "unshare", "mount": "mount"}
 _SSH = {"openssh-client": "ssh"}
 # Programs that the tests compare our own code with.
-_TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk"}
+_TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk", "mmdebstrap": "mmdebstrap"}
 _TEST |= {"postgresql": "/usr/lib/postgresql", "chromium": "chromium", "npm": "npm"}
 NEEDS = {
     "autopilot": _BUILD | _SSH,
@@ -48,7 +48,7 @@ def missing(args: argparse.Namespace) -> list[str]:
     """Return the packages that a command needs and that are not installed."""
     needs = {} if args.command == "test" and args.quick else NEEDS.get(args.command, {})
     # Other users than root build in a user namespace.
-    if "mmdebstrap" in needs and os.geteuid() != 0:
+    if "util-linux" in needs and os.geteuid() != 0:
         needs = needs | {"uidmap": "newuidmap"}
     # Programs in /sbin count, even if it is not in the user's PATH.
     path = os.environ.get("PATH", os.defpath) + ":/usr/sbin:/sbin"

@@ -11,10 +11,11 @@ import hashlib
 import os
 import shutil
 from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.factory import atomic, cache, digest, locks, privileges, recipe, system
+from proa.factory import atomic, cache, digest, locks, privileges, recipe, system, warm_up
 from proa.factory.debian import archive, changelogs, dpkg, lock, sdk, store, tree
 from proa.factory.debian.lock import Lock
 from proa.factory.debian.locking import Locker
@@ -31,17 +32,17 @@ def stages(caches: Path) -> dict[str, float]:
     """Return the stages of a build, and their seconds on two cores at a pace of 1."""
     return {
         "downloading the packages": 0,
-        "installing the build tools": 20,
-        "installing the packages": 22,
+        "installing the build tools": 5,
+        "installing the packages": 19,
         "adding packages": 6,
         "unpacking the packages": 1,
         "making /usr": 3,
         "compressing the kernel": 0 if any(caches.glob("kernels/*")) else 2,
-        "compressing /usr": 4 if any(caches.glob("compression/*/sizes")) else 20,
+        "compressing /usr": 4 if any(caches.glob("compression/*/sizes")) else 7,
         "making the initrd": 1,
         "making the disk image": 1,
         "reading the changelogs": 0 if any(caches.glob("changelogs/*")) else 4,
-        "writing the manifest": 4,
+        "writing the manifest": 3,
     }
 
 
@@ -120,7 +121,7 @@ def build(options: BuildOptions, report: Report) -> Path:
         more = Additions(everything, list(debs.values()), blobs, variants)
         return build_from(packages, locked, tools, own, report, more)
 
-    with cache.scratch(caches) as work:
+    with cache.scratch(caches) as work, warm_up.running(plan, locked, tools, caches, kept):
         variants = []
         for flavour in others:
             own = dataclasses.replace(options, out=work / flavour, extensions=())
@@ -233,17 +234,22 @@ def build_from(
         images.make_disk(work, out, tools, usr, command_line, own / "boot", epoch, secure_boot)
         images.write_boot(out / "disk.raw", out / manifest.BOOT, tools)
 
-        report("reading the changelogs")
-        named = changelogs.read(more.debs, options.cache)
+        with ThreadPoolExecutor() as pool:
+            # The disk image takes as long to hash as the remaining files take to write.
+            hashing = {path.name: pool.submit(_described, path) for path in out.iterdir()}
 
-        report("writing the manifest")
-        serial = images.stable_uuid(f"sbom {usr.root_hash}")
-        sbom = inventory.sbom(installed, plan.name, options.version, epoch, serial)
-        inventory.write(out, root, owners, sbom)
-        (out / lock.FILE).write_bytes(lock.dump(locked))
-        (out / manifest.CHANGELOGS).write_bytes(changelogs_file.dump(named))
+            report("reading the changelogs")
+            named = changelogs.read(more.debs, options.cache)
+
+            report("writing the manifest")
+            serial = images.stable_uuid(f"sbom {usr.root_hash}")
+            sbom = inventory.sbom(installed, plan.name, options.version, epoch, serial)
+            inventory.write(out, root, owners, sbom)
+            (out / lock.FILE).write_bytes(lock.dump(locked))
+            (out / manifest.CHANGELOGS).write_bytes(changelogs_file.dump(named))
+            deleted = inventory.deleted(root, owners)
         files = {
-            path.name: manifest.File(path.stat().st_size, digest.of_file(path))
+            path.name: hashing[path.name].result() if path.name in hashing else _described(path)
             for path in sorted(out.iterdir())
         }
         content = manifest.Manifest(
@@ -266,7 +272,7 @@ def build_from(
             },
             channels=plan.channels,
             variants=_adopt(more.variants, out),
-            deleted=inventory.deleted(root, owners),
+            deleted=deleted,
         )
         (out / manifest.MANIFEST).write_bytes(manifest.dump(content))
         if options.extensions and more.everything:
@@ -289,6 +295,10 @@ def build_from(
                 )
         atomic.move_directory(out, options.out)
     return options.out
+
+
+def _described(path: Path) -> manifest.File:
+    return manifest.File(path.stat().st_size, digest.of_file(path))
 
 
 def _adopt(variants: Sequence[Path], out: Path) -> Mapping[str, manifest.File]:

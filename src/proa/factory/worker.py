@@ -74,8 +74,7 @@ def call_as_root(
     privileges.check()
     reading, writing = os.pipe()
     with open(reading, "rb") as messages, _child(writing) as child:  # noqa: PTH123
-        with contextlib.suppress(BrokenPipeError), cast(IO[bytes], child.stdin) as request:
-            pickle.dump((function, options), request)
+        _send(child, function, options)
         ending = _receive(messages, report)
         status = child.wait()
     match ending:
@@ -89,6 +88,20 @@ def call_as_root(
         hint = "Check whether this host has run out of memory."
         raise Crash(f"a process of Proa was killed by signal {-status}", hint=hint)
     raise Crash(f"a process of Proa has ended with exit status {status} and no result")
+
+
+@contextlib.contextmanager
+def in_background(function: Callable[[Options, Report], None], options: Options) -> Iterator[None]:
+    """Run a function in a child process, at most as long as the body. Its result is ignored."""
+    with _child(os.open(os.devnull, os.O_WRONLY)) as child:
+        _send(child, function, options)
+        yield
+        _stop(child)
+
+
+def _send(child: subprocess.Popen[bytes], function: object, options: object) -> None:
+    with contextlib.suppress(BrokenPipeError), cast(IO[bytes], child.stdin) as request:
+        pickle.dump((function, options), request)
 
 
 def _receive(messages: IO[bytes], report: Report) -> object:
@@ -124,12 +137,16 @@ def _child(pipe: int) -> Iterator[subprocess.Popen[bytes]]:
     try:
         yield child
     except BaseException:
-        child.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            child.wait(_CLEANUP_SECONDS)
-        child.kill()
-        child.wait()
+        _stop(child)
         raise
+
+
+def _stop(child: subprocess.Popen[bytes]) -> None:
+    child.terminate()
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        child.wait(_CLEANUP_SECONDS)
+    child.kill()
+    child.wait()
 
 
 def serve(pipe: int) -> None:

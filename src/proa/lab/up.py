@@ -121,11 +121,13 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
             release = prepare_release(home, step, options.passphrase_file)
             guest = _create(home, options, release, step)
             undo.callback(guest.remove)
-        _start_server(home, guest, step, undo)
-        if not guest.is_running:
+        must_boot = not guest.is_running
+        if must_boot:
             with step(f"Starting the machine ({describe(guest.record)})") as progress:
                 guest.start(Emulator.from_cache(home.cache, progress.report), die_with_parent=False)
             undo.callback(guest.cut_power)
+        _start_server(home, guest, step, undo)
+        if must_boot:
             with step("Booting the machine") as progress, guest.shell(home.ssh_key) as remote:
                 wait_for_boot(guest, remote, progress.report)
         undo.pop_all()

@@ -1,7 +1,7 @@
 """The SDK: a directory with Debian and all build tools.
 
 Builds use the tools in the SDK and not those of the host, so every host builds the same bytes. The
-host needs only Python, mmdebstrap and util-linux. Tools run in a private mount namespace with the
+host needs only Python, apt and util-linux. Tools run in a private mount namespace with the
 SDK as root directory, and leave no mounts behind on the host.
 """
 
@@ -9,14 +9,14 @@ from __future__ import annotations
 
 import hashlib
 import os
-import shutil
 import subprocess
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory import cache, privileges
-from proa.factory.debian import archive, dpkg, install, store
+from proa.factory.debian import deb, dpkg, store
+from proa.factory.debian.extract import extract
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
@@ -87,6 +87,20 @@ umount -l /mnt
 /usr/bin/hostname localhost
 exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 LC_ALL=C.UTF-8 TZ=UTC \
     SOURCE_DATE_EPOCH="$EPOCH" PYTHONDONTWRITEBYTECODE=1 ${PROXIES} "$@"
+"""
+
+# Running the scripts of all packages would take five times as long as extracting them.
+_CONFIGURE = """
+cp /usr/share/base-passwd/passwd.master /etc/passwd
+cp /usr/share/base-passwd/group.master /etc/group
+cp /usr/share/libc-bin/nsswitch.conf /etc
+ln -s mawk /usr/bin/awk
+ln -s which.debianutils /usr/bin/which
+# These are mount points for the files of the host.
+mkdir -p /etc/ssl/certs
+touch /etc/hosts /etc/machine-id /etc/resolv.conf /etc/ssl/certs/ca-certificates.crt
+ldconfig
+systemd-sysusers
 """
 
 # With a process namespace, all processes that a tool has started end with it.
@@ -192,7 +206,8 @@ def ensure(caches: Path, packages: Sequence[Locked], kept: Path, report: Report)
     with cache.locked(caches / "sdk.lock"):
         if not tree.is_dir():
             with cache.scratch(caches) as work:
-                _bootstrap(work, packages, kept, report)
+                report("installing the build tools")
+                _create(work / "tree", packages, kept)
                 tree.parent.mkdir(parents=True, exist_ok=True)
                 (work / "tree").rename(tree)
     return Sdk(cache.used(tree), key)
@@ -227,17 +242,12 @@ def latest(caches: Path, program: str, report: Report) -> Sdk:
     return Sdk(cache.used(tree), tree.name)
 
 
-def _bootstrap(work: Path, packages: Sequence[Locked], kept: Path, report: Report) -> None:
-    """Install the SDK to ``work``/tree with the host's mmdebstrap."""
-    if shutil.which("mmdebstrap") is None:
-        raise UserError(
-            "mmdebstrap is not installed", hint="install it: sudo apt-get install mmdebstrap"
-        )
-    report("installing the build tools")
-    install.make_source(work / "source", packages, kept)
-    options = ("--format=directory", f"--keyring={archive.KEYRING}")
-    status, _, output = _unshared(
-        install.mmdebstrap(work / "source", packages, work / "tree", *options)
-    )
-    if status != 0:
-        raise install.failure("the build tools", output)
+def _create(tree: Path, packages: Sequence[Locked], kept: Path) -> None:
+    """Extract the packages, and do the little that the tools need from their scripts."""
+    files = {package: store.path(kept, package) for package in packages}
+    tree.mkdir()
+    extract(files.values(), tree)
+    status = "".join(f"{stanza}\nStatus: install ok installed\n\n" for stanza in deb.stanzas(files))
+    (tree / "var/lib/dpkg/status").write_text(status, "utf-8")
+    (tree / "mnt").mkdir()
+    Sdk(tree, "").run(["sh", "-ec", _CONFIGURE], work=tree.parent)

@@ -134,7 +134,9 @@ def _install(
     work: Path, tools: sdk.Sdk, packages: Sequence[Locked], kept: Path, epoch: int
 ) -> None:
     install.make_source(work / "all", packages, kept)
-    _run(install.mmdebstrap("/work/all", packages, "/work/root.tar", *_OPTIONS), work, tools, epoch)
+    command = install.mmdebstrap("/work/all", packages, "/work/root.tar", *_OPTIONS)
+    # The kernel's package would make Debian's initrd twice, and no machine uses it.
+    _run(["env", "INITRD=No", *command], work, tools, epoch)
 
 
 def _run(command: Sequence[str], work: Path, tools: sdk.Sdk, epoch: int) -> None:

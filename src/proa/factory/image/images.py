@@ -112,6 +112,14 @@ def make_usr(
     return Usr(image, verity, match.group(1))
 
 
+def rehearse_usr(work: Path, tools: Sdk, caches: Path) -> None:
+    """Compress ``work/tree/usr``, so that :func:`make_usr` is faster with the same files."""
+    mkfs = ["mkfs.erofs", *erofs_options("zstd")]
+    table = zstd_cache.prepare(work, tools, caches, mkfs)
+    command = [*zstd_cache.PRELOAD, *mkfs, "/work/rehearsal.erofs", "/work/tree/usr"]
+    tools.run(command, work=work, binds={"/zstd-cache": table})
+
+
 def make_uki(
     work: Path, out: Path, tools: Sdk, release: str, command_line: str, epoch: int
 ) -> Path:

@@ -115,7 +115,8 @@ def make(
     """
     kernel = kernel_version(tree)
     shutil.move(tree / f"boot/vmlinuz-{kernel}", tree / f"usr/lib/modules/{kernel}/vmlinuz")
-    _unpack_modules(tree, tools, kernel)
+    unpack_modules(tree)
+    tools.run(["depmod", "-b", "/work/tree", kernel], work=tree.parent)
     if dpkg.users(tree, ICU) == {"xfsprogs"} and ICU not in recipe.packages:
         remove(tree, ["usr/lib/*/libicu*"])
     remove(tree, removals(recipe))
@@ -162,7 +163,7 @@ def make(
     shutil.rmtree(tree / "boot")
 
 
-def _unpack_modules(tree: Path, tools: Sdk, kernel: str) -> None:
+def unpack_modules(tree: Path) -> None:
     """Decompress the kernel modules.
 
     The image is compressed anyway, and deltas between two versions of a module are smaller.
@@ -173,8 +174,7 @@ def _unpack_modules(tree: Path, tools: Sdk, kernel: str) -> None:
         packed.unlink()
 
     with ThreadPoolExecutor(os.cpu_count()) as pool:
-        list(pool.map(unpack, sorted((tree / "usr/lib/modules" / kernel).rglob("*.ko.xz"))))
-    tools.run(["depmod", "-b", "/work/tree", kernel], work=tree.parent)
+        list(pool.map(unpack, sorted((tree / "usr/lib/modules").rglob("*.ko.xz"))))
 
 
 def overlay(source: Path, target: Path) -> None:

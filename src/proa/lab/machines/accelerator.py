@@ -21,6 +21,9 @@ from proa.lab.machines.qemu import Accelerator
 
 _EXPECTED = b"Kernel panic"
 _TIMEOUT = 15.0  # seconds; with KVM the panic comes within two
+_BANNER = b"Linux version"
+_SPINNING_SECONDS = 3
+"""The processor time after which a kernel without its banner hangs, however busy the host is."""
 
 
 def choose(emulator: Emulator, kernel: Path, cache: Path) -> Accelerator:
@@ -73,7 +76,7 @@ def _kvm_runs(emulator: Emulator, kernel: Path) -> bool:
                 *("-m", "256", "-nodefaults", "-display", "none", "-no-reboot"),
                 *("-serial", f"file:{serial}"),
                 *("-kernel", str(kernel)),
-                *("-append", "console=ttyS0 rdinit=/none panic=-1"),
+                *("-append", "console=ttyS0 earlyprintk=serial rdinit=/none panic=-1"),
             ),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
@@ -84,12 +87,21 @@ def _kvm_runs(emulator: Emulator, kernel: Path) -> bool:
             end = time.monotonic() + _TIMEOUT
             while time.monotonic() < end:
                 ended = process.poll() is not None
-                if serial.exists() and _EXPECTED in serial.read_bytes():
+                output = serial.read_bytes() if serial.exists() else b""
+                if _EXPECTED in output:
                     return True
                 if ended:
+                    return False
+                if _BANNER not in output and _processor_seconds(process.pid) > _SPINNING_SECONDS:
                     return False
                 time.sleep(0.1)
             return False
         finally:
             process.kill()
             process.wait()
+
+
+def _processor_seconds(pid: int) -> float:
+    fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    user, system = fields[11:13]
+    return (int(user) + int(system)) / os.sysconf("SC_CLK_TCK")
