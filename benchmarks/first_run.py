@@ -1,8 +1,9 @@
-"""How long the first `./proa up` takes with an empty cache, until the machine accepts SSH."""
+"""How long the first `./proa up` takes with an empty cache, and then `proactl status`."""
 
 from __future__ import annotations
 
 import os
+import statistics
 import subprocess
 import sys
 import time
@@ -14,9 +15,17 @@ from proa.factory import cache
 
 RELEASED = "4f5d4ec"
 CHECKOUT = Path(__file__).resolve().parents[1]
+UP = "./proa up"
+STATUS = "proactl status"
+
+_TIME_STATUS = """
+until systemctl is-active --quiet proa-health; do sleep 4; done
+TIMEFORMAT=%R
+for _ in 1 2 3; do time proactl status > /dev/null || exit; done 2>&1
+"""
 
 
-def measure(say: Callable[[str], None]) -> dict[str, float]:
+def measure(say: Callable[[str], None]) -> dict[str, dict[str, float]]:
     """Return the seconds of this checkout and of the released commit."""
     with cache.scratch(paths.cache_dir()) as work:
         sources = work / "sources"
@@ -29,8 +38,8 @@ def measure(say: Callable[[str], None]) -> dict[str, float]:
         }
 
 
-def first_up(sources: Path, work: Path, say: Callable[[str], None]) -> float:
-    """Return the seconds of `./proa up` with a new cache in ``work``."""
+def first_up(sources: Path, work: Path, say: Callable[[str], None]) -> dict[str, float]:
+    """Return the seconds of both commands, with a new cache in ``work``."""
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     environment = inherited | {
         "PROA_CACHE": str(work / "cache"),
@@ -52,6 +61,8 @@ def first_up(sources: Path, work: Path, say: Callable[[str], None]) -> float:
                 say(f"{time.monotonic() - started:6.1f} {line.rstrip()}")
         if up.returncode:
             sys.exit(f"`proa up` has failed in {sources}")
-        return time.monotonic() - started
+        seconds = time.monotonic() - started
+        times = subprocess.check_output([*proa, "ssh", _TIME_STATUS], env=environment, text=True)
+        return {UP: seconds, STATUS: statistics.median(map(float, times.split()))}
     finally:
         subprocess.run([*proa, "down"], env=environment, capture_output=True, check=False)

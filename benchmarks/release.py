@@ -161,12 +161,13 @@ def show_autopilot(results: dict[str, Figures]) -> None:
         print(f"{row:28}" + "".join(f"{one[row]:10.1f}" for one in results.values()))
 
 
-def show_first_run(seconds: dict[str, float]) -> None:
-    print(f"{os.cpu_count()} processors, pace {progress.pace():.2f}; `./proa up`, empty cache")
-    for name, value in seconds.items():
-        print(f"{name:28}{value:10.1f} s")
-    peer = first_run.RELEASED
-    print(f"{f'proa / {peer}':28}{seconds['proa'] / seconds[peer]:10.3f}")
+def show_first_run(results: dict[str, Figures]) -> None:
+    print(f"{os.cpu_count()} processors, pace {progress.pace():.2f}; empty cache; seconds")
+    print(f"{'':28}" + "".join(f"{name:>10}" for name in (*results, "ratio")))
+    for row in (first_run.UP, first_run.STATUS):
+        ours = results["proa"][row]
+        theirs = results[first_run.RELEASED][row]
+        print(f"{row:28}{ours:10.1f}{theirs:10.1f}{ours / theirs:10.2f}")
 
 
 def main() -> None:

@@ -31,7 +31,7 @@ _PYTHON = f"{_LIBRARIES}/proa"
 
 # The programs that users and units run, and their modules.
 _PROGRAMS = {
-    "usr/bin/proactl": "proa.machine.commands.proactl",
+    "usr/bin/proactl": "proa.machine.commands.proactl_start",
     "usr/bin/coreos-cloudinit": "proa.machine.commands.coreos_cloudinit",
     "usr/bin/coreos-install": "proa.machine.commands.coreos_install",
     "usr/bin/proa-install": "proa.machine.commands.proa_install",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import dataclasses
+import importlib
 import json
 import os
 import signal
@@ -11,7 +12,7 @@ import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from types import FrameType
+from types import FrameType, ModuleType
 
 from proa.machine.commands import sudo
 from proa.machine.commands.progress import ProgressLine, log
@@ -40,6 +41,19 @@ exit status: 0 success, or nothing to do; 2 wrong usage; 10 update server unreac
 expired; 17 disk full; 18 another updater is running. All codes: Proa's docs/reference/proactl.md.
 """
 
+Command = Callable[[System, argparse.Namespace], int]
+
+# Commands with a module of the same name, which has ``add(commands)`` and ``run``.
+_IN_MODULES = (
+    "config",
+    "containers",
+    "disk",
+    "extension",
+    "cluster",
+    "group",
+    "reboot",
+    "identity",
+)
 
 # Commands that members of the group sudo may run without it.
 _READ_ONLY = (
@@ -152,51 +166,24 @@ def _parser(*, with_modules: bool = True) -> argparse.ArgumentParser:
         reboot="record the machine's condition, and start the staged version at the next boot",
     )
     if with_modules:
-        _add_commands_in_modules(commands)
+        for name in _IN_MODULES:
+            _module(name).add(commands)
     for command in commands.choices.values():
         command.add_argument("--json", action="store_true", help="print JSON")
     return parser
 
 
-def _add_commands_in_modules(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
-    from proa.machine.commands import (
-        cluster,
-        config,
-        containers,
-        disk,
-        extension,
-        group,
-        identity,
-        reboot,
-    )
-
-    for module in (config, containers, disk, extension, cluster, group, reboot, identity):
-        module.add(commands)
+def _module(command: str) -> ModuleType:
+    return importlib.import_module(f"proa.machine.commands.{command}")
 
 
-def _command_in_module(name: str) -> Callable[[System, argparse.Namespace], int]:
-    from proa.machine.commands import (
-        cluster,
-        config,
-        containers,
-        disk,
-        extension,
-        group,
-        identity,
-        reboot,
-    )
-
-    return {
-        "config": config.run,
-        "containers": containers.show,
-        "container": containers.run,
-        "disk": disk.run,
-        "extension": extension.run,
-        "cluster": cluster.run,
-        "group": group.run,
-        "reboot": reboot.run,
-        "identity": identity.run,
-    }[name]
+def _command_in_module(name: str) -> Command:
+    run: Command
+    if name == "containers":
+        run = _module("containers").show
+    else:
+        run = _module("containers" if name == "container" else name).run
+    return run
 
 
 def _add_flags(parser: argparse._ActionsContainer, **flags: str) -> None:
