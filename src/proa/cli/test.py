@@ -10,26 +10,28 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator
+import tomllib
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from proa import paths
 from proa.cli import progress
 from proa.factory.debian import archive, snapshot
-from proa.wire.errors import ErrorKind
+from proa.wire.errors import ErrorKind, UserError
 
 EPILOG = """\
 Runs on all processors: static checks (ruff, mypy, import-linter), unit tests, real services, the
 tour on machines in systemd-nspawn, and one boot in QEMU.
 Arguments after -- go to pytest.
 
-Tests with random data use a fixed seed. --all chooses a random one and prints it; set PROA_SEED to
-repeat it.
+Tests with random data use a fixed seed. --all and --part choose a random one and print it; set
+PROA_SEED to repeat it.
 
 examples:
   proa test
   proa test --quick                   only static checks and unit tests; needs no root
   proa test --all                     everything, also updates in QEMU, and power cuts
+  proa test --part quiet              one part of --all; tests/parts.toml describes them
   proa test --quick -- -k omaha -x
   PROA_SEED=7 proa test --quick
 """
@@ -40,6 +42,7 @@ EXITS = {
 }
 
 TESTS = ("tests/unit", "tests/integration", "tests/machine/test_boot.py")
+QUICK = ("tests/unit",)
 ALL = ("tests",)
 
 
@@ -47,6 +50,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     scope = parser.add_mutually_exclusive_group()
     scope.add_argument("--quick", action="store_true", help="only static checks and unit tests")
     scope.add_argument("--all", action="store_true", help="every test; this takes much longer")
+    scope.add_argument("--part", metavar="NAME", help="one part of --all, from tests/parts.toml")
     parser.add_argument("pytest", nargs="*", metavar="-- PYTEST-ARGUMENT")
 
 
@@ -55,21 +59,36 @@ def run(args: argparse.Namespace) -> int:
     cache = paths.cache_dir()
     cache.mkdir(parents=True, exist_ok=True)
     started = time.monotonic()
-    tests = ALL if args.all else TESTS[:1] if args.quick else TESTS
+    tests = _selection(args, checkout)
+    with_slow = args.all or args.part is not None
     # Machines in systemd-nspawn often wait. Each emulated one needs a whole processor.
-    workers = len(os.sched_getaffinity(0)) + (0 if args.quick else 1 if args.all else 2)
+    workers = len(os.sched_getaffinity(0)) + (0 if args.quick else 1 if with_slow else 2)
     together = ["-n", str(workers), "--dist", "loadgroup", "--no-loadscope-reorder"]
     options = ["-o", f"cache_dir={cache}/pytest", *together]
     environment = {**os.environ, "HYPOTHESIS_STORAGE_DIRECTORY": str(cache / "hypothesis")}
-    if args.all:
+    if with_slow:
         seed = environment.setdefault("PROA_SEED", str(secrets.randbelow(10**9)))
         print(f"To repeat this run, set PROA_SEED={seed}", file=sys.stderr)
     else:
         options += ["-m", "not slow"]
-    with contextlib.nullcontext() if args.quick or "-k" in args.pytest else _building(cache):
+    needs_all_releases = not (args.quick or args.part or "-k" in args.pytest)
+    with _building(cache) if needs_all_releases else contextlib.nullcontext():
         status = _pytest([*options, *tests, *args.pytest], checkout, environment)
     print(f"Took {progress.duration(time.monotonic() - started)}.", file=sys.stderr)
     return 0 if status == 0 else 1
+
+
+def _selection(args: argparse.Namespace, checkout: Path) -> Sequence[str]:
+    """Return the files and directories to test."""
+    if args.part is not None:
+        parts = tomllib.loads((checkout / "tests/parts.toml").read_text())
+        if args.part not in parts:
+            hint = f"Choose one of: {', '.join(parts)}."
+            raise UserError(f"there is no part {args.part!r}", hint=hint, kind=ErrorKind.USAGE)
+        return [f"tests/{path}" for path in parts[args.part]]
+    if args.all:
+        return ALL
+    return QUICK if args.quick else TESTS
 
 
 @contextlib.contextmanager

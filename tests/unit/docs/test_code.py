@@ -4,10 +4,12 @@ import pkgutil
 import re
 from pathlib import Path
 
-from proa.factory.image.rootfs import _PROGRAMS
+from proa.factory.image import rootfs
 
 ROOT = Path(__file__).parents[3]
 PAGE = (ROOT / "docs/code.md").read_text()
+# The page names the module with the commands of proactl, not the one that only starts it.
+_PROGRAMS = rootfs._PROGRAMS | {"usr/bin/proactl": "proa.machine.commands.proactl"}
 
 
 def module_of(path):
