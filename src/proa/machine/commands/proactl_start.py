@@ -19,11 +19,13 @@ def _is_allowed(command: tuple[str, ...]) -> bool:
     return os.waitpid(pid, 0)[1] == 0
 
 
-def main() -> int:
-    command = ("/usr/bin/proactl", *sys.argv[1:])
-    if sys.argv[1:2] == ["status"] and os.geteuid() != 0 and _is_allowed(command):
+def main(arguments: list[str] | None = None) -> int:
+    """Run a command, and return the exit status."""
+    arguments = sys.argv[1:] if arguments is None else arguments
+    command = ("/usr/bin/proactl", *arguments)
+    if arguments[:1] == ["status"] and os.geteuid() != 0 and _is_allowed(command):
         os.execv(_SUDO[0], [*_SUDO, *command])  # noqa: S606 (no shell is wanted)
     from proa.machine.commands import proactl
 
     gc.freeze()  # the collector then skips the imported objects, as in the other programs
-    return proactl.main()
+    return proactl.main(arguments)

@@ -10,7 +10,7 @@ fi
 
 sudo apt-get update -qq
 sudo apt-get install -qq --no-install-recommends \
-  python3-venv mmdebstrap debian-archive-keyring openssh-client uidmap
+  python3-venv debian-archive-keyring openssh-client uidmap
 # Builds run without root, in a user namespace.
 sudo sysctl -q kernel.apparmor_restrict_unprivileged_userns=0
 
