@@ -63,7 +63,7 @@ class ListedToken:
 class NewToken(ListedToken):
     """A token with its secret, which is shown only once."""
 
-    token: str
+    token: str = field(kw_only=True)
 
 
 @dataclass(frozen=True)
