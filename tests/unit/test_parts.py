@@ -1,4 +1,4 @@
-"""Whoever runs all parts of `proa test --all` has run every test."""
+"""The parts of `proa test --all` together include every test."""
 
 import tomllib
 from pathlib import Path

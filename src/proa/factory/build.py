@@ -235,7 +235,7 @@ def build_from(
         images.write_boot(out / "disk.raw", out / manifest.BOOT, tools)
 
         with ThreadPoolExecutor() as pool:
-            # The disk image takes as long to hash as the remaining files take to write.
+            # Hashing the disk image is slow, so it runs while the remaining files are written.
             hashing = {path.name: pool.submit(_described, path) for path in out.iterdir()}
 
             report("reading the changelogs")

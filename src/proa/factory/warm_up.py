@@ -1,4 +1,4 @@
-"""Fill the caches of a first build on idle processors, while one of them installs the packages.
+"""Fill the caches of a first build on idle processors, while dpkg installs the packages.
 
 The later stages then find most of their work done. They never wait for it, and their results do not
 depend on the caches.

@@ -89,7 +89,7 @@ exec env -i PATH=/usr/sbin:/usr/bin:/sbin:/bin HOME=/root LANG=C.UTF-8 LC_ALL=C.
     SOURCE_DATE_EPOCH="$EPOCH" PYTHONDONTWRITEBYTECODE=1 ${PROXIES} "$@"
 """
 
-# Running the scripts of all packages would take five times as long as extracting them.
+# Running the scripts of all packages would take much longer than extracting them.
 _CONFIGURE = """
 cp /usr/share/base-passwd/passwd.master /etc/passwd
 cp /usr/share/base-passwd/group.master /etc/group
@@ -177,9 +177,7 @@ def _proxies() -> str:
     return " ".join(f"{n}={os.environ[n]}" for n in names if " " not in os.environ.get(n, " "))
 
 
-def _unshared(
-    command: Sequence[str], *, environment: Mapping[str, str] = os.environ
-) -> tuple[int, str, str]:
+def _unshared(command: Sequence[str], *, environment: Mapping[str, str]) -> tuple[int, str, str]:
     """Run ``command`` in new namespaces, and return its exit status, stdout and stderr.
 
     If this process is interrupted, run() kills the first process of the namespace, and the kernel
@@ -243,7 +241,7 @@ def latest(caches: Path, program: str, report: Report) -> Sdk:
 
 
 def _create(tree: Path, packages: Sequence[Locked], kept: Path) -> None:
-    """Extract the packages, and do the little that the tools need from their scripts."""
+    """Extract the packages, and set up only what the tools need."""
     files = {package: store.path(kept, package) for package in packages}
     tree.mkdir()
     extract(files.values(), tree)

@@ -23,7 +23,7 @@ _EXPECTED = b"Kernel panic"
 _TIMEOUT = 15.0  # seconds; with KVM the panic comes within two
 _BANNER = b"Linux version"
 _SPINNING_SECONDS = 3
-"""The processor time after which a kernel without its banner hangs, however busy the host is."""
+"""A kernel that has used this much processor time without printing its banner is stuck."""
 
 
 def choose(emulator: Emulator, kernel: Path, cache: Path) -> Accelerator:
