@@ -28,6 +28,7 @@ OWN = {*recipe.load(recipe.DEFAULT).packages} - {"linux-image-cloud-amd64"}
 STANDARD = [
     Package("system", "1", f"Provides: {', '.join(sorted(OWN))}"),
     Package("tool", "1", "Depends: libssl"),
+    Package("caddy", "1", suite=archive.BACKPORTS),
 ]
 
 
@@ -98,7 +99,8 @@ class Owner:
         assert all(store.path(self.store, one).stat().st_size == one.size for one in packages)
         versions = {one.name: one.version for one in packages}
         assert len(versions) == len(packages)
-        return {name: versions[name] for name in versions if name not in ("system", "tool")}
+        standard = {package.name for package in STANDARD}
+        return {name: versions[name] for name in versions if name not in standard}
 
 
 @pytest.fixture
@@ -208,7 +210,9 @@ def test_a_hold_that_cannot_be_satisfied_is_an_error(owner: Owner) -> None:
 @pytest.mark.parametrize("fault", ["down", "index", "files", "content", "key", "expired", "back"])
 @pytest.mark.slow
 def test_a_faulty_mirror_has_its_own_exit_status_and_changes_no_cache(owner, monkeypatch, fault):
-    before = snapshot.cached(owner.debian.mirrors, Path("cache").absolute())
+    mirrors = dataclasses.replace(owner.debian.mirrors, backports=True)
+    before = snapshot.cached(mirrors, Path("cache").absolute())
+    assert before is not None
     until = f"\nValid-Until: {formatdate(START + 9 * DAY, usegmt=True)}" * (fault == "expired")
     owner.offer(web("2"), *ssl("1"), *kernel("1"), days=-1 if fault == "back" else 1, more=until)
     root = owner.debian.root
@@ -226,7 +230,7 @@ def test_a_faulty_mirror_has_its_own_exit_status_and_changes_no_cache(owner, mon
             package.unlink()
         assert owner.try_lock() == 16, owner.err
     assert not Path("new.lock").exists()
-    assert snapshot.cached(owner.debian.mirrors, Path("cache").absolute()) == before
+    assert snapshot.cached(mirrors, Path("cache").absolute()) == before
     package.unlink(missing_ok=True)
     owner.offer(web("2"), *ssl("1"), *kernel("1"), days=2)
     assert owner.lock() == system("2", "1", "1")

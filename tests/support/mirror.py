@@ -64,7 +64,7 @@ class Mirror:
 
     def offer(self, packages: Sequence[Package], date: str) -> None:
         """Publish all suites again, with only these packages. Old files stay in the pool."""
-        for suite in archive.SUITES:
+        for suite in (*archive.SUITES, archive.BACKPORTS):
             stanzas = (self._stanza(package) for package in packages if package.suite == suite)
             self._suite(suite, "".join(stanzas), date)
 

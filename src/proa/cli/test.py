@@ -16,7 +16,7 @@ from pathlib import Path
 
 from proa import paths
 from proa.cli import progress
-from proa.factory.debian import archive, snapshot
+from proa.factory.debian import snapshot
 from proa.wire.errors import ErrorKind, UserError
 
 EPILOG = """\
@@ -98,7 +98,7 @@ def _building(cache: Path) -> Iterator[None]:
     from proa.lab.tours import actions, tour
 
     with tour.stage(cache, keep=False) as stage:
-        if warning := snapshot.current(archive.find_mirrors(), cache).warning:
+        if warning := snapshot.current(snapshot.usual_mirrors(cache), cache).warning:
             progress.warn(f"warning: {warning}")
         releases.make_keys(stage.site)
         recipes = {version: actions.recipe(version) for version in actions.RELEASES}

@@ -19,7 +19,16 @@ from proa.factory import atomic, cache, digest, locks, privileges, recipe, syste
 from proa.factory.debian import archive, changelogs, dpkg, lock, sdk, store, tree
 from proa.factory.debian.lock import Lock
 from proa.factory.debian.locking import Locker
-from proa.factory.image import extensions, firmware, images, initrd, inventory, kernel, rootfs
+from proa.factory.image import (
+    binaries,
+    extensions,
+    firmware,
+    images,
+    initrd,
+    inventory,
+    kernel,
+    rootfs,
+)
 from proa.factory.progress import WARNING, Report, with_time_left
 from proa.factory.signing import secureboot
 from proa.wire import changelogs as changelogs_file
@@ -87,6 +96,8 @@ class Additions:
     """The files of the packages with microcode and firmware."""
     variants: Sequence[Path] = ()
     """The directories of the other variants, which move into the release."""
+    binaries: Sequence[Path] = ()
+    """The files of the packages whose programs are copied."""
 
 
 def build(options: BuildOptions, report: Report) -> Path:
@@ -96,6 +107,9 @@ def build(options: BuildOptions, report: Report) -> Path:
     """
     _check(options)
     plan = recipe.load(options.recipe)
+    given_lock = lock.read(options.lock) if options.lock else None
+    if given_lock:
+        plan = locks.adapt(plan, given_lock)
     for warning in plan.warnings:
         report(f"{WARNING}{warning}")
     options = dataclasses.replace(options, extensions=plan.chosen_extensions(options.extensions))
@@ -103,7 +117,7 @@ def build(options: BuildOptions, report: Report) -> Path:
     timed = with_time_left(report, stages(options.cache))
     caches, kept = options.cache, options.store or sdk.cached_store(options.cache)
     locker = Locker(caches, kept, report if others else timed)
-    locked = _lock(plan, options, locker)
+    locked = _lock(plan, options, locker, given_lock)
     if options.warn_of_holds:
         holds = {**locked.holds, **plan.hold}
         for line in locks.describe_holds(locked, holds, locker.newer(holds)):
@@ -118,7 +132,13 @@ def build(options: BuildOptions, report: Report) -> Path:
         if own.extensions:
             everything = tree.ensure(*_with_extensions(locked), tools, caches, kept, report)
         blobs = [debs[name] for name in plan.firmware([flavour])]
-        more = Additions(everything, list(debs.values()), blobs, variants)
+        more = Additions(
+            everything=everything,
+            debs=[store.path(kept, package) for package in locked.shipped],
+            firmware=blobs,
+            variants=variants,
+            binaries=[store.path(kept, package) for package in locked.binaries],
+        )
         return build_from(packages, locked, tools, own, report, more)
 
     with cache.scratch(caches) as work, warm_up.running(plan, locked, tools, caches, kept):
@@ -135,12 +155,11 @@ def _naming(flavour: str, report: Report) -> Report:
     return lambda detail: report(f"{detail} for the {flavour} kernel")
 
 
-def _lock(plan: recipe.Recipe, options: BuildOptions, locker: Locker) -> Lock:
+def _lock(plan: recipe.Recipe, options: BuildOptions, locker: Locker, locked: Lock | None) -> Lock:
     """Return the lock to build from. The store then has its packages."""
-    if options.lock is None:
+    if locked is None:
         request = locks.request(plan, options.extensions, options.flavours)
         return locker.make(request, refresh=options.refresh).lock
-    locked = lock.read(options.lock)
     locks.check(locked, plan, options.extensions, options.flavours)
     locker.provide(locked)
     return locked
@@ -174,7 +193,7 @@ def build_from(
     with these packages.
     """
     _check(options)
-    plan = recipe.load(options.recipe)
+    plan = locks.adapt(recipe.load(options.recipe), locked)
     epoch = locked.date if options.epoch is None else options.epoch
     compression = options.compression or plan.compression
     own = system.directory()
@@ -190,12 +209,15 @@ def build_from(
         modules = root / "usr/lib/modules" / kernel_release
 
         report("making /usr")
+        copied = binaries.add(root, more.binaries, tools)
+        owners |= copied.owners
         rootfs.make(root, plan, options.version, epoch, tools, own / "rootfs", options.root_json)
 
         if more.firmware and (unknown := firmware.unknown(modules, plan.firmware_drivers)):
             report(f"{WARNING}firmware.drivers: there is no driver {', '.join(unknown)}")
         added = firmware.add(root, more.firmware, modules, plan.firmware_drivers)
-        by_name = {one.package.name: one for one in (*installed, *added.packages)}
+        shipped = (*installed, *copied.packages, *added.packages)
+        by_name = {details.package.name: details for details in shipped}
         installed = tuple(by_name[name] for name in sorted(by_name))
         owners |= added.owners
 
@@ -279,7 +301,9 @@ def build_from(
             shutil.rmtree(root)
             root.mkdir()
             tree.unpack(more.everything, root)
-            names = [details.package.name for details in installed]
+            names = [
+                details.package.name for details in installed if details not in copied.packages
+            ]
             for name in options.extensions:
                 report(f"making the extension {name}")
                 extensions.make(

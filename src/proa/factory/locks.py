@@ -14,6 +14,9 @@ from proa.factory.progress import WARNING
 from proa.factory.recipe import Recipe
 from proa.wire.errors import ErrorKind, UserError
 
+# Proa's own recipe did not have these packages in version 0.2.0.
+_NEW_PACKAGES = ("caddy", "docker-compose", "restic")
+
 
 def request(plan: Recipe, extensions: Sequence[str] = (), flavours: Sequence[str] = ()) -> Request:
     """Return what to lock for a recipe, some of its extensions, and its or these ``flavours``."""
@@ -31,6 +34,34 @@ def request(plan: Recipe, extensions: Sequence[str] = (), flavours: Sequence[str
         holds=dict(sorted(plan.hold.items())),
         flavours={name: recipe.kernel_package(name) for name in others},
         firmware=plan.firmware([plan.kernel, *others]),
+        binaries=plan.copied_packages,
+        backports=_backports(plan, extensions, others),
+    )
+
+
+def _backports(plan: Recipe, extensions: Sequence[str], others: Sequence[str]) -> tuple[str, ...]:
+    """Return those of a recipe's backports that are in a release with these parts."""
+    used = {*plan.packages, *plan.copied_packages, *plan.firmware([plan.kernel, *others])}
+    used.update(map(recipe.kernel_package, others))
+    for name in extensions:
+        used.update(plan.extensions[name].packages, plan.extensions[name].recommends)
+    return tuple(sorted(used.intersection(plan.backports)))
+
+
+def adapt(plan: Recipe, lock: Lock) -> Recipe:
+    """Return the recipe for a lock. One of Proa 0.2.0 builds without the packages added since."""
+    if lock.backports is not None:
+        return plan
+    lacking = sorted({*_NEW_PACKAGES} & {*plan.packages, *plan.copied_packages} - {*lock.requested})
+    warnings = plan.warnings
+    if lacking:
+        warning = f"the lock is from an earlier Proa, so the release lacks {_names(lacking)}"
+        warnings += (f"{warning}; to add them, update it with `{paths.command()} lock --from`",)
+    return dataclasses.replace(
+        plan,
+        exclude=(*plan.exclude, *lacking),
+        backports=tuple(name for name in plan.backports if name not in _NEW_PACKAGES),
+        warnings=warnings,
     )
 
 
@@ -44,6 +75,7 @@ def check(
     command = f"{paths.command()} lock --recipe RECIPE{more} --from LOCK --only --out LOCK"
     hint = f"use the recipe that it was made for, or update it: {command}"
     differences = [*_differences(lock, plan, extensions), *_lacking(lock, plan, flavours)]
+    differences = differences or [*_other_suites(lock, plan, extensions, flavours)]
     if problems := "; ".join(differences):
         raise UserError(f"the lock does not fit the recipe: {problems}", hint=hint)
     for one in lock.everything:
@@ -56,9 +88,11 @@ def check(
 
 
 def _differences(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> Iterator[str]:
-    if missing := {*plan.packages} - {*lock.requested}:
+    binaries = {package.name for package in lock.binaries}
+    if missing := ({*plan.packages} - {*lock.requested}) | ({*plan.copied_packages} - binaries):
         yield f"it was made without {_names(missing)}"
-    if surplus := {*lock.requested} - {*plan.packages}:
+    surplus = ({*lock.requested} - {*plan.packages}) | (binaries - {*plan.copied_packages})
+    if surplus := surplus - missing:
         yield f"the recipe does not include {_names(surplus)}"
     for name in extensions:
         if name not in lock.requested_extensions:
@@ -78,6 +112,16 @@ def _lacking(lock: Lock, plan: Recipe, flavours: Sequence[str]) -> Iterator[str]
         yield f"it was made without the flavour {_names(missing)}"
     elif missing := {*plan.firmware([plan.kernel, *others])} - {one.name for one in lock.firmware}:
         yield f"it was made without {_names(missing)}"
+
+
+def _other_suites(
+    lock: Lock, plan: Recipe, extensions: Sequence[str], flavours: Sequence[str]
+) -> Iterator[str]:
+    locked = set(lock.backports or ())
+    if missing := {*_backports(plan, extensions, plan.other_flavours(flavours))} - locked:
+        yield f"it does not take {_names(missing)} from the backports"
+    if surplus := locked - {*plan.backports}:
+        yield f"the recipe does not take {_names(surplus)} from the backports"
 
 
 def _names(names: Collection[str]) -> str:

@@ -63,7 +63,8 @@ class Recipe:
     An empty ``version`` has to be set on the command line. Releases without ``channels`` can go to
     all channels. ``hold`` has the version at which each of some source packages stays.
     ``kernel`` is the default flavour. Only the generic flavour gets microcode and firmware.
-    Of the ``extensions``, each release has the ``built_extensions``.
+    Of the ``extensions``, each release has the ``built_extensions``. Of the ``binaries``, it has
+    only the programs. ``backports`` are the packages that may come from Debian's backports.
     """
 
     name: str = ""
@@ -85,6 +86,8 @@ class Recipe:
     compression: str = "zstd"
     include: tuple[str, ...] = ()
     exclude: tuple[str, ...] = ()
+    binaries: tuple[str, ...] = ()
+    backports: tuple[str, ...] = ()
     remove: tuple[str, ...] = ()
     enable: tuple[str, ...] = ()
     mask: tuple[str, ...] = ()
@@ -104,6 +107,11 @@ class Recipe:
     def packages(self) -> tuple[str, ...]:
         """All packages to install, including the kernel, sorted."""
         return tuple(sorted({*self.include, self.kernel_package} - {*self.exclude}))
+
+    @property
+    def copied_packages(self) -> tuple[str, ...]:
+        """The ``binaries`` that are neither installed nor excluded, sorted."""
+        return tuple(sorted({*self.binaries} - {*self.include, *self.exclude}))
 
     def other_flavours(self, chosen: Iterable[str] = ()) -> list[str]:
         """Return the flavours to build besides the default one. ``chosen`` replaces the list."""
@@ -157,7 +165,7 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
     },
     "initrd": {"required": "initrd_required", "drivers": "initrd_drivers"},
     "image": {"compression": "compression"},
-    "packages": {"include": "include", "exclude": "exclude", "hold": "hold"},
+    "packages": {key: key for key in ("include", "exclude", "binaries", "backports", "hold")},
     "remove": {"paths": "remove"},
     "units": {"enable": "enable", "mask": "mask", "remove": "remove_units"},
 }
@@ -354,7 +362,7 @@ def _check(recipe: Recipe, source: _Source) -> None:
     for name in recipe.channels:
         if not CHANNEL_NAME.fullmatch(name):
             raise source.error("os", "channels", f"{name!r} is not a valid channel name")
-    for key in ("include", "exclude"):
+    for key in ("include", "exclude", "binaries", "backports"):
         for name in getattr(recipe, key):
             if not _PACKAGE.fullmatch(name):
                 raise source.error("packages", key, f"{name!r} is not a Debian package name")
@@ -377,12 +385,23 @@ def _complete(recipe: Recipe, source: _Source) -> Recipe:
     for name in recipe.built_extensions:
         if name not in (ALL, *recipe.extensions):
             raise source.error("os", "extensions", _unknown_extension(name, recipe))
+    for name in sorted({*recipe.backports} - _named_packages(recipe)):
+        problem = f"this key only chooses the suite; add {name} to include, too"
+        raise source.error("packages", "backports", problem)
     warnings = list(dict.fromkeys(_unmet_needs(recipe, source)))
     if not recipe.initrd_required:
         recipe = _with_own_initrd(recipe)
         problem = 'is missing, so Proa\'s own is used; a recipe with extends = "proa" stays current'
         warnings.append(source.message("initrd", "required", problem))
     return dataclasses.replace(recipe, warnings=tuple(warnings))
+
+
+def _named_packages(recipe: Recipe) -> set[str]:
+    names = {*recipe.include, *recipe.exclude, *recipe.binaries, *recipe.firmware_packages}
+    names.update(MICROCODE, map(kernel_package, FLAVOURS))
+    for extension in recipe.extensions.values():
+        names.update(extension.packages, extension.recommends)
+    return names
 
 
 def _unknown_extension(name: str, recipe: Recipe) -> str:

@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa.factory import cache
-from proa.factory.debian import archive, snapshot
+from proa.factory.debian import snapshot
 from proa.factory.recipe import DEFAULT
 from proa.factory.signing import keys, secureboot
 from proa.lab import process, up
@@ -52,7 +52,7 @@ def provide(
 def _ensure(
     site: Site, version: str, report: Report, recipe: str, extensions: Sequence[str] = ()
 ) -> Path:
-    packages = snapshot.current(archive.find_mirrors(), site.cache).key
+    packages = snapshot.current(snapshot.usual_mirrors(site.cache), site.cache).key
     sources = up.digest_of_sources(site.root.read_text())
     secure_boot = secureboot.find(site.keys)
     certificate = secure_boot.certificate.read_text() if secure_boot else ""

@@ -18,6 +18,7 @@ from proa.wire.errors import UserError
 
 SUITE = "trixie"
 SUITES = (SUITE, f"{SUITE}-updates", f"{SUITE}-security")
+BACKPORTS = f"{SUITE}-backports"
 ARCHITECTURE = "amd64"
 FIRMWARE = "non-free-firmware"
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
@@ -32,17 +33,19 @@ _LOCAL = ("cdrom:", "file:", "copy:")
 class Mirrors:
     """Base URLs of the archive and of its security part; no trailing slash.
 
-    The component with ``firmware`` is read only if it is needed, because mirrors can lack it.
+    ``firmware`` and ``backports`` are read only if they are needed, because mirrors can lack them.
     """
 
     archive: str
     security: str
     firmware: bool = False
+    backports: bool = False
 
     def suites(self) -> tuple[tuple[str, str], ...]:
         """Return the (base URL, suite) pairs that builds use packages from."""
         stable, updates, security = SUITES
-        return (self.archive, stable), (self.archive, updates), (self.security, security)
+        usual = (self.archive, stable), (self.archive, updates), (self.security, security)
+        return (*usual, (self.archive, BACKPORTS)) if self.backports else usual
 
     def sources_list(self) -> str:
         """Return the one-line-style sources.list of :meth:`suites`."""

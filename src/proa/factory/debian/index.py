@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
+from collections.abc import Collection
 
-from proa.factory.debian import archive, dpkg
+from proa.factory.debian import archive, backports, dpkg
 from proa.factory.debian.lock import Locked
 from proa.factory.debian.snapshot import Snapshot
 
@@ -17,18 +18,26 @@ _SOURCE = re.compile(r"\nSource: (\S+)")
 class Index:
     """The packages of all suites. Those from the security archive come first.
 
-    ``required`` are the names of the packages that every Debian system has.
+    ``required`` are the names of the packages that every Debian system has. Of the backports, it
+    has only the packages in ``from_backports`` and what they need: the stanzas ``backported``.
     """
 
-    def __init__(self, state: Snapshot) -> None:
+    def __init__(self, state: Snapshot, from_backports: Collection[str] = ()) -> None:
         # There are 70,000 stanzas, so only those that are looked up are parsed.
         self._names: dict[str, list[tuple[str, str]]] = defaultdict(list)
         self._sources: dict[str, list[tuple[str, str]]] = defaultdict(list)
         self.required: set[str] = set()
+        self.backported: list[str] = []
         for suite in reversed(archive.SUITES):
             for stanza in state.index(suite).split("\n\n"):
                 if name := _NAME.search(stanza):
                     self._add(name[1], suite, stanza)
+        if from_backports:
+            offered = state.index(archive.BACKPORTS).split("\n\n")
+            stable = [stanza for entries in self._names.values() for _, stanza in entries]
+            self.backported = backports.select(from_backports, offered, stable)
+        for stanza in self.backported:
+            self._add(dpkg.control(stanza).name, archive.BACKPORTS, stanza)
 
     def _add(self, name: str, suite: str, stanza: str) -> None:
         source, entry = _SOURCE.search(stanza), (suite, stanza)
@@ -46,6 +55,10 @@ class Index:
     def built_from(self, source: str) -> list[Locked]:
         """Return all versions of all binary packages of a source package."""
         return [_parse(*entry) for entry in self._sources.get(source, ())]
+
+    def backports(self) -> list[Locked]:
+        """Return the packages that may come from the backports."""
+        return [_parse(archive.BACKPORTS, stanza) for stanza in self.backported]
 
     def find(self, package: Locked) -> Locked | None:
         """Return the entry for the same file. Debian moves files from one suite to another."""

@@ -37,7 +37,7 @@ _FIELDS = {
     "filename": re.compile(r"(?!.*\.\./)([A-Za-z0-9.][A-Za-z0-9._+~:%/-]{0,511})?"),
 }
 _LISTS = ("packages", "extensions", "tools")
-_OPTIONAL_LISTS = ("kernels", "firmware")
+_OPTIONAL_LISTS = ("kernels", "firmware", "binaries")
 
 
 @dataclass(frozen=True)
@@ -58,6 +58,11 @@ class Locked:
     def is_security(self) -> bool:
         """Whether the package is from the security archive."""
         return self.suite.endswith("-security")
+
+    @property
+    def is_backport(self) -> bool:
+        """Whether the package is from the backports."""
+        return self.suite.endswith("-backports")
 
 
 @dataclass(frozen=True)
@@ -87,6 +92,10 @@ class Lock:
     """The packages in which each of these flavours differs: it adds some, and lacks the others."""
     firmware: tuple[Locked, ...] = ()
     """The packages with microcode and firmware. They are not installed, but files are copied."""
+    binaries: tuple[Locked, ...] = ()
+    """The packages that are not installed, but whose programs are copied."""
+    backports: tuple[str, ...] | None = ()
+    """The packages that the recipe takes from the backports. None in a lock of Proa 0.2.0."""
 
     def system(self, flavour: str) -> list[Locked]:
         """Return the packages to install for the recipe's flavour or one of ``flavours``."""
@@ -98,7 +107,7 @@ class Lock:
     @property
     def shipped(self) -> tuple[Locked, ...]:
         """The packages that reach machines."""
-        return (*self.packages, *self.extensions, *self.kernels, *self.firmware)
+        return (*self.packages, *self.extensions, *self.kernels, *self.firmware, *self.binaries)
 
     @property
     def everything(self) -> tuple[Locked, ...]:
@@ -118,6 +127,8 @@ def dump(lock: Lock) -> bytes:
         "added": _block("[]", map(json.dumps, lock.added)),
         "replaced": _block("[]", map(json.dumps, lock.replaced)),
     }
+    if lock.backports is not None:
+        members["backports"] = _block("[]", map(json.dumps, lock.backports))
     if lock.flavours:
         members["flavours"] = _mapping(lock.flavours)
     for name in (*_LISTS, *(name for name in _OPTIONAL_LISTS if getattr(lock, name))):
@@ -163,7 +174,7 @@ def _lock(document: Any) -> Lock:
         raise ValueError(f"its format is not {FORMAT}")
     packages, extensions, tools = (_packages(document.get(name), name) for name in _LISTS)
     chosen = _table(document, "requested_extensions", _WORD)
-    kernels, firmware = (_packages(document.get(name, []), name) for name in _OPTIONAL_LISTS)
+    optional = {name: _packages(document.get(name, []), name) for name in _OPTIONAL_LISTS}
     flavours = _table(document, "flavours", _WORD) if "flavours" in document else {}
     return Lock(
         packages,
@@ -176,9 +187,11 @@ def _lock(document: Any) -> Lock:
         requested_extensions={name: _names(chosen[name], name) for name in chosen},
         added=_names(document.get("added"), "added"),
         replaced=_names(document.get("replaced"), "replaced"),
-        kernels=kernels,
+        kernels=optional["kernels"],
         flavours={name: _names(flavours[name], name) for name in flavours},
-        firmware=firmware,
+        firmware=optional["firmware"],
+        binaries=optional["binaries"],
+        backports=_names(document["backports"], "backports") if "backports" in document else None,
     )
 
 

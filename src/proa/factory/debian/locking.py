@@ -23,7 +23,7 @@ from proa.wire.debian import order
 from proa.wire.errors import UserError
 
 # Increase this when the same request and snapshot give another lock.
-_REVISION = 1
+_REVISION = 2
 
 
 @dataclass(frozen=True)
@@ -40,16 +40,20 @@ class Locker:
     def __init__(self, caches: Path, directory: Path, report: Report) -> None:
         self._caches, self._store, self._report = caches, directory, report
         self._needs_firmware = False
-        self._index = functools.cache(lambda directory: Index(snapshot.load(directory)))
+        self._backports: tuple[str, ...] = ()
+        self._read_index = functools.cache(_read_index)
 
-    def make(self, request: Request, *, refresh: bool = False) -> Result:
+    def make(
+        self, request: Request, *, refresh: bool = False, mirrors: archive.Mirrors | None = None
+    ) -> Result:
         """Return the lock for ``request``. Raises :class:`UserError`.
 
         A cached snapshot can name packages that the mirror no longer has. Then the archive's
-        current state is used instead.
+        current state is used instead. ``mirrors`` can have more suites than the request needs.
         """
         self._needs_firmware = bool(request.firmware)
-        mirrors = self._mirrors()
+        self._backports = request.backports
+        mirrors = mirrors or self._mirrors()
         self._report("reading the package lists")
         state = snapshot.current(mirrors, self._caches, refresh=refresh)
         try:
@@ -67,6 +71,7 @@ class Locker:
         Later builds use this state only if all its packages were downloaded.
         """
         self._needs_firmware = bool(request.firmware)
+        self._backports = request.backports
         mirrors = self._mirrors()
         self._report("reading the package lists")
         known = snapshot.cached(mirrors, self._caches)
@@ -87,6 +92,7 @@ class Locker:
     def provide(self, content: Lock) -> None:
         """Put the packages of a lock into the store. This reads the mirror only to download."""
         self._needs_firmware = bool(content.firmware)
+        self._backports = content.backports or ()
         with store.opened(self._store):
             self._fill(content.everything, None)
             store.keep(self._store, content)
@@ -110,7 +116,12 @@ class Locker:
         return found
 
     def _mirrors(self) -> archive.Mirrors:
-        return dataclasses.replace(archive.find_mirrors(), firmware=self._needs_firmware)
+        return dataclasses.replace(
+            archive.find_mirrors(), firmware=self._needs_firmware, backports=bool(self._backports)
+        )
+
+    def _index(self, directory: Path) -> Index:
+        return self._read_index(directory, self._backports)
 
     def _make(self, request: Request, state: Snapshot) -> Result:
         if state.warning:
@@ -143,8 +154,9 @@ class Locker:
         self._report("choosing the packages")
         with cache.scratch(self._caches) as work:
             stanzas = deb.stanzas({one: store.path(self._store, one) for one in kept})
-            solver = Solver(work, state, stanzas)
-            resolver = resolve.Resolver(request, self._index(state.directory), kept, solver)
+            index = self._index(state.directory)
+            solver = Solver(work, state, [*stanzas, *index.backported])
+            resolver = resolve.Resolver(request, index, kept, solver)
             chosen, kept_back = resolver.resolve()
         result = Result(_dated(chosen, request.old, state), tuple(kept_back))
         if not kept_back:
@@ -158,6 +170,10 @@ class Locker:
             return self._index(found.directory)
 
         download.fill(packages, self._store, self._caches, index, self._report)
+
+
+def _read_index(directory: Path, backports: tuple[str, ...]) -> Index:
+    return Index(snapshot.load(directory), backports)
 
 
 def _dated(new: Lock, old: Lock | None, state: Snapshot) -> Lock:

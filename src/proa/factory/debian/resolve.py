@@ -13,6 +13,7 @@ import re
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from proa.factory.debian import archive
 from proa.factory.debian.index import Index
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.snapshot import NO_FIRMWARE_HINT
@@ -34,7 +35,8 @@ class Request:
 
     Those of ``packages`` that are also in ``base`` are installed first. With ``only``, all other
     source packages stay at their versions in ``old``. ``flavours`` has the kernel package of each
-    other flavour. ``firmware`` is locked without its dependencies.
+    other flavour. ``firmware`` and ``binaries`` are locked without their dependencies. Only the
+    packages in ``backports``, and what they need, may come from that suite.
     """
 
     packages: tuple[str, ...]
@@ -46,11 +48,22 @@ class Request:
     only: tuple[str, ...] | None = None
     flavours: Mapping[str, str] = field(default_factory=dict)
     firmware: tuple[str, ...] = ()
+    binaries: tuple[str, ...] = ()
+    backports: tuple[str, ...] = ()
 
-    @property
+    @functools.cached_property
     def before(self) -> tuple[Locked, ...]:
-        """The packages of the old lock."""
-        return self.old.everything if self.old else ()
+        """The packages of the old lock, except those that move to the backports or from there."""
+        if not self.old:
+            return ()
+        earlier = set(self.old.backports or ())
+        moved = earlier ^ set(self.backports)
+        packages = self.old.everything
+        sources = {package.source for package in packages if package.name in moved}
+        if earlier - set(self.backports):  # their dependencies move, too
+            backported = (package for package in packages if package.is_backport)
+            sources |= {package.source for package in backported if package.name not in earlier}
+        return tuple(package for package in packages if package.source not in sources)
 
     def allows(self, package: Locked) -> bool:
         """Return whether the holds allow this version."""
@@ -93,6 +106,8 @@ class Resolver:
         if unknown := [name for name in request.firmware if not self._named(name)]:
             message = f"the Debian mirror has no package {', '.join(unknown)}"
             raise UserError(message, hint=f"check the name; {NO_FIRMWARE_HINT}")
+        for name in request.backports:
+            self._check_backport(name)
         for source in request.only or ():
             if not self._built_from(source) and all(one.source != source for one in request.before):
                 message = f"cannot update {source!r}: there is no such source package"
@@ -148,6 +163,16 @@ class Resolver:
             for old in self._request.before
             for one in self._named(old.name)
             if self._request.allows(old) and order(one.version) < order(old.version)
+            if not old.is_backport  # the build tools need the lower version
+        )
+
+    def _backported(self) -> set[Choice]:
+        """Return the versions from the backports, except those of held sources."""
+        offered = (*self._index.backports(), *self._kept)
+        return _choices(
+            package
+            for package in offered
+            if package.is_backport and package.source not in self._request.holds
         )
 
     def _choose(self, banned: Collection[Choice]) -> Lock:
@@ -176,10 +201,14 @@ class Resolver:
         everything = extend(system, request.packages, more)
         others = {name: flavour(kernel) for name, kernel in request.flavours.items()}
         firmware = solve(request.firmware) if request.firmware else set()
+        binaries = solve(request.binaries) if request.binaries else set()
+        tools = self._solver.solve(
+            [*self._index.required, *request.tools], {*banned, *self._backported()}
+        )
         return Lock(
             self._describe(system),
             self._describe(everything - system),
-            self._describe(solve(request.tools)),
+            self._describe(tools),
             holds=request.holds,
             requested=request.packages,
             requested_extensions=request.extensions,
@@ -191,6 +220,8 @@ class Resolver:
                 for name, other in others.items()
             },
             firmware=self._describe(one for one in firmware if one[0] in request.firmware),
+            binaries=self._describe(choice for choice in binaries if choice[0] in request.binaries),
+            backports=request.backports,
         )
 
     def _describe(self, choices: Iterable[Choice]) -> tuple[Locked, ...]:
@@ -207,6 +238,13 @@ class Resolver:
     def _built_from(self, source: str) -> list[Locked]:
         kept = (one for one in self._kept if one.source == source)
         return [*self._index.built_from(source), *kept]
+
+    def _check_backport(self, name: str) -> None:
+        """Raise an error unless the backports have a package, or the old lock has it from there."""
+        in_old_lock = any(old.name == name for old in self._request.before)
+        if not in_old_lock and not any(package.is_backport for package in self._named(name)):
+            hint = "check the name in packages.backports, or add it to packages.exclude"
+            raise UserError(f"{archive.BACKPORTS} has no package {name}", hint=hint)
 
     def _check_hold(self, source: str, version: str) -> None:
         known = sorted({one.source_version for one in self._built_from(source)}, key=order)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory import cache, privileges
-from proa.factory.debian import deb, dpkg, store
+from proa.factory.debian import deb, dpkg, snapshot, store
 from proa.factory.debian.extract import extract
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.locking import Locker
@@ -217,7 +217,8 @@ def current(caches: Path, report: Report, packages: Sequence[str] = ()) -> tuple
     The store is in the cache: see :func:`cached_store`.
     """
     locker = Locker(caches, cached_store(caches), report)
-    locked = locker.make(Request(tuple(packages), PACKAGES)).lock
+    request = Request(tuple(packages), PACKAGES)
+    locked = locker.make(request, mirrors=snapshot.usual_mirrors(caches)).lock
     locker.keep(locked)
     return locked, ensure(caches, locked.tools, cached_store(caches), report)
 

@@ -37,6 +37,7 @@ _UNREACHABLE = re.compile(
     r"|Invalid response from proxy|  (408|429|5\d\d) |does not have a Release file"
     r"|Some index files failed"
 )
+_FAILED_SUITE = re.compile(rf"(?:/dists/| )({archive.SUITE}[a-z-]*)(?:/| (?:In)?Release)")
 _REJECTED = re.compile(r"  (401|403|407) ")
 
 # For callers that retry later, when the mirror accepts connections but does not answer.
@@ -56,6 +57,11 @@ NO_FIRMWARE_HINT = (
     "below [firmware] in the recipe"
 )
 
+NO_BACKPORTS_HINT = (
+    f"use a PROA_MIRROR with {archive.BACKPORTS}, or leave out the packages that the recipe takes "
+    'from there; for Proa\'s own, add exclude = ["caddy"] below [packages]'
+)
+
 
 class MirrorError(UserError):
     """The mirror cannot be used now. It may work later."""
@@ -69,13 +75,17 @@ class Unreachable(MirrorError):
     """The mirror does not answer."""
 
 
+class NoBackports(Unreachable):
+    """The mirror has all suites but the backports."""
+
+
 @dataclass(frozen=True)
 class Snapshot:
     """The state of the archive in ``directory``.
 
     ``indices`` maps each suite to the sha256 of its package index, and SUITE-firmware to that of
-    its firmware, if it was read. ``date`` is when the newest suite was released, in seconds since
-    1970, and the time stamp of all files in a build.
+    its firmware, if it was read. ``date`` is when the newest suite other than the backports was
+    released, in seconds since 1970, and the time stamp of all files in a build.
     ``warning`` says why it may lack security fixes. ``dates`` has the date of each suite.
     """
 
@@ -115,15 +125,34 @@ def current(
             return known
         try:
             fetched = _fetch(mirrors, caches, keyring, {})
-        except Unreachable:
+        except Unreachable as error:
             if not known or refresh:
                 raise
-            problem = "the Debian mirror is unreachable; using the package lists of"
-            return replace(known, warning=f"{problem} {day(known.date)}")
+            is_partial = isinstance(error, NoBackports)
+            problem = f"lacks {archive.BACKPORTS}" if is_partial else "is unreachable"
+            warning = f"the Debian mirror {problem}; using the package lists of {day(known.date)}"
+            return replace(known, warning=warning)
         if known and (problem := went_back(known, fetched)):
             return replace(fetched, warning=problem)
         _adopt(fetched, mirrors, caches)
         return fetched
+
+
+def usual_mirrors(caches: Path) -> archive.Mirrors:
+    """Return the mirrors for callers that work with and without the backports.
+
+    They then share the snapshot of builds, and download no second one.
+    """
+    without_backports = archive.find_mirrors()
+    with_backports = replace(without_backports, backports=True)
+    for mirrors in (with_backports, without_backports):
+        if _pointer(mirrors, caches).exists():
+            return mirrors
+    try:
+        current(with_backports, caches)
+    except NoBackports:
+        return without_backports
+    return with_backports
 
 
 def cached(mirrors: archive.Mirrors, caches: Path) -> Snapshot | None:
@@ -199,8 +228,10 @@ def load(directory: Path) -> Snapshot:
     indices: dict[str, str] = {}
     dates: dict[str, int] = {}
     warning = ""
-    has_firmware = f" {archive.FIRMWARE}\n" in (directory / "sources.list").read_text()
-    for suite in archive.SUITES:
+    sources = (directory / "sources.list").read_text()
+    has_firmware = f" {archive.FIRMWARE}\n" in sources
+    has_backports = f" {archive.BACKPORTS} " in sources
+    for suite in (*archive.SUITES, archive.BACKPORTS) if has_backports else archive.SUITES:
         release = _list(directory, f"_dists_{suite}_InRelease").read_text("utf-8", "replace")
         until = re.search(r"^Valid-Until: (.+)$", release, re.MULTILINE)
         if until and (end := parsedate_to_datetime(until[1]).timestamp()) < time.time():
@@ -209,7 +240,9 @@ def load(directory: Path) -> Snapshot:
             if path == _INDEX or (has_firmware and f" {path}\n" in release):
                 indices[name], dates[suite] = parse_release(release, path)
                 _verify(directory, suite, path, indices[name])
-    return Snapshot(indices, max(dates.values()), directory, warning, dates)
+    # The date must not go back when a recipe stops using the backports.
+    date = max(dates[suite] for suite in archive.SUITES)
+    return Snapshot(indices, date, directory, warning, dates)
 
 
 def _indices(suite: str) -> dict[str, str]:
@@ -295,6 +328,10 @@ def _failure(output: str) -> MirrorError:
     tail = apt.tail(output)
     # Warnings are about the host, such as a file that this user cannot read.
     errors = re.findall(r"^E: .*", output, re.MULTILINE)
+    failed = set(_FAILED_SUITE.findall("\n".join(errors)))
+    if failed == {archive.BACKPORTS} and re.search(r"does not have a Release file| 403 ", output):
+        message = f"the Debian mirror lacks the suite {archive.BACKPORTS}:\n{tail}"
+        return NoBackports(message, hint=NO_BACKPORTS_HINT)
     # apt also calls a suite unsigned if the mirror answers with an error of its own.
     for suite in re.findall(r"/dists/(\S+)/InRelease  (?:408|429|5\d\d) ", output):
         errors = [line for line in errors if f" {suite} InRelease' is not signed" not in line]

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from urllib.parse import unquote
 
-from proa.factory.debian import apt
+from proa.factory.debian import apt, archive
 from proa.factory.debian.snapshot import Snapshot
 from proa.wire.errors import UserError
 
@@ -37,7 +37,9 @@ class Solver:
         for file in (state.directory / "lists").iterdir():
             (work / "lists" / file.name).symlink_to(file.absolute())
         apt.write_local_index(work / "lists", more)
-        sources = (state.directory / "sources.list").read_text()
+        # The backports that may be chosen are in ``more``.
+        lines = (state.directory / "sources.list").read_text().splitlines(keepends=True)
+        sources = "".join(line for line in lines if f" {archive.BACKPORTS} " not in line)
         (work / "sources.list").write_text(sources + apt.LOCAL_SOURCE)
 
     def solve(self, names: Iterable[str], banned: Collection[Choice]) -> set[Choice]:

@@ -47,7 +47,7 @@ def add(tree: Path, debs: Iterable[Path], modules: Path, drivers: Sequence[str])
     packages, microcode = [], {}
     owners: dict[str, str] = {}
     for deb in debs:
-        details = _unpack(deb, unpacked)
+        details = unpack(deb, unpacked)
         name = details.package.name
         if name in _VENDORS:
             pattern, target = _VENDORS[name]
@@ -100,7 +100,8 @@ def licences(copyright_file: str, files: Iterable[str]) -> tuple[str, ...]:
     return tuple(sorted(found))
 
 
-def _unpack(deb: Path, directory: Path) -> Details:
+def unpack(deb: Path, directory: Path) -> Details:
+    """Extract a package to ``directory``, and return its description."""
     for arguments in (("--extract", deb, directory), ("--field", deb)):
         result = subprocess.run(
             ["dpkg-deb", *arguments], capture_output=True, encoding="utf-8", errors="replace"
