@@ -46,6 +46,7 @@ _PROGRAMS = {
     "usr/lib/proa/quiet": "proa.machine.reboot.quiet",
     "usr/lib/proa/reboot": "proa.machine.reboot.service",
     "usr/lib/proa/sockets": "proa.machine.health.sockets",
+    "usr/lib/proa/update-firewall": "proa.machine.firewall.main",
 }
 # -I ignores modules in the current directory and in PYTHONPATH, -S those in /usr/local.
 # Imports create many objects and little garbage, so the collector runs less often and skips them.

@@ -158,6 +158,22 @@ def _document(root: Value) -> Config:
     return replace(config, system=system, extensions=(*config.extensions, *keys.packages))
 
 
+def _check_etcd_ports(top: TopKeys, coreos: CoreosKeys) -> None:
+    """Warn if the firewall does not treat the ports of etcd as the author may expect."""
+    from proa.machine.system import firewall  # few documents have one
+
+    rules = [firewall.parse(text) for text in top.proa.firewall or ()]
+    if top.proa.cluster:
+        for rule in rules:
+            if rule.protocol == "tcp" and 2379 <= rule.first <= rule.last <= 2380:
+                reason = "a cluster's ports are always open, and need its certificates"
+                top.at("proa").warn(f'proa.firewall: "{rule}" has no effect: {reason}')
+    elif not any(rule.covers(2380) for rule in rules):
+        for name in ("etcd", "etcd2"):
+            example = '"2379-2380 from 10.0.0.0/8"'
+            coreos.at(name).advise(f"needs its ports in proa.firewall, such as {example}")
+
+
 def _config(top: TopKeys) -> Config:
     coreos = top.coreos or CoreosKeys(top.at("coreos"))
     names = read_names(top)
@@ -168,6 +184,8 @@ def _config(top: TopKeys) -> Config:
     if top.proa.cluster:
         for name in ("etcd", "etcd2"):
             coreos.at(name).reject("cannot be combined with proa.cluster, which sets up etcd")
+    if top.proa.firewall is not None:
+        _check_etcd_ports(top, coreos)
     listed, own = passwords(top.chpasswd, default_user, top.at("password"))
     for password in listed:
         top.whole.problems.survey.account(top.at("chpasswd").advise, password.user)

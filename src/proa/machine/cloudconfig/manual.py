@@ -28,7 +28,7 @@ from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cloudconfig.plan import Plan, plan_for
 from proa.machine.cloudconfig.plan.workload import DOCKER_CONF
 from proa.machine.cloudconfig.sources import Source
-from proa.machine.system import files
+from proa.machine.system import FIREWALL_LISTS, files
 from proa.machine.system.record import replace
 
 
@@ -75,11 +75,11 @@ def _restarting(command: CommandUnit, paths: Sequence[str]) -> CommandUnit:
 def plan_source(machine: Machine, source: Source, document: str = "boot") -> Plan:
     """Return the plan for a source, without regard to what earlier boots did.
 
-    Only the containers, extensions and kernel arguments of an earlier ``document`` are removed, and
-    the sudo rules and sshd settings of a group.
+    Only the containers, extensions, kernel arguments and firewall of an earlier ``document`` are
+    removed, and the sudo rules and sshd settings of a group.
     """
     earlier = remembered(machine, "").fingerprints
-    own = (containers.DECLARED, update.EXTENSIONS, update.KERNEL_ARGUMENTS)
+    own = (containers.DECLARED, update.EXTENSIONS, update.KERNEL_ARGUMENTS, FIREWALL_LISTS)
     folders = tuple(f"file:{folder}/" for folder in own)
     removable = {name: "" for name in earlier if name.startswith(folders)}
     if document == GROUP_DOCUMENT:

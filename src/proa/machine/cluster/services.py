@@ -43,9 +43,7 @@ class Service:
 
 async def find(system: System) -> frozenset[Service]:
     """Return the healthy services of this machine."""
-    declared = [
-        (path.name, assignments(path.read_text())) for path in listing(system.path(_DIRECTORY))
-    ]
+    declared = _declared(system)
     healthy = await asyncio.gather(*(_is_healthy(system, values) for _, values in declared))
     found = {
         Service(name, int(values["PORT"]), int(values.get("KEEP", "0")))
@@ -53,6 +51,17 @@ async def find(system: System) -> frozenset[Service]:
         if passed
     }
     return frozenset(found.union(containers(await _running_containers(system))))
+
+
+async def ports(system: System) -> set[int]:
+    """Return the ports of this machine's services, even of those that are not healthy yet."""
+    running = containers(await _running_containers(system), only_healthy=False)
+    declared = {int(values["PORT"]) for _, values in _declared(system)}
+    return declared | {service.port for service in running}
+
+
+def _declared(system: System) -> list[tuple[str, dict[str, str]]]:
+    return [(path.name, assignments(path.read_text())) for path in listing(system.path(_DIRECTORY))]
 
 
 async def keys(system: System, machine: str, address: str) -> dict[str, str]:
@@ -95,13 +104,14 @@ async def _running_containers(system: System) -> Any:
         return []
 
 
-def containers(described: Any) -> Iterator[Service]:
+def containers(described: Any, *, only_healthy: bool = True) -> Iterator[Service]:
     """Yield the services in Docker's list of containers.
 
     The label is the service's name, or NAME:PORT if the container has several ports.
     """
     for container in described:
-        if "(unhealthy)" in container["Status"] or "(health: starting)" in container["Status"]:
+        status = container["Status"]
+        if only_healthy and ("(unhealthy)" in status or "(health: starting)" in status):
             continue
         name, _, port = container["Labels"][LABEL].partition(":")
         published = sorted(

@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from proa.machine.system import FIREWALL_LISTS
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.machine.system.record import asdict
@@ -18,8 +19,10 @@ if TYPE_CHECKING:  # imported only by the commands that need them
     from collections.abc import Iterable
 
     from proa.machine.cloudconfig.apply import Result
+    from proa.machine.cloudconfig.changes import Change
     from proa.machine.cloudconfig.machine import Machine
     from proa.machine.cloudconfig.plan import Plan
+    from proa.machine.system.firewall import State
 
 EPILOG = """\
 examples:
@@ -264,6 +267,8 @@ def _apply(machine: Machine, options: argparse.Namespace) -> int:
     if options.minutes:
         outcome.results += started.failures(machine, changes)
     words += _lines(outcome.results, **_VERBS)
+    if firewall := _firewall(machine, changes):
+        words += filter(None, (f"firewall: {firewall.summary}", firewall.warning))
     words += [f"not finished yet: {unit}; see systemctl status {unit}" for unit in unfinished]
     if options.minutes:
         unless = "sudo proactl config confirm"
@@ -274,9 +279,20 @@ def _apply(machine: Machine, options: argparse.Namespace) -> int:
         "changes": [asdict(result) for result in outcome.results],
         "unfinished": unfinished,
         "trial_minutes": options.minutes,
+        "firewall": firewall.as_json() if firewall else None,
     }
     _print(options, document, "\n".join(words) or "nothing to change")
     return FAILED if outcome.failed else OK
+
+
+def _firewall(machine: Machine, changes: Iterable[Change]) -> State | None:
+    """Return what is open now, if the changes concern the firewall. Other documents add to it."""
+    from proa.machine.system.firewall import read_state
+
+    paths = (path for change in changes for path in change.paths)
+    if any(path.startswith(f"{FIREWALL_LISTS}/") for path in paths):
+        return read_state(System(machine.root))
+    return None
 
 
 def _record(machine: Machine, file: str, changes: list[str]) -> None:

@@ -7,6 +7,7 @@ import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
+from typing import TYPE_CHECKING
 
 from proa.machine import identity
 from proa.machine.boot import Loaders, slot
@@ -16,7 +17,7 @@ from proa.machine.disks import status as disk_status
 from proa.machine.disks.status import Disks
 from proa.machine.health import checks, observe
 from proa.machine.reboot import manager
-from proa.machine.system import PROXY_CONF, proxy
+from proa.machine.system import FIREWALL_STATE, PROXY_CONF, proxy
 from proa.machine.system.machine import System, running, size_words
 from proa.machine.update import (
     arguments,
@@ -44,6 +45,9 @@ from proa.machine.update.state import (
 from proa.machine.update.trial import Phase
 from proa.wire import health
 from proa.wire.findings import Kind
+
+if TYPE_CHECKING:
+    from proa.machine.system.firewall import State
 
 
 @dataclass(frozen=True)
@@ -78,6 +82,7 @@ class Status:
     enrolment_problem: str
     key: str
     proxy: Mapping[str, str]
+    firewall: State | None
     reboot_strategy: str
     last_check: Check | None
     staged: Candidate | None
@@ -111,6 +116,7 @@ def gather(system: System) -> Status:
     added = kernel.view()
     reboots = staged or kernel.are_due or manager.is_active(system)
     forecast = manager.forecast(system, config) if reboots else None
+    open_ports, firewall_warnings = _firewall(system)
     return Status(
         time=system.now(),
         version=version,
@@ -129,6 +135,7 @@ def gather(system: System) -> Status:
         enrolment_problem=state.enrolment_problem,
         key=signing.public_key(system),
         proxy=_proxies(system),
+        firewall=open_ports,
         reboot_strategy=config.reboot_strategy,
         last_check=state.check,
         staged=state.candidate if staged else None,
@@ -146,7 +153,7 @@ def gather(system: System) -> Status:
         skipped=state.download.skipped if state.download else (),
         transfer=state.transfer,
         messages_waiting=len(state.events),
-        warnings=(*_warnings(system, config), *added.warnings),
+        warnings=(*_warnings(system, config), *added.warnings, *firewall_warnings),
     )
 
 
@@ -154,6 +161,14 @@ def _end_of_trial(system: System, config: settings.Config) -> float:
     from proa.machine.update import judging  # rarely needed
 
     return system.now() + (judging.seconds_left(system) or config.health_timeout)
+
+
+def _firewall(system: System) -> tuple[State | None, Sequence[str]]:
+    if not system.path(FIREWALL_STATE).exists():
+        return None, ()
+    from proa.machine import firewall  # most machines have none
+
+    return firewall.status(system)
 
 
 def _proxies(system: System) -> dict[str, str]:
@@ -249,6 +264,7 @@ def as_json(status: Status) -> dict[str, object]:
     """Return what `proactl status --json` prints."""
     document = asdict(status)
     document["disks"] = status.disks.as_json()
+    document["firewall"] = status.firewall and status.firewall.as_json()
     reboot_at = document.pop("reboot_at")
     if status.staged:
         document["staged"]["reboot_at"] = reboot_at
@@ -281,6 +297,8 @@ def as_text(status: Status) -> str:
         lines.append(("Outdated", f"container runtime of {containers}; restart them to update it"))
     lines += [("Group", status.group), ("Server", _without_login(status.server))]
     lines += [("Proxy", url) for url in dict.fromkeys(status.proxy.values())]
+    if status.firewall:
+        lines.append(("Firewall", status.firewall.summary))
     if status.trust:
         lines += [("Trust", _trust(status)), ("Key", status.key)]
     if status.enrolment_problem:

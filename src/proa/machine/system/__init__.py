@@ -6,6 +6,16 @@ This module has the errors of programs and requests, so that callers can catch t
 
 PROXY_CONF = "/etc/proa/proxy.conf"
 """The settings of ``proxy``, which most boots do not import."""
+FIREWALL_LISTS = "/etc/proa/firewall"
+"""Directory with a file for each cloud-config that has ``proa.firewall``."""
+FIREWALL_STATE = "/run/proa/firewall.json"
+"""Says what is open. It exists only while the firewall is on."""
+UPDATE_FIREWALL = (
+    *("systemd-run", "--collect", "--description=Update the firewall", "--service-type=oneshot"),
+    *("--property=DefaultDependencies=no", "--property=SyslogIdentifier=proa-firewall"),
+    "/usr/lib/proa/update-firewall",
+)
+"""Returns when the new rules are in effect. It waits for no other unit, even early in a boot."""
 
 
 class CommandFailed(Exception):

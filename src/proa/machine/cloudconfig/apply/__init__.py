@@ -9,7 +9,7 @@ import errno
 
 from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.machine import Status
-from proa.machine.system import PROXY_CONF, FetchError
+from proa.machine.system import FIREWALL_LISTS, PROXY_CONF, FetchError
 from proa.machine.system.files import NoSpace
 from proa.machine.system.record import dataclass, field
 
@@ -45,6 +45,8 @@ class Context:
         folder, name = "/".join(path.split("/")[:3]), "".join(path.split("/")[3:4])
         if path == PROXY_CONF:
             self.stale.add("proxy")
+        if path.startswith(f"{FIREWALL_LISTS}/"):
+            self.stale.add("firewall")
         if path.startswith(_EXTENSIONS):
             self.stale.add("extensions")
         if folder == "/etc/ssh":

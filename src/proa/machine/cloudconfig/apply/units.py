@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from proa.machine.cloudconfig.apply import Context
 from proa.machine.cloudconfig.changes import CommandUnit, CommandUnits, EnableUnit, MaskUnit
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, Status
-from proa.machine.system import files
+from proa.machine.system import UPDATE_FIREWALL, files
 
 
 def mask(machine: Machine, change: MaskUnit, context: Context) -> tuple[Status, str]:
@@ -136,6 +136,7 @@ _RELOAD = ("systemctl", "--no-block", "try-reload-or-restart")
 RELOADS = {
     "extensions": ("systemctl", "restart", "proa-extensions.service"),
     "systemd": ("systemctl", "daemon-reload"),
+    "firewall": UPDATE_FIREWALL,
     "networkd": (*_RELOAD, "systemd-networkd.service"),  # a restart would leave old routes
     "resolved": (*_RESTART, "systemd-resolved.service"),
     "timesyncd": (*_RESTART, "systemd-timesyncd.service"),

@@ -75,6 +75,7 @@ from proa.machine.cloudconfig.changes.programs import (
     StartScript,
 )
 from proa.machine.cloudconfig.document.values import digest
+from proa.machine.system import FIREWALL_LISTS
 from proa.machine.system.record import fields, is_dataclass
 
 __all__ = [
@@ -103,9 +104,8 @@ def grants_access(identity: str) -> bool:
 
     These are taken away when the document no longer lists them, and on a copy of the disk.
     """
-    return identity in (f"file:{SUDOERS}", f"file:{SSHD}") or identity.startswith(
-        ("keys:", "import:")
-    )
+    files = (f"file:{SUDOERS}", f"file:{SSHD}", f"file:{FIREWALL_LISTS}/boot")
+    return identity in files or identity.startswith(("keys:", "import:"))
 
 
 def fingerprint(change: BaseChange, like: str = "") -> str:

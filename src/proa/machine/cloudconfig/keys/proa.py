@@ -86,6 +86,8 @@ class Proa:
     """Settings of cluster.conf."""
     proxy: Variables = field(default=(), repr=False)
     storage: Storage | None = None
+    firewall: tuple[str, ...] | None = None
+    """The rules for open ports, or None without a firewall."""
 
 
 # systemd checks the rest (systemd.time(7)).
@@ -278,6 +280,13 @@ class ProxyKeys(Section):
     no_proxy = Key(_DIRECT, None, "names, addresses and networks to reach directly")
 
 
+@parsed
+def _open_port(text: str) -> str:
+    from proa.machine.system import firewall  # few documents have one
+
+    return str(firewall.parse(text))
+
+
 def _storage() -> Type[Storage]:
     from proa.machine.cloudconfig.keys.storage import STORAGE
 
@@ -304,6 +313,14 @@ class ProaKeys(Section):
     reboot_window = Key(table(WindowKeys, _window), (), "when the machine may reboot by itself")
     cluster = Key(table(ClusterKeys, _cluster), (), "the cluster that the machine joins")
     proxy = Key(table(ProxyKeys, _variables), (), "the proxy for all programs")
+    # Neither an empty list nor a misspelt key may open all ports.
+    firewall = Key(
+        list_of(_open_port),
+        None,
+        "the open ports; the [firewall](../guides/firewall.md) closes all others",
+        bare=True,
+        safe=lambda meant: meant,
+    )
 
 
 def _proa(keys: ProaKeys) -> Proa:

@@ -2,8 +2,8 @@
 
 The owner's early commands, disks and mounts come first, because homes and files may be on them. The
 rest has the order of coreos-cloudinit: hostname, groups, users, passwords, sudo, SSH keys, sshd,
-files, Ignition's directories, files and links, update.conf, settings, the network, extensions,
-units, and commands for units. Scripts and what else needs a running machine come last.
+files, Ignition's directories, files and links, update.conf, settings, the network, the firewall,
+extensions, units, and commands for units. Scripts and what else needs a running machine come last.
 """
 
 from __future__ import annotations
@@ -95,6 +95,7 @@ def plan_for(given: Given) -> Plan:
         *coreos.service_files(config, given.metadata),
         *(system.settings if system else ()),
         *network,
+        *(() if login_only else files.firewall(config, given.document, applied)),
         *workload.extensions(
             config, () if login_only else assembled.scripts, given.document, applied
         ),

@@ -13,7 +13,7 @@ from proa.machine.cloudconfig.changes import (
     WriteFile,
 )
 from proa.machine.cloudconfig.config import Config
-from proa.machine.system import PROXY_CONF
+from proa.machine.system import FIREWALL_LISTS, PROXY_CONF
 from proa.machine.system.record import replace
 
 # How the first release remembered these files.
@@ -70,6 +70,16 @@ def proxy(config: Config, applied: Collection[str]) -> Iterator[Change]:
         escaped = ((name.lower(), text.replace("'", "%27")) for name, text in config.proa.proxy)
         lines = (f"{name}='{text}'" for name, text in escaped)
         yield from settings_file(PROXY_CONF, lines, applied, mode=0o600)
+
+
+def firewall(config: Config, document: str, applied: Collection[str]) -> Iterator[Change]:
+    """Write or remove the document's list of open ports."""
+    path = f"{FIREWALL_LISTS}/{document}"
+    if config.proa.firewall is not None:
+        lines = ("# The open ports of proa.firewall in a cloud-config.", *config.proa.firewall)
+        yield WriteFile(path, "".join(f"{line}\n" for line in lines).encode())
+    elif f"file:{path}" in applied:
+        yield RemoveFile(path)
 
 
 def without_replaced(changes: Sequence[Change]) -> tuple[Change, ...]:
