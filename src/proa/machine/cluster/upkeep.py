@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import ssl
 import time
@@ -77,44 +76,64 @@ async def shrink(
     alarms = (await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", ())
     full = [alarm for alarm in alarms if alarm["alarm"] == "NOSPACE"]
     machines, revision = await etcd.entries(members.MACHINES)
+    max_used: float | None = 0.5
     if full:
-        try:
-            await etcd.call("/v3/kv/compaction", {"revision": str(revision), "physical": True})
-        except EtcdError as error:
-            if "compacted" not in str(error):  # there is no older revision
-                raise
-        await asyncio.sleep(1)  # until etcd updates the sizes that it reports
+        # After a compaction, members report the space that they use only with some later write.
+        max_used = None if await _compact(etcd, revision) else 0.9
     sizes = []
     for member in found:
         entry = machines.get(members.MACHINES + member.name)
         free = entry.document.get("free_gib", 0) if entry is not None else 0
         with contextlib.suppress(EtcdError):  # this member is down
-            sizes.append(await _defragment(member, context, free, revision, urgent=bool(full)))
+            sizes.append(await _defragment(member, context, free, revision, max_used))
     if max(sizes, default=0) < 0.9 * quota:
         for alarm in full:
             body = {"action": "DEACTIVATE", "memberID": alarm["memberID"], "alarm": "NOSPACE"}
             await etcd.call("/v3/maintenance/alarm", body)
 
 
+async def _compact(etcd: Etcd, revision: int) -> bool:
+    """Remove the revisions before this one, and return whether there were any.
+
+    In both cases, this waits until the member that answers has deleted them from its file.
+    """
+    try:
+        await etcd.call("/v3/kv/compaction", {"revision": str(revision), "physical": True})
+    except EtcdError as error:
+        if "compacted" not in str(error):
+            raise
+        return False
+    return True
+
+
 async def _defragment(
-    member: Member, context: ssl.SSLContext | None, free_gib: int, revision: int, *, urgent: bool
+    member: Member,
+    context: ssl.SSLContext | None,
+    free_gib: int,
+    revision: int,
+    max_used: float | None,
 ) -> int:
-    """Defragment the data of a member if that at least halves it. Returns its size."""
+    """Defragment a member's data if it uses less than this part of its file. Return its size.
+
+    ``max_used`` is None after a compaction, which the member may still be carrying out.
+    """
     status = await members.status(member.client_url, context)
-    size, used = int(status["dbSize"]), int(status["dbSizeInUse"])
+    size = int(status["dbSize"])
     # A member that lags may receive a snapshot meanwhile, which damages its data before 3.5.23.
     if int(status["header"].get("revision", 0)) < revision or member.learner:
         return size
     # etcd writes a new file first, and stops if there is no space for it.
-    if not _SMALL < size < free_gib << 30 or used >= (0.9 if urgent else 0.5) * size:
+    if not _SMALL < size < free_gib << 30:
         return size
-    etcd = Etcd([member.client_url], context)
-    try:
+    if max_used is not None and int(status["dbSizeInUse"]) >= max_used * size:
+        return size
+    with contextlib.closing(Etcd([member.client_url], context)) as etcd:
+        if max_used is None:
+            await _compact(etcd, revision)
         path = "/v3/maintenance/defragment"
         await etcd.call(path, {}, leader=False, repeat=False, seconds=_SECONDS)
-    finally:
-        etcd.close()
-    return used
+    status = await members.status(member.client_url, context)
+    return int(status["dbSize"])
 
 
 # --- Restoring ----------------------------------------------------------------------------------
