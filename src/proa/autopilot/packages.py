@@ -84,7 +84,11 @@ def differs(release: Path, new: Lock) -> bool:
 
 def _packages_of(release: Path) -> Sequence[Package | Locked]:
     file = release / lock.FILE
-    return lock.read(file).everything if file.exists() else contents.built(release).packages
+    if not file.exists():
+        return contents.built(release).packages
+    locked = lock.read(file)
+    # The build tools can have another version of a backported package. The later entry counts.
+    return (*locked.tools, *locked.shipped)
 
 
 def compare(pilot: Autopilot, release: Path, new: Lock, report: Report) -> tuple[list[Update], str]:

@@ -34,6 +34,16 @@ def _weight(character: str) -> int:
     return ord(character) if character.isalpha() else ord(character) + 256
 
 
+def is_backport(version: str) -> bool:
+    """Return whether a version is a rebuild for Debian's backports."""
+    return "~bpo" in version
+
+
+def original(version: str) -> str:
+    """Return the version that a backport is a rebuild of. Other versions stay as they are."""
+    return version.partition("~bpo")[0]
+
+
 def tracked(package: Package) -> tuple[str, str]:
     """Return the source package and version under which Debian tracks a package."""
     if package.source.startswith("linux-signed-"):

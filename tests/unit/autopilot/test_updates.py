@@ -44,6 +44,17 @@ def test_the_kind_of_an_update(name, source, old, new, suite, fixes, kind):
     assert updates.between(before, lock, found) == [expected]
 
 
+@pytest.mark.parametrize(
+    ("fixes", "kind"), [(["CVE-1"], UpdateKind.SECURITY), ([], UpdateKind.OTHER)]
+)
+def test_a_backport_is_a_security_update_only_if_it_has_a_known_fix(fixes, kind):
+    old = package("caddy", "2.11.2-1~bpo13+1", suite="trixie-backports")
+    new = package("caddy", "2.11.3-1~bpo13+1", suite="trixie-backports")
+    found = [Fix(name, "caddy", Urgency.UNRATED, "changelog") for name in fixes]
+    expected = Update("caddy", old.version, new.version, kind, tuple(fixes))
+    assert updates.between([old], Lock((), binaries=(new,)), found) == [expected]
+
+
 def test_a_kernel_with_a_new_package_name_is_one_update():
     def kernel(version):
         names = ("linux-image-cloud-amd64", f"linux-image-{version}-cloud-amd64")

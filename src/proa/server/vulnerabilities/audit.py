@@ -11,11 +11,11 @@ from enum import StrEnum
 
 from proa.server.model import stamp
 from proa.server.vulnerabilities import findings
-from proa.server.vulnerabilities.entries import RANK, Urgency
+from proa.server.vulnerabilities.entries import BACKPORT, RANK, Urgency
 from proa.server.vulnerabilities.exposure import Build, CodeLocation, Exposure, OpenVulnerability
-from proa.server.vulnerabilities.findings import CHANGELOG, UNTRACKED
+from proa.server.vulnerabilities.findings import CHANGELOG, UNTRACKED, SourceCode
 from proa.server.vulnerabilities.tracker import Feed
-from proa.wire import words
+from proa.wire import debian, words
 from proa.wire.text import printable
 
 _OUTDATED = timedelta(days=2)
@@ -181,6 +181,8 @@ def summarize(
 def _remedy(finding: OpenVulnerability) -> Remedy:
     if finding.release:
         return Remedy.RELEASE
+    if finding.entry.plan == BACKPORT:
+        return Remedy.REBUILD
     if finding.entry.fixed or finding.entry is UNTRACKED:
         return Remedy.REBUILD if finding.place.compiled_in else Remedy.DEBIAN
     return Remedy.NONE
@@ -277,8 +279,12 @@ def _vulnerability(finding: OpenVulnerability, count: _Count) -> Vulnerability:
         Remedy.RELEASE: f"in release {finding.release}",
         Remedy.DEBIAN: f"in Debian {entry.fixed}".strip(),
         Remedy.REBUILD: "needs a rebuild in Debian",
-        Remedy.NONE: "none, Debian has ended support" if is_unsupported else _PLANS[entry.plan],
+        Remedy.NONE: "none, Debian has ended support"
+        if is_unsupported
+        else _PLANS.get(entry.plan, ""),
     }[remedy]
+    if remedy is Remedy.REBUILD and entry.plan == BACKPORT:
+        fix = f"in Debian unstable {entry.fixed}, needs a backport"
     return Vulnerability(
         id=finding.id,
         urgency=entry.urgency,
@@ -360,6 +366,10 @@ def _release_gaps(exposure: Exposure, machines: Mapping[str, int]) -> Iterator[s
         )
 
 
+def _code(exposure: Exposure) -> set[SourceCode]:
+    return {code for release in exposure.releases for own in release.code.values() for code in own}
+
+
 def _remarks(
     exposure: Exposure, shown: Sequence[OpenVulnerability], feed: Feed, select: AuditFilter
 ) -> Iterator[str]:
@@ -369,7 +379,13 @@ def _remarks(
         yield f"Open in the tracker, but fixed according to changelogs: {words.some(assumed)}."
     if any(finding.place.extension for finding in shown) and not select.release:
         yield "The server does not know which machines use an extension, so it counts all of them."
+    backports = sorted({code.owner for code in _code(exposure) if debian.is_backport(code.version)})
+    if feed.tracker and backports and not select.id and select.source in ("", *backports):
+        yield (
+            f"Debian's security team does not cover backports: {words.some(backports)}. They are "
+            "compared with the fixed versions in Debian unstable."
+        )
     if select.id and feed.tracker and not shown:
-        sources = {place.source for release in exposure.releases for place in release.code}
-        if not any(select.id in feed.tracker.record(source).entries for source in sources):
+        records = (feed.tracker.record(code.origin, code.version) for code in _code(exposure))
+        if not any(select.id in record.entries for record in records):
             yield f"The tracker does not list {select.id} for any of the audited packages."

@@ -1,6 +1,7 @@
 """Reduce the JSON of Debian's security tracker to what it says about Proa's Debian release.
 
-The tracker maps source package, ID and release to ``status``, ``fixed_version`` and ``urgency``.
+The tracker maps source package, ID and release to ``status``, ``fixed_version`` and ``urgency``. It
+does not track the backports. They are rebuilds of versions from unstable, so its entries apply.
 """
 
 from __future__ import annotations
@@ -16,10 +17,17 @@ from enum import StrEnum
 from typing import Any, NamedTuple
 
 from proa.server.vulnerabilities import stream
-from proa.wire.debian import order
+from proa.wire.debian import order, original
 from proa.wire.text import printable
 
 SUITE = "trixie"
+UNSTABLE = "/unstable"
+"""The suffix of the records that apply to backports."""
+BACKPORT = "backport"
+"""The plan of a vulnerability that is fixed in unstable."""
+
+# The first of these that has an entry applies to a backport.
+_FOR_BACKPORTS = ("sid", "forky", SUITE)
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9+.-]{0,99}")
 _VERSION = re.compile(r"[0-9][A-Za-z0-9.+~:-]{0,99}")
@@ -48,11 +56,17 @@ class TrackerEntry(NamedTuple):
     fixed: str
     """The first version with the fix: "0" if none was affected, "" if there is no fix."""
     plan: str
-    """Without a fix: "undetermined", "point-release", "minor", "postponed", "ignored" or ""."""
+    """Without a fix: "undetermined", "point-release", "minor", "postponed", "ignored" or "".
+
+    With a fix: :data:`BACKPORT` or "".
+    """
     description: str
 
     def affects(self, version: str) -> bool:
-        return not self.fixed or (self.fixed != "0" and order(version) < order(self.fixed))
+        if not self.fixed:
+            return True
+        # A backport sorts before the version whose fixes it has.
+        return self.fixed != "0" and order(original(version)) < order(original(self.fixed))
 
 
 @dataclass(frozen=True)
@@ -69,20 +83,41 @@ def reduce(chunks: Iterable[bytes]) -> dict[str, bytes]:
     """Return a packed record for each source package. Raise ValueError for other content."""
     records = {}
     for source, members in itertools.groupby(stream.members(chunks), lambda member: member[0]):
-        entries = {}
-        versions = {"0"}
+        stable = _Collector()
+        unstable = _Collector()
         for _, name, value in members:
-            state = _object(_object(value).get("releases")).get(SUITE)
-            if isinstance(state, dict) and _NAME.fullmatch(name):
-                entries[name] = _entry(state, value.get("description"))
-                versions.update(map(_version, _object(state.get("repositories")).values()))
-        if entries and _NAME.fullmatch(source):
-            records[source] = zlib.compress(
-                json.dumps([max(versions, key=order), entries]).encode()
-            )
-    if not records:
+            releases = _object(_object(value).get("releases"))
+            suites = [suite for suite in _FOR_BACKPORTS if isinstance(releases.get(suite), dict)]
+            if not suites or not _NAME.fullmatch(name):
+                continue
+            description = value.get("description")
+            if SUITE in suites:
+                stable.add(name, _entry(releases[SUITE], description), releases[SUITE])
+            entry = _entry(releases[suites[0]], description)
+            if entry.fixed:
+                entry = entry._replace(plan=BACKPORT)
+            unstable.add(name, entry, releases[suites[0]])
+        for key, collected in ((source, stable), (source + UNSTABLE, unstable)):
+            if collected.entries and _NAME.fullmatch(source):
+                records[key] = collected.pack()
+    if all(key.endswith(UNSTABLE) for key in records):
         raise ValueError(f"it has no vulnerabilities for Debian's release {SUITE}")
     return records
+
+
+class _Collector:
+    """Collects the entries of a source package in one of Debian's releases."""
+
+    def __init__(self) -> None:
+        self.entries: dict[str, TrackerEntry] = {}
+        self._versions = {"0"}
+
+    def add(self, name: str, entry: TrackerEntry, state: Mapping[str, Any]) -> None:
+        self.entries[name] = entry
+        self._versions.update(map(_version, _object(state.get("repositories")).values()))
+
+    def pack(self) -> bytes:
+        return zlib.compress(json.dumps([max(self._versions, key=order), self.entries]).encode())
 
 
 def unpack(packed: bytes) -> SourceRecord:

@@ -121,7 +121,7 @@ def assess(
     assumed = frozenset(
         name
         for source, version in used
-        for name, entry in (tracker.record(source).entries.items() if tracker else ())
+        for name, entry in (tracker.record(source, version).entries.items() if tracker else ())
         if not entry.fixed and name not in lookup(source, version)
     )
     return Exposure(tuple(audited), found, assumed)

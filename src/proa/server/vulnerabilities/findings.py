@@ -55,7 +55,7 @@ def open_in(
     tracker or a later changelog entry names it, unless it is fixed in an upload that the tracker
     has not seen.
     """
-    record = tracker.record(source) if tracker else SourceRecord()
+    record = tracker.record(source, version) if tracker else SourceRecord()
     named = changelogs.named(source, version)
     unseen = named - changelogs.named(source, record.newest)
     later = changelogs.named(source) - named

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import functools
 import gzip
 import hashlib
 import json
@@ -21,6 +22,7 @@ from typing import TYPE_CHECKING
 
 from proa.server.vulnerabilities import entries
 from proa.server.vulnerabilities.entries import SourceRecord
+from proa.wire.debian import is_backport
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
 
@@ -47,12 +49,18 @@ class Tracker:
     """The date of the data."""
     _records: dict[str, SourceRecord] = field(default_factory=dict, repr=False)
 
-    def record(self, source: str) -> SourceRecord:
-        """Return the vulnerabilities of a source package."""
-        if source not in self._records:
-            packed = self.packed.get(source)
-            self._records[source] = entries.unpack(packed) if packed else SourceRecord()
-        return self._records[source]
+    def record(self, source: str, version: str = "") -> SourceRecord:
+        """Return the vulnerabilities of a source package; for a backport, those in unstable."""
+        key = source + entries.UNSTABLE if is_backport(version) else source
+        if key not in self._records:
+            packed = self.packed.get(key)
+            self._records[key] = entries.unpack(packed) if packed else SourceRecord()
+        return self._records[key]
+
+    @functools.cached_property
+    def covers_backports(self) -> bool:
+        """False for a copy that Proa 0.2.0 has put into the cache."""
+        return any(key.endswith(entries.UNSTABLE) for key in self.packed)
 
 
 @dataclass(frozen=True)
@@ -212,6 +220,8 @@ def _restore(file: Path) -> _Copy | None:
             return None
         packed = {name: base64.b64decode(record) for name, record in document["sources"].items()}
         tracker = Tracker(packed, datetime.fromisoformat(document["updated"]))
-        return _Copy(tracker, datetime.fromisoformat(document["checked"]), document["validators"])
+        # Without validators, the source is read again even if it has not changed.
+        validators = document["validators"] if tracker.covers_backports else {}
+        return _Copy(tracker, datetime.fromisoformat(document["checked"]), validators)
     except (OSError, ValueError, KeyError, TypeError, EOFError, zlib.error):
         return None

@@ -79,6 +79,42 @@ def test_a_package_whose_programs_were_deleted_does_not_count(tmp_path):
     assert {fix["source"] for fix in fixes} == {"openssl"}
 
 
+def test_a_backport_is_compared_with_the_fixes_in_unstable(tmp_path):
+    def issue(**fixed):
+        states = {
+            suite: {"status": "resolved" if version else "open", "fixed_version": version}
+            for suite, version in fixed.items()
+        }
+        return {"releases": states}
+
+    issues = {
+        "caddy": {
+            "CVE-2026-0001": issue(trixie="", sid="2.11.2-1"),
+            "CVE-2026-0002": issue(trixie="2.6.2-12+deb13u1", sid="2.11.3-1"),
+            "CVE-2026-0003": issue(trixie="0", sid=""),
+        },
+        "golang-1.26": {"CVE-2026-0004": issue(forky="1.26.4-1")},
+    }
+    host = Host(tmp_path)
+    host.ok("keys init")
+    host.ok("group set web --channel beta")
+    (host.home / "tracker.json").write_text(json.dumps(issues))
+    old = package("caddy", "2.11.2-1~bpo13+1", using={"golang-1.26": "1.26.3-2~bpo13+1"})
+    host.ok(f"publish {fill(host.release('1.0.0'), [old])} --no-payloads")
+    audit = tracked(host).json("audit --release 1.0.0")
+    assert listed(audit) == {
+        "CVE-2026-0002": (0, "in Debian unstable 2.11.3-1, needs a backport"),
+        "CVE-2026-0003": (0, "none yet"),
+        "CVE-2026-0004": (0, "in Debian unstable 1.26.4-1, needs a backport"),
+    }
+    assert any("does not cover backports: caddy" in note for note in audit["notes"])
+
+    new = package("caddy", "2.11.3-1~bpo13+1", using={"golang-1.26": "1.26.4-1~bpo13+1"})
+    host.ok(f"publish {fill(host.release('1.1.0'), [new])} --no-payloads")
+    fixes = tracked(host).json("changes 1.0.0 1.1.0")["fixes"]["found"]
+    assert {fix["id"] for fix in fixes} == {"CVE-2026-0002", "CVE-2026-0004"}
+
+
 def test_a_machine_counts_with_the_packages_of_its_variant(tmp_path):
     common = [package("libssl3", "3.0-1", "openssl")]
     cloud = fill(releases.make_release(tmp_path / "cloud"), common)
