@@ -159,7 +159,8 @@ def _install(
             raise UserError(f"cannot write to {work}: {error.strerror}") from None
         step.text = f"{server.hostname} runs {server.system}"
     size = kernel.stat().st_size + initrd.stat().st_size
-    problems = list(look.obstacles(server, size, encrypt=args.encrypt))
+    usr_size = (release.directory / manifest.USR).stat().st_size
+    problems = list(look.obstacles(server, size, usr_size=usr_size, encrypt=args.encrypt))
     if connection.split()[-1:] not in ([], ["22"]):
         problems.append("its SSH server must use port 22, like Proa's; let it use both ports")
     published = manifest.load((release.directory / manifest.MANIFEST).read_bytes())

@@ -55,7 +55,6 @@ _MIB = 1 << 20
 # A machine has a little less than 512 MiB or 1 GiB, because its firmware and kernel need some.
 _MINIMUM_MEMORY, _ENOUGH_MEMORY = 440 * _MIB, 900 * _MIB
 
-_USR = 256 * _MIB  # more than the size of /usr
 # kexec is reported to fail or to hang on these platforms (use docs/guides/platforms.md).
 _NO_KEXEC = {"xen": "Xen", "microsoft": "Hyper-V or Azure", "google": "Google Cloud"}
 _USUAL = re.compile(r"(systemd-|user@|getty@|serial-getty@|ssh|dbus|cron|polkit|rsyslog|cloud-)")
@@ -130,8 +129,13 @@ def _kib(memory: str, name: str) -> int:
     return 1024 * int(match[1]) if match else 0
 
 
-def obstacles(server: Server, size: int, *, encrypt: bool = False) -> Iterator[str]:
-    """Yield the reasons why Proa cannot replace this system. ``size`` bytes have to be sent."""
+def obstacles(
+    server: Server, size: int, *, usr_size: int = 0, encrypt: bool = False
+) -> Iterator[str]:
+    """Yield the reasons why Proa cannot replace this system.
+
+    ``size`` is that of the kernel and the initrd. A small server gets ``usr_size`` bytes more.
+    """
     answers = server.answers
     if answers["container"] not in ("", "none"):
         yield f"it is a container ({answers['container']}), without a kernel of its own"
@@ -155,11 +159,11 @@ def obstacles(server: Server, size: int, *, encrypt: bool = False) -> Iterator[s
         yield "it has no SSH host keys in /etc/ssh"
     if encrypt and not answers["tpm"]:
         yield "it has no TPM 2.0, which --encrypt needs; its firmware may have a setting for one"
-    yield from _sizes(server, size)
+    yield from _sizes(server, size, usr_size)
     yield from disks.obstacles(server.layout)
 
 
-def _sizes(server: Server, size: int) -> Iterator[str]:
+def _sizes(server: Server, size: int, usr_size: int) -> Iterator[str]:
     if server.memory < _MINIMUM_MEMORY:
         yield f"it has {server.memory // _MIB} MiB of memory; the installation needs 512 MiB"
     elif server.is_small and server.layout.layers:
@@ -172,6 +176,6 @@ def _sizes(server: Server, size: int) -> Iterator[str]:
     elif server.available < 2 * size:
         missing = (2 * size - server.available) // _MIB + 1
         yield f"it needs {missing} MiB more free memory; stop some services first"
-    size += _USR if server.is_small else 0
+    size += usr_size if server.is_small else 0
     if server.free < size + 16 * _MIB:
         yield f"/var/tmp has {server.free // _MIB} MiB free; {size // _MIB + 16} MiB are needed"  # noqa: S108

@@ -122,6 +122,13 @@ def test_a_server_that_cannot_run_proa(changes: dict[str, str], reason: str) -> 
     assert reason in found
 
 
+def test_a_small_server_needs_room_for_the_releases_usr() -> None:
+    small = server(memory=SMALL, free=f"Avail\n{300 << 20}")
+    assert not list(look.obstacles(small, 16 << 20, usr_size=246 << 20))
+    (found,) = look.obstacles(small, 16 << 20, usr_size=371 << 20)
+    assert "403 MiB are needed" in found
+
+
 def test_encryption_needs_a_tpm() -> None:
     (found,) = look.obstacles(server(), SIZE, encrypt=True)
     assert "no TPM 2.0" in found
