@@ -47,9 +47,9 @@ class Site:
             target = publish.part(self.repository, part)
             repository.publish(publish.part(release, part), target, self.path / "keys", NOW)
 
-    def fetch(self, url: str, name: str) -> None:
+    def fetch(self, url: str, name: str, *packages: str) -> None:
         offer = Offer(version.parse(name), (f"{url}/repository/",))
-        extensions.fetch(self.system, offer, downloads.PATIENCE, print)
+        extensions.fetch(self.system, offer, downloads.PATIENCE, print, packages)
 
     def images(self) -> set[str]:
         return {path.name for path in self.system.path(extensions.IMAGES).glob("*.raw")}
@@ -94,6 +94,24 @@ def test_a_version_without_an_extension_that_is_used_is_not_installed(site: Site
             site.fetch(url, "1.1.0")
     assert 'add "compose" to os.extensions' in e.value.message
     assert "--extensions compose" in e.value.hint
+
+
+def test_a_built_in_extension_is_needed_only_for_a_version_without_its_packages(site: Site) -> None:
+    site.system.path("/usr/share/proa/extensions.json").write_text(
+        '{"compose": ["docker-compose"]}'
+    )
+    site.system.path("/usr/share/proa/extensions.built-in").write_text("compose\n")
+    site.publish("1.0.0", "compose")
+    site.publish("1.1.0")
+    site.publish("1.2.0", "compose")
+    with running(run.ServerSettings(site.repository, site.path / "server.db", port=0)) as url:
+        site.fetch(url, "1.0.0")
+        site.fetch(url, "1.1.0", "docker-compose")
+        assert site.images() == set()
+        with pytest.raises(MachineError, match=r"extension compose of 1\.1\.0 is not available"):
+            site.fetch(url, "1.1.0")
+        site.fetch(url, "1.2.0")
+    assert site.images() == {"compose-1.2.0.raw"}
 
 
 def test_a_wrong_signature_is_not_blamed_on_the_recipe(site: Site) -> None:

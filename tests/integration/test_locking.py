@@ -288,3 +288,65 @@ def test_a_build_rejects_a_lock_that_does_not_fit_the_recipe(owner: Owner) -> No
 def test_a_lock_replaces_no_other_file(owner: Owner) -> None:
     assert owner.try_lock(out="recipe.toml") == 1
     assert "is not a lock file" in owner.err
+
+
+def backport(name: str, version: str, fields: str = "") -> Package:
+    return Package(name, version, fields, archive.BACKPORTS)
+
+
+def versions_of(packages: tuple[lock.Locked, ...]) -> dict[str, str]:
+    return {package.name: package.version for package in packages}
+
+
+@pytest.mark.slow
+def test_only_named_packages_and_what_they_need_come_from_the_backports(owner: Owner) -> None:
+    stable = (web("1"), *ssl("1"), *kernel("1"))
+    newer = (*ssl("2", archive.BACKPORTS), backport("rare", "1"))
+    owner.write_recipe('include = ["web"]\nbackports = ["web"]')
+    owner.offer(*stable, *newer, backport("web", "2", "Depends: libssl (>= 1)"))
+    assert owner.lock("--from old.lock --only") == system("2", "1", "1")
+
+    owner.offer(*stable, *newer, backport("web", "3", "Depends: libssl (>= 2)"))
+    assert owner.try_lock("--from new.lock") == 0, owner.err
+    locked = lock.read(Path("new.lock"))
+    assert versions_of(locked.packages).items() >= {("web", "3"), ("libssl", "2")}
+    assert versions_of(locked.tools)["libssl"] == "1"
+
+    owner.write_recipe()
+    assert owner.lock("--from new.lock") == system("1", "1", "1")
+    owner.write_recipe('include = ["rare"]')
+    assert owner.try_lock() == 1
+    assert "has no package rare" in owner.err
+    owner.write_recipe('include = ["libssl", "system"]\nbackports = ["system"]')
+    assert owner.try_lock() == 1
+    assert "trixie-backports has no package system" in owner.err
+
+
+@pytest.mark.slow
+def test_a_backport_is_kept_updated_and_overtaken_by_the_security_archive(owner: Owner) -> None:
+    def caddy(words: str) -> list[tuple[str, str]]:
+        assert owner.try_lock(f"--from old.lock {words}") == 0, owner.err
+        locked = lock.read(Path("new.lock"))
+        assert "nss" not in versions_of(locked.everything)
+        return [(package.version, package.suite) for package in locked.binaries]
+
+    others = (web("1"), *ssl("1"), *kernel("1"), Package("nss", "1"))
+    owner.offer(*others, backport("caddy", "2", "Depends: nss"))
+    assert caddy("--only") == [("1", archive.BACKPORTS)]
+    assert caddy("") == [("2", archive.BACKPORTS)]
+    owner.offer(
+        *others, backport("caddy", "2", "Depends: nss"), Package("caddy", "3", "", SECURITY)
+    )
+    assert caddy("") == [("3", SECURITY)]
+
+
+@pytest.mark.slow
+def test_only_a_recipe_with_backports_needs_them_on_the_mirror(owner: Owner) -> None:
+    shutil.rmtree(owner.debian.root / "dists" / archive.BACKPORTS)
+    assert owner.try_lock() == 16
+    assert "lacks the suite trixie-backports" in owner.err
+    assert 'exclude = ["caddy"]' in owner.err
+    assert not snapshot.usual_mirrors(owner.work / "empty-cache").backports
+    owner.write_recipe('include = ["web"]\nexclude = ["caddy"]')
+    assert owner.lock("--from old.lock") == system("1", "1", "1")
+    assert lock.read(Path("new.lock")).binaries == ()

@@ -16,9 +16,9 @@ from support.nodes import eventually
 
 pytestmark = pytest.mark.slow
 
-EXTENSIONS = ["compose", "podman"]
-VERSION = "grep -h VERSION_ID /usr/lib/extension-release.d/extension-release.{compose,podman}"
-IMAGE = "/var/lib/proa/extensions/compose-1.0.0.raw"
+EXTENSIONS = ["compose", "podman", "wireguard"]
+VERSION = "grep -h VERSION_ID /usr/lib/extension-release.d/extension-release.{podman,wireguard}"
+IMAGE = "/var/lib/proa/extensions/wireguard-1.0.0.raw"
 USER = "XDG_RUNTIME_DIR=/run/user/1000 systemctl --user"
 QUADLET = """\
 [Container]
@@ -75,12 +75,19 @@ def assert_quadlets_run(stage: Tour) -> None:
     assert stage.run("wc -l </run/once") == "1"
 
 
-def test_an_extension_is_enabled_and_disabled(stage: Tour) -> None:
-    stage.run("sudo proactl extension enable compose")
+def test_compose_is_built_in_and_can_still_be_enabled(stage: Tour) -> None:
     assert "Docker Compose version" in stage.run("docker compose version")
-    assert listed(stage, "compose")["merged"]
-    stage.run("sudo proactl extension disable compose")
-    assert "Docker Compose version" not in stage.run("docker compose version", check=False)
+    stage.run("sudo proactl extension enable compose")
+    assert listed(stage, "compose")["built_in"]
+    assert stage.run("ls /run/extensions") == ""
+
+
+def test_an_extension_is_enabled_and_disabled(stage: Tour) -> None:
+    stage.run("sudo proactl extension enable wireguard")
+    assert "wireguard-tools v" in stage.run("wg --version")
+    assert listed(stage, "wireguard")["merged"]
+    stage.run("sudo proactl extension disable wireguard")
+    assert "wireguard-tools v" not in stage.run("wg --version", check=False)
     assert stage.run("ls /run/extensions") == ""
 
 
@@ -99,7 +106,7 @@ def test_quadlets_start_when_podman_arrives(stage: Tour) -> None:
 
 def test_another_extension_does_not_start_what_the_owner_has_stopped(stage: Tour) -> None:
     stage.run(f"sudo systemctl stop direct; {USER} stop own")
-    stage.run("sudo proactl extension enable compose")
+    stage.run("sudo proactl extension enable wireguard")
     assert stage.run("systemctl list-jobs --no-legend") == ""
     for state in ("systemctl is-active direct", f"{USER} is-active own"):
         assert stage.run(state, check=False) in ("inactive", "failed")
@@ -123,15 +130,15 @@ def test_quadlets_start_at_boot_after_an_update_and_after_a_rollback(stage: Tour
 
 
 def test_a_changed_image_is_not_merged_until_it_is_downloaded_again(stage: Tour) -> None:
-    stage.run(f"echo changed | sudo dd of={IMAGE} bs=1M seek=5 conv=notrunc")
+    stage.run(f"echo changed | sudo dd of={IMAGE} bs=4k seek=5 conv=notrunc")
     stage.run("sudo systemctl restart proa-extensions", check=False)
-    assert "Docker Compose version" not in stage.run("docker compose version", check=False)
-    assert f"{IMAGE} is damaged" in listed(stage, "compose")["error"]
-    assert stage.run("proactl extension list").split()[:2] == ["compose", "failed"]
+    assert "wireguard-tools v" not in stage.run("wg --version", check=False)
+    assert f"{IMAGE} is damaged" in listed(stage, "wireguard")["error"]
+    assert stage.run("proactl extension list | grep ^wireguard").split()[1] == "failed"
     assert listed(stage, "podman")["merged"]
 
-    stage.run(f"{actions.STOP_TIMER}sudo proactl extension enable compose")
-    assert "Docker Compose version" in stage.run("docker compose version")
+    stage.run(f"{actions.STOP_TIMER}sudo proactl extension enable wireguard")
+    assert "wireguard-tools v" in stage.run("wg --version")
     assert "proa-extensions" not in stage.run("systemctl --failed")
 
 
@@ -140,4 +147,4 @@ def test_a_list_that_cannot_be_read_disables_nothing(stage: Tour) -> None:
     for action in ("changed", ""):
         status = stage.run(f"sudo /usr/lib/proa/extensions {action}; echo $?")
         assert status.endswith("255")
-    assert "Docker Compose version" in stage.run("docker compose version")
+    assert "wireguard-tools v" in stage.run("wg --version")

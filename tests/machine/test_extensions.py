@@ -15,10 +15,10 @@ from proa.lab.tours.tour import Tour
 
 pytestmark = pytest.mark.machine
 
-EXTENSION = "compose"
+EXTENSION = "wireguard"
 CONFIG = """\
 #cloud-config
-packages: [curl, docker-compose]
+packages: [curl, docker-compose, wireguard-tools]
 proa:
   containers:
     - {name: web, image: hello, command: busybox httpd -f -h /www, options: [--stop-signal=KILL]}
@@ -49,7 +49,7 @@ def test_a_package_of_a_cloud_config_enables_its_extension(stage: Tour) -> None:
     remote.run("cat > web.yaml", stdin=CONFIG.encode())
     assert "cannot be installed" not in stage.run("sudo proactl config apply web.yaml")
     stage.run("sudo systemctl start proa-extension-download proa-containers", timeout=600)
-    assert "Docker Compose version" in stage.run("docker compose version")
+    assert "wireguard-tools v" in stage.run("wg --version")
     assert stage.run(VERSION) == "VERSION_ID=1.0.0"
 
 
@@ -67,7 +67,7 @@ def test_it_changes_together_with_the_system(stage: Tour) -> None:
     assert stage.run("systemctl is-active container-web") == "active"
     assert stage.run(VERSION) == "VERSION_ID=1.1.0"
     assert stage.run("cat /usr/lib/extension-release.d/*.own") == "ID=_any"
-    assert "Docker Compose version" in stage.run("docker compose version")
+    assert "wireguard-tools v" in stage.run("wg --version")
 
     stage.run("sudo proactl rollback")
     actions.reboot_into(stage, "1.0.0")
@@ -77,7 +77,7 @@ def test_it_changes_together_with_the_system(stage: Tour) -> None:
 def test_no_update_leaves_it_behind(stage: Tour) -> None:
     stage.site.proa("channel", "set", up.CHANNEL, "1.2.0")
     shown = stage.run("sudo proactl update", timeout=600, check=False)
-    assert "the extension compose of 1.2.0 is not available" in shown
-    assert "proactl extension disable compose" in shown
+    assert "the extension wireguard of 1.2.0 is not available" in shown
+    assert "proactl extension disable wireguard" in shown
     stage.run("sudo rm /etc/proa/extensions/*; sudo /usr/lib/proa/extensions")
     assert "1.2.0 is staged" in stage.run("sudo proactl update", timeout=1800)

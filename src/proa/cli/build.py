@@ -30,7 +30,7 @@ examples:
   proa build --version 1.2.0 --refresh --out release-1.2.0    use today's Debian packages
   proa build --version 1.1.0 --lock packages.lock --out r     use exactly these packages
   proa build --version 1.1.0 --compression lz4 --out /tmp/r   build faster
-  proa build --version 1.1.0 --extensions all --out r         also docker compose, podman and others
+  proa build --version 1.1.0 --extensions all --out r         also podman, nfs and others
   proa build --version 1.1.0 --flavours cloud generic --out r for virtual and physical machines
 """
 

@@ -138,7 +138,7 @@ def _summary(file: Path, result: LockResult) -> dict[str, object]:
     return {
         "file": str(file.absolute()),
         "date": snapshot.day(new.date),
-        "packages": len(new.packages),
+        "packages": len(new.packages) + len(new.binaries),
         "extensions": len(new.extensions),
         "variants": len(new.kernels) + len(new.firmware),
         "tools": len(new.tools),
@@ -166,7 +166,7 @@ def _hold_summary(source: str, version: str, newer: Locked | None) -> dict[str, 
 
 def _show(lock_options: LockOptions, result: LockResult) -> None:
     new = result.lock
-    counts = f"{len(new.packages)} packages"
+    counts = f"{len(new.packages) + len(new.binaries)} packages"
     if new.extensions:
         counts += f", {len(new.extensions)} for extensions"
     if new.kernels or new.firmware:

@@ -16,13 +16,11 @@ An extension is laid over /usr. It is updated and rolled back together with the 
 
 examples:
   proactl extension list
-  sudo proactl extension enable compose      download it and start to use it
-  sudo proactl extension disable compose
+  sudo proactl extension enable podman      download it and start to use it
+  sudo proactl extension disable podman
 
 proa.extensions in the cloud-config does the same.
 """
-
-AVAILABLE = "/usr/share/proa/extensions.json"
 
 
 @dataclass(frozen=True)
@@ -46,7 +44,7 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     """Add ``extension`` to the command line of ``proactl``."""
     parser = commands.add_parser(
         "extension",
-        help="add software such as docker compose to the system",
+        help="add software such as Podman to the system",
         description="Add programs to the system that cannot run in a container.",
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
@@ -72,7 +70,7 @@ def run(system: System, options: argparse.Namespace) -> int:
     if options.action == "download":
         _download(system)
         return 0
-    known: dict[str, list[str]] = json.loads(system.text(AVAILABLE, "{}"))
+    known = extensions.known(system)
     if options.action == "list":
         views = _views(system, known)
         found = json.dumps([asdict(view) for view in views], indent=1)

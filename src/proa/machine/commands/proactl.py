@@ -30,7 +30,7 @@ examples:
   proactl reboot              reboot when the other machines of the cluster can spare this one
   proactl health              run the health checks
   proactl containers          show all containers, and why one does not run
-  proactl extension list      show software such as docker compose that can be added
+  proactl extension list      show software such as Podman that can be added
   proactl config status       show what the cloud-config changed; see also: proactl config -h
   proactl cluster status      show the members of this machine's cluster
   proactl group status web    show how far a group's new configuration is

@@ -29,6 +29,7 @@ BY_HAND = f"{EXTENSIONS}/by-hand"
 """The list of `proactl extension enable`."""
 IMAGES = "/var/lib/proa/extensions"
 """Directory with NAME-VERSION.raw, its hash tree (.verity) and root hash (.roothash)."""
+_KNOWN = "/usr/share/proa/extensions.json"
 _BUILT_IN = "/usr/share/proa/extensions.built-in"
 """The extensions whose packages the recipe includes in the system itself."""
 _ERRORS = "/run/proa-extensions"
@@ -65,6 +66,12 @@ def is_here(system: System, name: str, version: str) -> bool:
 def is_merged(system: System, name: str) -> bool:
     """Return whether the files of an extension are in /usr now."""
     return system.path(f"/usr/lib/extension-release.d/extension-release.{name}").exists()
+
+
+def known(system: System) -> dict[str, list[str]]:
+    """Return the packages of each extension that the recipe of the running version defines."""
+    packages: dict[str, list[str]] = json.loads(system.text(_KNOWN, "{}"))
+    return packages
 
 
 def built_in(system: System) -> list[str]:
@@ -132,22 +139,32 @@ def _targets(repository: str) -> set[str]:
     return set(signed["targets"])
 
 
-def fetch(system: System, offer: Offer, patience: downloads.Patience, report: Report) -> None:
-    """Download the enabled extensions of a version.
+def fetch(
+    system: System,
+    offer: Offer,
+    patience: downloads.Patience,
+    report: Report,
+    packages: Collection[str] = (),
+) -> None:
+    """Download the enabled extensions of a version whose system has ``packages``.
 
     Raise :class:`MachineError` if one is missing, unless the running version lacks it, too.
     """
     version = str(offer.version)
     running_version = str(running(system).version)
-    included = built_in(system) if version == running_version else []
+    is_running = version == running_version
+    included = built_in(system)
     for name in enabled(system):
-        if not is_here(system, name, version) and name not in included:
-            try:
-                _fetch(system, name, offer, patience, report)
-            except MachineError as error:
-                if version == running_version or is_here(system, name, running_version):
-                    raise
-                report(error.message)
+        if is_here(system, name, version):
+            continue
+        if name in included and (is_running or {*known(system)[name]} <= {*packages}):
+            continue
+        try:
+            _fetch(system, name, offer, patience, report)
+        except MachineError as error:
+            if is_running or name in included or is_here(system, name, running_version):
+                raise
+            report(error.message)
 
 
 def clean(system: System, versions: Collection[str]) -> None:

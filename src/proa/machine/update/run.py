@@ -249,7 +249,8 @@ class _Updater:
         if step:
             self._store.change(lambda state: state.allowing(self._offered))
             downgrade.record(self._system, step)
-        extensions.fetch(self._system, offer, self._patience, self._report)
+        packages = {package.name for package in release.manifest.packages}
+        extensions.fetch(self._system, offer, self._patience, self._report, packages)
         self._report(f"downloading {download}")
         self._store.update(repositories=offer.bases, blocked=None)
         self._stage(dataclasses.replace(release, payloads=choice.payloads, forced=bool(blocked)))

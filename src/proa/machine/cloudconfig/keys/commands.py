@@ -80,7 +80,7 @@ def EARLY_SCRIPT(value: Value, script: bytes) -> bytes:
 
 
 def uses_compose(script: str) -> bool:
-    """Return whether a script calls docker compose, which is an extension."""
+    """Return whether a script calls docker compose, which is an extension in some releases."""
     # The words may be quoted. A name such as docker-compose.yaml does not count.
     return re.search(r"""\bdocker(-|['"]? ['"]?)compose\b(?![.-])""", script) is not None
 

@@ -30,6 +30,7 @@ BASE = frozenset(
         *("openssh-server", "procps", "python3", "python3-yaml", "runc", "sudo", "systemd"),
         *("systemd-container", "systemd-resolved", "systemd-timesyncd", "tar", "tzdata", "udev"),
         *("util-linux", "vim-tiny", "xz-utils", "zstd", "acl", "rsync", "mdadm", "xfsprogs"),
+        "restic",
     )
 )
 """Packages that need not be installed: the system has them, or does not need them."""
