@@ -187,7 +187,8 @@ def main() -> None:
     with cache.scratch(paths.cache_dir()) as work:
         caches = work / "cache"
         caches.mkdir()
-        shutil.copyfile(paths.cache_dir() / "snapshot", caches / "snapshot")
+        for pointer in (paths.cache_dir() / "snapshot", *paths.cache_dir().glob("snapshot-*")):
+            shutil.copyfile(pointer, caches / pointer.name)
         for name in ("sdk", "snapshots", "downloads"):
             (caches / name).symlink_to(paths.cache_dir() / name)
         runs = {

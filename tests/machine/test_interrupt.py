@@ -40,7 +40,8 @@ def caches() -> Iterator[Path]:
     with cache.scratch(warm) as directory:
         new = directory / "cache"
         new.mkdir()
-        (new / "snapshot").write_text((warm / "snapshot").read_text())
+        for pointer in (warm / "snapshot", *warm.glob("snapshot-*")):
+            (new / pointer.name).write_text(pointer.read_text())
         for path in [*(warm / name for name in ("snapshots", "downloads")), *warm.glob("venv-*")]:
             (new / path.name).symlink_to(path)
         yield new

@@ -71,7 +71,8 @@ def another_cache(first: Path, second: Path) -> Path:
     """
     second.mkdir(parents=True)
     # The copy has a new time stamp, so that it does not expire during this test.
-    shutil.copyfile(first / "snapshot", second / "snapshot")
+    for pointer in (first / "snapshot", *first.glob("snapshot-*")):
+        shutil.copyfile(pointer, second / pointer.name)
     for name in ("snapshots", "downloads"):
         shutil.copytree(first / name, second / name)
     return second
