@@ -7,6 +7,8 @@ missing; 130 stopped with Ctrl-C. The ``--help`` of each command lists its other
 from __future__ import annotations
 
 import argparse
+import atexit
+import gc
 import importlib
 import io
 import os
@@ -106,12 +108,20 @@ files:
 def main(argv: Sequence[str] | None = None) -> int:
     """Run ``proa`` with the arguments ``argv`` and return its exit status."""
     arguments = list(sys.argv[1:] if argv is None else argv)
+    if argv is None:
+        _collect_less_garbage()
     interruptible()
     if "_ARGCOMPLETE" in os.environ:  # set by the script of `proa completion`
         import argcomplete
 
         argcomplete.autocomplete(_parser(os.environ["COMP_LINE"].split()[1:]))
     return show_errors(lambda: _run(parse(arguments)))
+
+
+def _collect_less_garbage() -> None:
+    """Imports create many objects and little garbage. At the exit, none of them needs a visit."""
+    gc.set_threshold(50_000)
+    atexit.register(gc.freeze)
 
 
 def _run(args: argparse.Namespace) -> int:

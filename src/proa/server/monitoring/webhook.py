@@ -67,7 +67,7 @@ def post(url: str, message: ChatMessage) -> None:
             headers={"User-Agent": f"Proa/{__version__}", **request.headers},
             timeout=TIMEOUT_SECONDS,
             # Trust this host's authorities, which may include that of a company.
-            verify=ssl.create_default_context(),
+            verify=ssl.create_default_context() if request.url.scheme == "https" else False,
         ) as answer:
             if answer.status_code == HTTPStatus.TOO_MANY_REQUESTS:
                 raise RateLimited(_wait(answer))
