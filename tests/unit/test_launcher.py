@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import hashlib
 import importlib.machinery
 import importlib.util
 import os
@@ -53,10 +52,7 @@ def _fake_program(path: Path, script: str) -> None:
 
 def _ready_environment(launcher: ModuleType, cache: Path) -> Path:
     """Create a complete environment whose Python prints its arguments."""
-    python = Path(getattr(sys, "_base_executable", sys.executable)).resolve()
-    identity = f"{python} {sys.version}".encode()
-    key = hashlib.sha256(launcher.LOCK.read_bytes() + identity).hexdigest()[:16]
-    environment = cache / f"venv-{key}"
+    environment = cache / f"venv-{launcher.environment_key()}"
     _fake_program(environment / "bin" / "python", 'echo "$PYTHONPATH|$PYTHONPYCACHEPREFIX|$*"')
     (environment / ".complete").touch()
     return environment
@@ -76,6 +72,13 @@ def test_an_existing_environment_is_used(launcher: ModuleType, cache: Path) -> N
     assert python_path == str(LAUNCHER.parent / "src")
     assert pycache == str(cache / "pycache"), "byte code must not be written into the checkout"
     assert arguments == "-P -m proa.cli machines --json"
+
+
+def test_only_the_tests_need_their_libraries(launcher: ModuleType, cache: Path) -> None:
+    environment = _ready_environment(launcher, cache)
+    assert launcher.missing_locks(environment, ["up"]) == []
+    assert launcher.missing_locks(environment, ["test", "--quick"]) == [launcher.TEST_LOCK]
+    assert launcher.missing_locks(cache / "new", ["test"]) == [launcher.LOCK, launcher.TEST_LOCK]
 
 
 def test_an_incomplete_environment_is_not_used(launcher: ModuleType, cache: Path) -> None:

@@ -9,6 +9,7 @@ import hashlib
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -155,7 +156,11 @@ def prepare_release(home: Site, step: Step, passphrase_file: Path | None = None)
     offered = _offered_version(home)
     channel = CHANNEL if offered is None or offered in built_from(home) else None
     with step(f"Publishing {version}" + (f" to channel {channel}" if channel else "")) as progress:
-        publish(home, version, channel, report=progress.report, passphrase_file=passphrase_file)
+        emulator = Emulator.from_cache(home.cache, progress.report)
+        with ThreadPoolExecutor(1) as pool:
+            # The first test of KVM takes seconds. The machine then finds its result in the cache.
+            pool.submit(accelerator.choose, emulator, release / "vmlinuz", home.cache)
+            publish(home, version, channel, report=progress.report, passphrase_file=passphrase_file)
     _stamp(home, version).write_text(sources + "\n")
     return release
 
