@@ -45,10 +45,18 @@ def for_status(system: System) -> Condition:
 
     They lack the ports, so they are of no use for a verdict.
     """
-    from proa.machine.health import units, workload
+    from concurrent.futures import ThreadPoolExecutor
 
+    from proa.machine.health import units
+
+    with ThreadPoolExecutor(1) as pool:
+        # The survey waits for three programs, so the import and the other checks run meanwhile.
+        survey = pool.submit(units.survey, system, with_idle=False)
+        from proa.machine.health import workload
+
+        basics = {**checks.failed_units(system), **checks.network(system)}
     try:
-        boot = units.survey(system, with_idle=False)
+        boot = survey.result()
         detailed = workload.without_ports(system, boot)
     except _SURVEY_ERRORS:
         return states(system)  # which reports the error
@@ -57,7 +65,7 @@ def for_status(system: System) -> Condition:
         engines = checks.inactive_engines(unit.properties for unit in services)
     else:  # the survey lacks units that systemd cannot load
         engines = checks.engines(system)
-    return {**engines, **checks.failed_units(system), **checks.network(system), **detailed}
+    return {**engines, **basics, **detailed}
 
 
 def programs(system: System, *, with_workload: bool = True) -> Condition:

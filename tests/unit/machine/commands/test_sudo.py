@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from proa.machine.cloudconfig.machine import Machine
-from proa.machine.commands import coreos_cloudinit, sudo
+from proa.machine.commands import coreos_cloudinit, proactl, proactl_start, sudo
 from proa.machine.system.machine import Completed, System
 
 WITH_SUDO = (
@@ -105,3 +105,15 @@ def test_coreos_cloudinit_needs_root_only_to_apply(tmp_path, capsys):
     assert coreos_cloudinit.main([source, "-validate"], machine) == 0
     assert coreos_cloudinit.main([source], machine) == 1
     assert "run it with sudo" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("sudo_status", "expected"),
+    [(0, (0, "/usr/bin/proactl status --json\n", "warning\n")), (1, (7, "", ""))],
+)
+def test_the_status_tries_sudo_first_and_hides_a_failure(monkeypatch, capfd, sudo_status, expected):
+    script = f'echo "$@"; echo warning >&2; exit {sudo_status}'
+    monkeypatch.setattr(proactl_start, "_SUDO", ("/bin/sh", "-c", script, "sudo"))
+    monkeypatch.setattr(os, "geteuid", lambda: 1000)
+    monkeypatch.setattr(proactl, "main", lambda _: 7)
+    assert (proactl_start.main(["status", "--json"]), *capfd.readouterr()) == expected
