@@ -16,6 +16,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
+from support import effort
+
 if TYPE_CHECKING:
     from proa.lab.site import Site
     from support.payload_machine import Network, Pair
@@ -29,6 +31,7 @@ for _name in ("PROA_SERVER", "PROA_TOKEN", "PROA_DB", "PROA_WEBHOOK", "PROA_AUTO
 # Neither a busy host nor an earlier run may change the result.
 settings.register_profile(
     "proa",
+    max_examples=effort.cases(100),
     deadline=None,
     suppress_health_check=[HealthCheck.too_slow],
     database=None,
@@ -59,6 +62,7 @@ ORDER = (
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config):
+    gc.set_threshold(50_000)  # most objects are freed without the collector
     config.option.hypothesis_seed = config.option.hypothesis_seed or SEED
 
 
@@ -186,10 +190,16 @@ def small_repository(tmp_path_factory):
 
 @pytest.fixture(params=["sqlite", "postgresql"])
 def database(request, in_memory):
-    """Return the location of an empty server database of each kind."""
+    """Return the location of a new server database of each kind.
+
+    It is empty, unless the test uses ``update_server``, which would create the tables anyway.
+    """
     if request.param == "sqlite":
         return in_memory / "server.db"
-    return request.getfixturevalue("postgres").new_database()
+    postgres = request.getfixturevalue("postgres")
+    if "update_server" in request.fixturenames:
+        return postgres.new_database_with_tables()
+    return postgres.new_database()
 
 
 @pytest.fixture

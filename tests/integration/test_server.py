@@ -35,6 +35,8 @@ from support.nodes import new_database
 from support.releases import make_release
 from support.server import running
 
+# Each request gets a new connection. A new client would also load all certificates.
+CLIENT = httpx.Client(limits=httpx.Limits(max_keepalive_connections=0))
 NOW = datetime.now(UTC)
 APP = AppRequest(
     omaha.DEFAULT_APP_ID, "1.0.0", "alpha", "{b}", "m1", "web-1", ping=True, update_check=True
@@ -89,7 +91,7 @@ def url(site: Site) -> Iterator[str]:
 
 
 def ask(url: str, app: AppRequest, path: str = "/v1/update/") -> omaha.AppResponse:
-    answer = httpx.post(url + path, content=omaha.dump_request(Request((app,))))
+    answer = CLIENT.post(url + path, content=omaha.dump_request(Request((app,))))
     assert answer.status_code == 200
     assert answer.headers["content-type"] == "text/xml; charset=utf-8"
     return omaha.load_response(answer.content).apps[0]
@@ -107,7 +109,7 @@ def test_an_offered_release_can_be_downloaded_and_verified(
     check = ask(url, APP, path).update_check
     assert check is not None and check.version == "1.1.0"
     for package in check.packages:
-        data = httpx.get(check.codebases[0] + package.name).content
+        data = CLIENT.get(check.codebases[0] + package.name).content
         assert len(data) == package.size
         assert package.name.startswith(hashlib.sha256(data).hexdigest())
     # The repository's URL is everything before "targets/".
@@ -165,7 +167,7 @@ def test_a_failed_update_is_listed_with_its_reason(url: str, site: Site) -> None
 def test_an_invalid_request_is_rejected_with_a_reason(
     url: str, body: bytes, status: int, reason: str
 ) -> None:
-    answer = httpx.post(url + "/v1/update/", content=body)
+    answer = CLIENT.post(url + "/v1/update/", content=body)
     assert answer.status_code == status
     assert reason in answer.text
 
@@ -176,14 +178,14 @@ def test_an_endless_body_is_rejected(url: str) -> None:
             yield b"x" * 4096
 
     try:
-        status = httpx.post(url + "/v1/update/", content=endless()).status_code
+        status = CLIENT.post(url + "/v1/update/", content=endless()).status_code
     except httpx.WriteError:
         return  # The server closed the connection before everything was sent.
     assert status == 413
 
 
 def test_the_wrong_method_is_rejected(url: str) -> None:
-    assert httpx.get(url + "/v1/update/").status_code == 405
+    assert CLIENT.get(url + "/v1/update/").status_code == 405
 
 
 def test_a_download_can_be_resumed(url: str, site: Site) -> None:
@@ -191,15 +193,15 @@ def test_a_download_can_be_resumed(url: str, site: Site) -> None:
     assert check is not None
     file = check.codebases[0] + check.packages[0].name
     data = (site.path / "1.1.0" / manifest.USR).read_bytes()
-    first = httpx.get(file, headers={"Range": "bytes=0-99"})
+    first = CLIENT.get(file, headers={"Range": "bytes=0-99"})
     assert (first.status_code, first.content) == (206, data[:100])
     assert first.headers["content-range"] == f"bytes 0-99/{len(data)}"
     resume = {"Range": "bytes=100-", "If-Range": first.headers["etag"]}
-    rest = httpx.get(file, headers=resume)
+    rest = CLIENT.get(file, headers=resume)
     assert (rest.status_code, rest.content) == (206, data[100:])
-    changed = httpx.get(file, headers={**resume, "If-Range": '"another"'})
+    changed = CLIENT.get(file, headers={**resume, "If-Range": '"another"'})
     assert (changed.status_code, changed.content) == (200, data)
-    beyond = httpx.get(file, headers={"Range": f"bytes={len(data)}-"})
+    beyond = CLIENT.get(file, headers={"Range": f"bytes={len(data)}-"})
     assert beyond.status_code == 416
 
 
@@ -219,30 +221,30 @@ def test_only_files_of_the_repository_are_served(url: str, site: Site) -> None:
         ".lock",
         "",
     ):
-        assert httpx.get(f"{url}/repository/{path}").status_code == 404, path
+        assert CLIENT.get(f"{url}/repository/{path}").status_code == 404, path
 
 
 def test_only_release_files_are_cached(url: str) -> None:
-    timestamp = httpx.get(url + "/repository/metadata/timestamp.json")
+    timestamp = CLIENT.get(url + "/repository/metadata/timestamp.json")
     assert timestamp.headers["cache-control"] == "no-cache"
-    again = httpx.get(
+    again = CLIENT.get(
         url + "/repository/metadata/timestamp.json",
         headers={"If-None-Match": timestamp.headers["etag"]},
     )
     assert (again.status_code, again.content) == (304, b"")
     check = ask(url, APP).update_check
     assert check is not None
-    file = httpx.head(check.codebases[0] + check.packages[0].name)
+    file = CLIENT.head(check.codebases[0] + check.packages[0].name)
     assert "immutable" in file.headers["cache-control"]
     assert file.headers["etag"] == f'"{check.packages[0].name.partition(".")[0]}"'
     kept = {"If-None-Match": file.headers["etag"]}
-    again = httpx.get(check.codebases[0] + check.packages[0].name, headers=kept)
+    again = CLIENT.get(check.codebases[0] + check.packages[0].name, headers=kept)
     assert (again.status_code, again.content) == (304, b"")
 
 
 def test_the_codebase_is_the_requested_host_or_the_public_url(url: str, site: Site) -> None:
     data = omaha.dump_request(Request((APP,)))
-    answer = httpx.post(url + "/v1/update/", content=data, headers={"Host": "10.0.2.2:99"})
+    answer = CLIENT.post(url + "/v1/update/", content=data, headers={"Host": "10.0.2.2:99"})
     check = omaha.load_response(answer.content).apps[0].update_check
     assert check is not None
     assert check.codebases == ("http://10.0.2.2:99/repository/targets/1.1.0/",)
@@ -260,21 +262,21 @@ def test_the_server_starts_before_the_first_release(tmp_path: Path) -> None:
         assert check is not None and check.status == "noupdate"
         name = "0" * 64 + ".usr.erofs"
         for path in ("metadata/timestamp.json", f"targets/1.0.0/{name}", "targets/x/y"):
-            assert httpx.get(f"{url}/repository/{path}").status_code == 404
-        assert httpx.get(url + "/healthz").json() == {"status": "ok", "versions": 0, "machines": 1}
+            assert CLIENT.get(f"{url}/repository/{path}").status_code == 404
+        assert CLIENT.get(url + "/healthz").json() == {"status": "ok", "versions": 0, "machines": 1}
 
 
 def test_health_fails_while_the_database_cannot_be_written(url: str) -> None:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, (1, limits[1]))  # As if the disk were full.
     try:
-        check = httpx.post(url + "/v1/update/", content=omaha.dump_request(Request((APP,))))
-        health = httpx.get(url + "/healthz")
+        check = CLIENT.post(url + "/v1/update/", content=omaha.dump_request(Request((APP,))))
+        health = CLIENT.get(url + "/healthz")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
     assert (check.status_code, health.status_code) == (503, 503)
     assert "cannot write" in health.json()["reason"]
-    assert httpx.get(url + "/healthz").status_code == 200
+    assert CLIENT.get(url + "/healthz").status_code == 200
 
 
 def test_signatures_are_renewed_at_half_their_lifetime(site: Site) -> None:

@@ -13,6 +13,7 @@ import re
 import shutil
 import struct
 import subprocess
+import weakref
 import zlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -175,7 +176,6 @@ class FragileFiles(Files):
         self.steps = 0
         self.written: set[Path] = set()
         self._undo: list[tuple[tuple[str, object], Callable[[Keep | None], None]]] = []
-        self._open: list[int] = []
 
     def _step(self) -> None:
         self.steps += 1
@@ -185,7 +185,6 @@ class FragileFiles(Files):
     def pwrite(self, fd: int, data: bytes, offset: int) -> None:
         self._step()
         duplicate, before, size = os.dup(fd), os.pread(fd, len(data), offset), os.fstat(fd).st_size
-        self._open.append(duplicate)
         self.written.add(Path(f"/proc/self/fd/{fd}").readlink())
 
         def undo(keep: Keep | None) -> None:
@@ -201,6 +200,7 @@ class FragileFiles(Files):
             if os.fstat(duplicate).st_size > end:
                 os.ftruncate(duplicate, end)
 
+        weakref.finalize(undo, os.close, duplicate)
         self._undo.append((("file", os.fstat(fd).st_ino), undo))
         super().pwrite(fd, data, offset)
 
@@ -249,9 +249,6 @@ class FragileFiles(Files):
 
     def settle(self) -> None:
         """Flush everything, as in an orderly shutdown."""
-        for fd in self._open:
-            os.close(fd)
-        self._open.clear()
         self._undo.clear()
         self.cut_at = self.steps = 0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import shutil
@@ -15,6 +16,7 @@ from pathlib import Path
 import psycopg
 
 from proa.lab.machines.machine import free_port
+from proa.server.store.database import Store
 
 
 class Postgres:
@@ -36,6 +38,7 @@ class Postgres:
 
     def start(self) -> None:
         options = ["-D", self._data, "-p", str(self.port), "-h", "127.0.0.1", "-k", ""]
+        options += ["-c", "autovacuum=off"]  # it would visit the database of every earlier test
         command = [self._programs / "postgres", *options]
         self._process = subprocess.Popen(command, stderr=subprocess.DEVNULL, **self._as)
         deadline = time.monotonic() + 120
@@ -71,6 +74,16 @@ class Postgres:
         with psycopg.connect(self.url("postgres"), autocommit=True) as connection:
             connection.execute(f"CREATE DATABASE {name} {options}")
         return self.url(name)
+
+    def new_database_with_tables(self) -> str:
+        """Create the database of a new server, and return its URL. A copy is faster than Store."""
+        return self.new_database(f"TEMPLATE {self._template} STRATEGY FILE_COPY")
+
+    @functools.cached_property
+    def _template(self) -> str:
+        url = self.new_database()
+        Store(url).close()
+        return url.rpartition("/")[2]
 
 
 @contextlib.contextmanager

@@ -24,8 +24,8 @@ Runs on all processors: static checks (ruff, mypy, import-linter), unit tests, r
 tour on machines in systemd-nspawn, and one boot in QEMU.
 Arguments after -- go to pytest.
 
-Tests with random data use a fixed seed. --all and --part choose a random one and print it; set
-PROA_SEED to repeat it.
+Tests with random data use a fixed seed. --all and --part try more cases, with a random seed that
+they print; set PROA_SEED to repeat it.
 
 examples:
   proa test
@@ -44,6 +44,9 @@ EXITS = {
 TESTS = ("tests/unit", "tests/integration", "tests/machine/test_boot.py")
 QUICK = ("tests/unit",)
 ALL = ("tests",)
+
+_DEFAULT_RELEASES = ("1.0.0", "1.1.0", "1.2.0")
+"""Only slow tests need the other releases of the tour."""
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -71,8 +74,9 @@ def run(args: argparse.Namespace) -> int:
         print(f"To repeat this run, set PROA_SEED={seed}", file=sys.stderr)
     else:
         options += ["-m", "not slow"]
-    needs_all_releases = not (args.quick or args.part or "-k" in args.pytest)
-    with _building(cache) if needs_all_releases else contextlib.nullcontext():
+        environment["PROA_FEWER_CASES"] = "1"
+    needs_releases = not (args.quick or args.part or "-k" in args.pytest)
+    with _building(cache, with_slow) if needs_releases else contextlib.nullcontext():
         status = _pytest([*options, *tests, *args.pytest], checkout, environment)
     print(f"Took {progress.duration(time.monotonic() - started)}.", file=sys.stderr)
     return 0 if status == 0 else 1
@@ -92,7 +96,7 @@ def _selection(args: argparse.Namespace, checkout: Path) -> Sequence[str]:
 
 
 @contextlib.contextmanager
-def _building(cache: Path) -> Iterator[None]:
+def _building(cache: Path, with_slow: bool) -> Iterator[None]:
     """Build the releases that the tests share, while pytest starts and runs the unit tests."""
     from proa.lab import releases
     from proa.lab.tours import actions, tour
@@ -101,8 +105,7 @@ def _building(cache: Path) -> Iterator[None]:
         if warning := snapshot.current(snapshot.usual_mirrors(cache), cache).warning:
             progress.warn(f"warning: {warning}")
         releases.make_keys(stage.site)
-        recipes = {version: actions.recipe(version) for version in actions.RELEASES}
-        stage.helper = releases.build_ahead(stage.site, recipes)
+        actions.build_ahead(stage, actions.RELEASES if with_slow else _DEFAULT_RELEASES)
         yield
 
 

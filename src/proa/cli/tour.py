@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from proa import paths
 from proa.cli import progress
 from proa.lab.tours import (
+    actions,
     autopilot,
     cluster,
     containers,
@@ -98,6 +99,8 @@ def run(args: argparse.Namespace) -> int:
         hint = 'run it with sudo, such as: sudo "$(command -v proa)" tour'
         raise UserError("this tour needs root", hint=hint, kind=ErrorKind.USAGE)
     with tour.stage(paths.cache_dir(), keep=args.keep, emulated=args.qemu) as new_tour:
+        if not args.qemu:
+            new_tour.later_releases = tuple(actions.RELEASES)
         for step in steps:
             with progress.announced(step.title) as current:
                 new_tour.report = current.report

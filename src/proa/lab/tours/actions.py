@@ -7,7 +7,7 @@ import io
 import json
 import tarfile
 import time
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Any
 
 from proa.factory.debian import sdk
@@ -42,9 +42,15 @@ RELEASES: Mapping[str, Mapping[str, str]] = {
 
 def build_first(tour: Tour) -> list[str]:
     releases.make_keys(tour.site)
-    if not tour.emulated:
-        tour.helper = releases.build_ahead(tour.site, {v: recipe(v) for v in RELEASES})
+    if tour.later_releases:
+        build_ahead(tour, tour.later_releases)
     return serve_first(tour)
+
+
+def build_ahead(tour: Tour, versions: Iterable[str]) -> None:
+    """Build some of :data:`RELEASES` in the background. The site needs its keys."""
+    recipes = {version: recipe(version) for version in versions}
+    tour.helper = releases.build_ahead(tour.site, recipes)
 
 
 def serve_first(tour: Tour) -> list[str]:

@@ -71,6 +71,8 @@ class Tour:
     builder: Builder | None = None
     services: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     failed: str = ""
+    later_releases: tuple[str, ...] = ()
+    """The versions to build in the background after the first step has begun."""
 
     def current(self) -> tuple[Machine, Shell]:
         """Return the machine and a shell on it."""

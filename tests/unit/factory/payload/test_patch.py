@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from proa.factory.payload import patch as factory
 from proa.wire.payload import patch as wire
+from support import effort
 
 TEXT, STRINGS, SYMBOLS, RELOCATIONS = 1, 2, 3, 4
 
@@ -219,7 +220,7 @@ NEW = module(7, grown=frozenset({3, 20}), btf=module_btf(7, 1007, 50_321, 7))
 VALID = factory.make(OLD, NEW)
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=effort.cases(400), deadline=None)
 @given(st.data())
 def test_a_damaged_patch_is_rejected_or_gives_wrong_bytes(data: st.DataObject) -> None:
     streams = [
@@ -239,7 +240,7 @@ def test_a_damaged_patch_is_rejected_or_gives_wrong_bytes(data: st.DataObject) -
         assert output is None or (size < 2 and len(output) == size) or size == len(NEW) + 1
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=effort.cases(300), deadline=None)
 @given(st.data())
 def test_a_damaged_old_file_causes_no_other_errors(data: st.DataObject) -> None:
     old = bytearray(OLD)

@@ -24,6 +24,7 @@ from proa.machine.cloudconfig.sources import nocloud, vmware
 from proa.machine.cloudconfig.sources.clouds import openstack
 from proa.machine.commands.cloudinit import main
 from proa.machine.system import CommandFailed, FetchError
+from support import effort
 from support.cloudconfig import only_login, plan
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ9x me@here"
@@ -417,7 +418,7 @@ _DOCUMENTS = st.one_of(
 )
 
 
-@settings(max_examples=400, deadline=None)
+@settings(max_examples=effort.cases(400), deadline=None)
 @given(_DOCUMENTS)
 def test_any_document_is_applied_or_rejected(document: bytes) -> None:
     planned = plan(document)
@@ -441,7 +442,7 @@ _TREES = st.recursive(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=effort.cases(300), deadline=None)
 @given(_TREES)
 def test_any_values_are_applied_or_rejected(tree: object) -> None:
     planned = plan(b"#cloud-config\n" + json.dumps(tree).encode())
@@ -450,7 +451,7 @@ def test_any_values_are_applied_or_rejected(tree: object) -> None:
         assert any(problem.level == "error" for problem in planned.problems)
 
 
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=effort.cases(200), deadline=None)
 @given(st.one_of(st.binary(max_size=200), _TREES.map(lambda tree: json.dumps(tree).encode())))
 def test_any_metadata_is_read_or_reported(data: bytes) -> None:
     files = {"meta-data": data, "openstack/latest/meta_data.json": data}
@@ -460,7 +461,7 @@ def test_any_metadata_is_read_or_reported(data: bytes) -> None:
 
 
 @settings(
-    max_examples=100,
+    max_examples=effort.cases(100),
     deadline=None,
     suppress_health_check=[HealthCheck.function_scoped_fixture, HealthCheck.too_slow],
 )

@@ -19,6 +19,7 @@ from proa.machine.cloudconfig.changes import WriteFile
 from proa.machine.cloudconfig.config import read
 from proa.machine.cloudconfig.document.parse import Items, Node, Table, Text
 from proa.machine.cloudconfig.document.values import clean_path
+from support import effort
 from support.cloudconfig import plan
 from support.key_tables import SECTIONS
 
@@ -70,7 +71,7 @@ VALUES = st.recursive(
 )
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=effort.cases(300), deadline=None)
 @given(st.data())
 def test_any_value_of_any_key_is_accepted_or_reported(data: st.DataObject) -> None:
     path = data.draw(st.sampled_from(sorted(KNOWN)))

@@ -27,6 +27,7 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.update import judging, trial
 from proa.machine.update.rollback import rollback
 from proa.machine.update.state import Store
+from support import effort
 from support.machine import Firmware, Machine, Nature, PowerCut, make_release
 from support.read_errors import unreadable
 from support.staging import download, put
@@ -643,7 +644,7 @@ class Life(RuleBasedStateMachine):
 
 TestLife = Life.TestCase
 TestLife.settings = settings(
-    max_examples=25,
+    max_examples=effort.cases(25),
     stateful_step_count=20,
     # Failing examples are short anyway, and shrinking them takes minutes.
     phases=[Phase.explicit, Phase.reuse, Phase.generate],

@@ -9,8 +9,9 @@ import os
 from pathlib import Path
 
 from fuzz import metadata
+from support import effort
 
-CASES = int(os.environ.get("PROA_MUTATIONS", "500"))
+CASES = int(os.environ.get("PROA_MUTATIONS", effort.cases(500)))
 
 
 def test_altered_metadata_is_rejected_with_a_reason(tmp_path: Path) -> None:

@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from proa.wire.payload.codec import MAX_PLAIN, Codec, CodecError, Compressor, Encoding, Lz4, Zstd
 from proa.wire.payload.erofs import Image
+from support import effort
 from support import erofs_samples as samples
 
 NOISE = shake_256(b"noise").digest(400_000)
@@ -108,7 +109,7 @@ def test_damaged_clusters_are_rejected(codec: Codec) -> None:
 
 
 @given(st.binary(max_size=300), st.integers(0, 5000), st.sampled_from(["zstd", "lz4"]))
-@settings(max_examples=300)
+@settings(max_examples=effort.cases(300))
 def test_random_bytes_give_an_error_or_the_requested_size(
     stored: bytes, plain: int, algorithm: str
 ) -> None:
@@ -144,7 +145,7 @@ cuts = st.lists(st.integers(0, 200_000), max_size=6)
 
 
 @given(contents, cuts, cuts, st.sampled_from([1, 3, 19]), st.sampled_from([0, 10, 20]))
-@settings(max_examples=60)
+@settings(max_examples=effort.cases(60))
 def test_a_frame_does_not_depend_on_the_sizes_of_chunks(
     data: bytes, first: list[int], second: list[int], level: int, window: int
 ) -> None:

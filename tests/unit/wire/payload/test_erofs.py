@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 
 from proa.wire.payload.codec import BLOCK, Codec
 from proa.wire.payload.erofs import ErofsError, Extent, Image, PlainFile
+from support import effort
 from support import erofs_samples as samples
 
 IMAGES = {name: samples.image(name) for name in samples.OPTIONS}
@@ -99,7 +100,7 @@ def test_files_can_be_read_from_any_offset_in_any_size(codec: Codec) -> None:
     extents_of = {entry.path: image.extents(entry.inode) for entry in image.walk()}
 
     @given(st.data())
-    @settings(max_examples=200)
+    @settings(max_examples=effort.cases(200))
     def check(data: st.DataObject) -> None:
         path = data.draw(st.sampled_from(["mixed", "hex", "lines", "tiny", "empty"]))
         plain = PlainFile(
@@ -311,7 +312,7 @@ def test_damaged_images_raise_only_erofs_errors(name: str, codec: Codec) -> None
     )
 
     @given(changes, st.sampled_from([0, 0, 0, 1, 4096, 50_000]))
-    @settings(max_examples=150)
+    @settings(max_examples=effort.cases(150))
     def check(changed: list[tuple[int, bytes]], cut: int) -> None:
         mutated = bytearray(data[: len(data) - cut])
         for offset, new in changed:

@@ -11,10 +11,10 @@ from pathlib import Path
 import pytest
 
 from fuzz import mutations
-from support import payload_samples
+from support import effort, payload_samples
 from support.payload_samples import Payload
 
-CASES = int(os.environ.get("PROA_MUTATIONS", "3000"))
+CASES = int(os.environ.get("PROA_MUTATIONS", effort.cases(3000)))
 
 
 @pytest.fixture(scope="module")

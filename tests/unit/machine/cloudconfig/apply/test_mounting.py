@@ -23,6 +23,7 @@ from proa.machine.cloudconfig.apply.placing import with_section
 from proa.machine.cloudconfig.apply.run import apply
 from proa.machine.cloudconfig.changes import Disk, FileSystem
 from proa.machine.system import CommandFailed
+from support import effort
 from support.cloudconfig import statuses
 from support.cloudconfig_disks import FakeMachine, notes
 
@@ -402,7 +403,7 @@ _FILE_SYSTEMS = st.builds(
 )
 
 
-@settings(max_examples=50)
+@settings(max_examples=effort.cases(50))
 @given(
     contents=st.fixed_dictionaries({"vdb": _CONTENTS, "vdb1": _CONTENTS, "vdb2": _CONTENTS}),
     partitions=st.integers(0, 2),

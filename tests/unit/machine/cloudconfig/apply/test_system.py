@@ -26,6 +26,7 @@ from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.machine import exit_status, run_program
 from proa.machine.system import CommandFailed
 from proa.machine.system.record import replace
+from support import effort
 from support.cloudconfig import plan, statuses
 from support.cloudconfig_disks import FakeMachine, notes
 
@@ -543,7 +544,7 @@ def applied(outcome: Outcome) -> list[str]:
     return [result.what for result in outcome.results if not result.what.startswith("reload ")]
 
 
-@settings(max_examples=60)
+@settings(max_examples=effort.cases(60))
 @given(st.dictionaries(_KEYS, _VALUES, min_size=1, max_size=4))
 def test_any_document_is_rejected_or_applied(tree: dict[str, object]) -> None:
     planned = plan(b"#cloud-config\n" + json.dumps(tree).encode(), Metadata(instance_id="i"))

@@ -19,6 +19,7 @@ from proa.machine.cloudconfig.document.assemble import Assembled, assemble
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.document.parse import Items, Node, Table, Text
 from proa.machine.system import FetchError
+from support import effort
 from support.cloudconfig import plan
 
 METADATA = Metadata(instance_id="i-1", addresses={"private_ipv4": "10.0.0.1"}, region="here")
@@ -355,7 +356,7 @@ def not_found(url: str) -> bytes:
     raise FetchError("not found")
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=effort.cases(300), deadline=None)
 @given(_documents, st.none() | _documents, st.booleans())
 @example(message(b"\n", b"", b"Content-Type: text/x-shellscript\n"), None, False)
 @example(b"#cloud-config-archive\n- content: ''\n  type: '\\ud800'", None, False)

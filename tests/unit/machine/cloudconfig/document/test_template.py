@@ -12,6 +12,7 @@ from hypothesis import strategies as st
 from proa.machine.cloudconfig.document import MAX_BYTES, Refused, template
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.document.template import instance_data, render
+from support import effort
 
 METADATA = Metadata(
     instance_id="i-1",
@@ -144,7 +145,7 @@ def test_templates_work_with_unusual_metadata() -> None:
     assert render("{{ ds.meta_data.bytes }}", instance_data(metadata))[0] == "b'a'"
 
 
-@settings(max_examples=30, deadline=None)
+@settings(max_examples=effort.cases(30), deadline=None)
 @given(
     st.lists(
         st.sampled_from(

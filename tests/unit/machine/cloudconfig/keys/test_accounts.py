@@ -21,6 +21,7 @@ from proa.machine.cloudconfig.config import TopKeys
 from proa.machine.cloudconfig.keys.accounts import Group, merged
 from proa.machine.cloudconfig.keys.users import UserKeys
 from proa.machine.system.record import replace
+from support import effort
 from support.cloudconfig import (
     Fake,
     config_of,
@@ -436,7 +437,7 @@ _KEYS = st.sampled_from([*TopKeys.rows])
 _USER_KEYS = st.sampled_from([*UserKeys.rows])
 
 
-@settings(max_examples=400)
+@settings(max_examples=effort.cases(400))
 @given(
     st.dictionaries(_KEYS, _VALUES, max_size=3),
     st.dictionaries(_USER_KEYS, _VALUES, max_size=4),

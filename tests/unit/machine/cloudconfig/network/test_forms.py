@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from proa.machine.cloudconfig.network.forms import FORMS, Form, read
 from proa.machine.cloudconfig.network.links import MAX_ITEMS, MAX_LINKS
+from support import effort
 from support.network_examples import examples, form_of
 
 # The allowed sections of each file type (systemd.network(5), systemd.netdev(5), systemd.link(5)).
@@ -127,7 +128,7 @@ TREES = st.recursive(
 
 
 @pytest.mark.parametrize("form", [form for form in FORMS if form != "eni"])
-@settings(max_examples=100)
+@settings(max_examples=effort.cases(100))
 @given(TREES)
 def test_any_tree(form: Form, tree: object) -> None:
     checked(form, json.dumps(tree).encode())
@@ -264,19 +265,19 @@ OPENSTACK = st.fixed_dictionaries(
 )
 
 
-@settings(max_examples=150)
+@settings(max_examples=effort.cases(150))
 @given(V2)
 def test_any_version_2(tree: object) -> None:
     checked("v2", json.dumps(tree).encode())
 
 
-@settings(max_examples=150)
+@settings(max_examples=effort.cases(150))
 @given(V1)
 def test_any_version_1(tree: object) -> None:
     checked("v1", json.dumps(tree).encode())
 
 
-@settings(max_examples=150)
+@settings(max_examples=effort.cases(150))
 @given(OPENSTACK)
 @example({"links": [{"id": "e", "type": "a"}, {"id": "e", "type": "vlan", "vlan_id": "a\nb"}]})
 def test_any_openstack(tree: object) -> None:
@@ -294,7 +295,7 @@ WORDS = words(
 LINES = st.lists(st.lists(WORDS | WORDS | VALID | MALICIOUS, max_size=6), max_size=12)
 
 
-@settings(max_examples=150)
+@settings(max_examples=effort.cases(150))
 @given(LINES)
 def test_any_interfaces_file(lines: list[list[str]]) -> None:
     checked("eni", "\n".join(" ".join(line) for line in lines).encode())

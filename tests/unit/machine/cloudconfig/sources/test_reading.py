@@ -30,6 +30,7 @@ from proa.machine.cloudconfig.sources.race import racers, winner
 from proa.machine.cloudconfig.sources.reading import addresses, keys, text, unpack
 from proa.machine.cloudconfig.sources.source import Source
 from proa.machine.system import FetchError
+from support import effort
 from support.cloudconfig import plan
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ9x me@here"
@@ -215,7 +216,7 @@ class Scripted(Client):
             return next(self._responses)
 
 
-@settings(max_examples=60)
+@settings(max_examples=effort.cases(60))
 @given(responses=st.lists(_BYTES, min_size=1, max_size=4))
 @pytest.mark.parametrize("kind", [*CLOUDS, "nocloud", "url"])
 def test_any_response_of_a_service_is_read_or_rejected(kind: str, responses: list[bytes]) -> None:
