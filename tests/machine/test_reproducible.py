@@ -134,7 +134,8 @@ def test_a_release_is_rebuilt_from_its_lock_without_a_mirror_and_a_cache(work, m
         options, out=work / "second", cache=work / "empty", lock=first / lock.FILE
     )
     assert hashes(build.build(again, print)) == hashes(first)
-    locked = {(one.name, one.version) for one in lock.read(first / lock.FILE).packages}
+    content = lock.read(first / lock.FILE)
+    locked = {(package.name, package.version) for package in (*content.packages, *content.binaries)}
     installed = manifest.load((first / manifest.MANIFEST).read_bytes()).packages
     assert locked == {(one.name, one.version) for one in installed}
     assert ("strace", version) in locked

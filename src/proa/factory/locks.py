@@ -69,6 +69,7 @@ def check(
     lock: Lock, plan: Recipe, extensions: Sequence[str], flavours: Sequence[str] = ()
 ) -> None:
     """Raise :class:`UserError` unless a lock fits this recipe, these extensions and flavours."""
+    plan = adapt(plan, lock)
     chosen = sorted({*extensions, *(plan.extensions.keys() & lock.requested_extensions.keys())})
     more = f" --extensions {' '.join(chosen)}" if chosen else ""
     more += f" --flavours {' '.join(flavours)}" if flavours else ""

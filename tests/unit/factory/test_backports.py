@@ -80,11 +80,11 @@ def test_a_lock_of_the_second_release_builds_without_the_new_packages(tmp_path):
     document = json.loads(lock.dump(lock_for(load(tmp_path, f"exclude = {[*NEW_PACKAGES]}"))))
     with pytest.raises(UserError, match="made without caddy, docker-compose, restic"):
         later = lock.load(json.dumps(document).encode())
-        locks.check(later, locks.adapt(load(tmp_path), later), ())
+        locks.check(later, load(tmp_path), ())
     del document["backports"]
     earlier = lock.load(json.dumps(document).encode())
+    locks.check(earlier, load(tmp_path), ())
     plan = locks.adapt(load(tmp_path), earlier)
-    locks.check(earlier, plan, ())
     assert "lacks caddy, docker-compose, restic" in plan.warnings[0]
     assert json.loads(lock.dump(earlier)) == document
 
