@@ -21,7 +21,7 @@ from benchmarks.cloudconfig_effects import Document, State, read_state
 
 from proa.factory import build
 from proa.factory.debian import sdk
-from proa.factory.debian.tree import unpack
+from proa.factory.debian.tree import make_initrd, unpack
 from proa.factory.image import rootfs
 from proa.factory.progress import Report
 from proa.lab import metadata
@@ -275,7 +275,7 @@ def make(work: Path, caches: Path, benchmarks: Path, report: Report) -> Guest:
         (tree / "bench" / name).write_text(text)
     (tree / "bench/init").chmod(0o755)
     (kernel,) = (tree / "boot").glob("vmlinuz-*")
-    (initrd,) = (tree / "boot").glob("initrd.img-*")
+    initrd = make_initrd(tree, tools)
     for file in (kernel, initrd):
         shutil.move(file, work / file.name)
     return Guest(

@@ -71,6 +71,11 @@ for d in proc sys dev run tmp var/cache/apt var/lib/apt/lists; do umount -l "$1/
 tar -C "$1" --numeric-owner --xattrs --sort=name -cf /work/root.tar .
 """
 
+_MAKE_INITRD = """
+for d in proc sys dev; do mount --rbind "/$d" "$1/$d"; done
+chroot "$1" update-initramfs -c -k "$2"
+"""
+
 
 def ensure(
     packages: Sequence[Locked],
@@ -118,6 +123,14 @@ def unpack(packages: Path, root: Path) -> None:
     )
     if result.returncode != 0:
         raise UserError(f"cannot unpack {packages}: {result.stderr.strip()}")
+
+
+def make_initrd(root: Path, tools: sdk.Sdk) -> Path:
+    """Make Debian's initrd in the unpacked tree ``root``, and return it. Trees come without one."""
+    (kernel,) = (root / "boot").glob("vmlinuz-*")
+    release = kernel.name.removeprefix("vmlinuz-")
+    tools.run(["sh", "-ec", _MAKE_INITRD, "sh", f"/work/{root.name}", release], work=root.parent)
+    return root / f"boot/initrd.img-{release}"
 
 
 def _add(

@@ -15,6 +15,7 @@ from typing import Literal
 
 from proa.factory import build, cache
 from proa.factory.debian.sdk import Sdk
+from proa.factory.debian.tree import make_initrd
 from proa.factory.progress import Report
 
 PACKAGES = """
@@ -91,12 +92,12 @@ def _make(work: Path, tools: Sdk, packages: Path, loader: Loader) -> None:
     for folder in ("EFI/BOOT", "EFI/Linux", "loader"):
         (esp / folder).mkdir(parents=True)
     (kernel,) = (tree / "boot").glob("vmlinuz-*")
-    (initrd,) = (tree / "boot").glob("initrd.img-*")
+    initrd = make_initrd(tree, tools)
     shutil.copyfile(kernel, output / "vmlinuz")
     if loader == "grub":
         # systemd-repart leaves /boot empty, so these files replace the links to it.
         for name, file in (("vmlinuz", kernel), ("initrd.img", initrd)):
-            (tree / name).unlink()
+            (tree / name).unlink(missing_ok=True)
             shutil.copyfile(file, tree / name)
         (work / "grub.cfg").write_text(_GRUB)
         paths = ["--output=/work/esp/EFI/BOOT/BOOTX64.EFI", "--config=/work/grub.cfg"]
