@@ -32,8 +32,10 @@ _TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk", "mmdebstrap": "mmde
 _TEST |= {"postgresql": "/usr/lib/postgresql", "chromium": "chromium", "npm": "npm"}
 _TEST |= {"nftables": "nft"}
 NEEDS = {
+    "apps": _SSH,
     "autopilot": _BUILD | _SSH,
     "build": _BUILD,
+    "deploy": _SSH,
     "image": _BUILD,
     "install": _SSH,
     "lock": _LOCK,

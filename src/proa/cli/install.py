@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli import options, progress
+from proa.cli import machine_options, options, progress
 from proa.factory.signing import repository
 from proa.factory.takeover import disks, look, recovery
 from proa.factory.takeover import run as takeover
@@ -49,13 +49,6 @@ EXITS = {
 }
 
 
-_SSH_OPTIONS = (
-    ("-p", "PORT", "the port for ssh to connect to"),
-    ("-i", "FILE", "the key for ssh to use"),
-    ("-o", "OPTION", "another option for ssh, as in ssh_config(5)"),
-)
-
-
 def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("server", metavar="USER@HOST", help="a user who is root or can use sudo")
     parser.add_argument(
@@ -81,15 +74,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         help="do not ask for confirmation; this must be the server's hostname",
     )
     options.add(parser, "--repo")
-    for flag, value, meaning in _SSH_OPTIONS:
-        parser.add_argument(
-            flag,
-            dest="ssh",
-            action="append",
-            type=f"{flag}{{}}".format,
-            metavar=value,
-            help=meaning,
-        )
+    machine_options.add_ssh_options(parser)
 
 
 def run(args: argparse.Namespace) -> int:

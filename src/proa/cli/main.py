@@ -30,11 +30,15 @@ _GROUPS = {
     "start here": {
         "up": "build Proa and boot it in a virtual machine",
         "ssh": "open a shell on the machine",
+        "deploy": "run a Compose file on machines, with HTTPS, and undo it if it fails",
         "status": "show the test machine, or whether anything is wrong with the fleet",
         "init": "write a recipe and a cloud-config to start from",
-        "try": "build your recipe, update the machine to it, and show the verdict",
+    },
+    "run applications": {
+        "apps": "list applications; show their logs and history; roll back or remove them",
     },
     "test machines": {
+        "try": "build your recipe, update the machine to it, and show the verdict",
         "console": "open the machine's serial console",
         "down": "remove the machine",
         "tour": "watch a machine update itself, reject bad releases and roll back",
@@ -92,6 +96,7 @@ EPILOG = """\
 examples:
   proa up                                           build Proa and boot it in a virtual machine
   proa ssh                                          open a shell on that machine
+  proa deploy compose.yaml web-1 --domain NAME      run an application on a machine
   proa tour                                         watch a machine update, fail and roll back
   proa init my-os                                   start your own recipe
   proa try my-os/recipe.toml                        try it on the machine

@@ -54,7 +54,7 @@ class Remote:
 
     def run(self, command: str, *, stdin: bytes = b"", seconds: float = 120) -> str:
         """Run a shell command and return its output, or raise :class:`UserError`."""
-        ssh = [*self._ssh(), "--", self._as(command)]
+        ssh = self.command(command)
         try:
             done = subprocess.run(
                 ssh, input=stdin, capture_output=True, timeout=seconds, check=False
@@ -101,6 +101,11 @@ class Remote:
         )
         if done.returncode != 0:
             raise UserError(f"cannot forward a port to {self.target}: {done.stderr.strip()}")
+
+    def command(self, command: str, *, terminal: bool = False) -> list[str]:
+        """Return the ssh command that runs a shell command over the open connection."""
+        ssh, *options = self._ssh()
+        return [ssh, *(["-t", "-q"] if terminal else []), *options, "--", self._as(command)]
 
     def _ssh(self) -> list[str]:
         # If the connection is lost, do not open another one: it may reach another system.

@@ -29,6 +29,7 @@ examples:
   proactl reset               delete all data, and return to the first boot
   proactl reboot              reboot when the other machines of the cluster can spare this one
   proactl health              run the health checks
+  proactl apps                show the applications; see also: proactl apps -h
   proactl containers          show all containers, and why one does not run
   proactl extension list      show software such as Podman that can be added
   proactl config status       show what the cloud-config changed; see also: proactl config -h
@@ -45,6 +46,7 @@ Command = Callable[[System, argparse.Namespace], int]
 
 # Commands with a module of the same name, which has ``add(commands)`` and ``run``.
 _IN_MODULES = (
+    "apps",
     "config",
     "containers",
     "disk",
@@ -61,6 +63,10 @@ _READ_ONLY = (
     "slots",
     "health",
     "containers",
+    "apps",
+    "apps list",
+    "apps history",
+    "apps logs",
     "extension list",
     "cluster status",
     "identity status",

@@ -40,6 +40,8 @@ _TRY_AGAIN = 75
 _RAN = Path("/run/proa-containers/.ran")
 """Exists after this program has run for the first time since the boot."""
 
+_APPS = "/var/lib/proa/apps"
+
 _OWNER = (os.getuid(), os.getgid())  # root, except in tests
 
 _SETTLED_SECONDS = 10
@@ -125,10 +127,13 @@ def known(system: System) -> set[str]:
 
 
 def image_names(system: System) -> set[str]:
-    """Return the images that declared containers need."""
+    """Return the images that declared containers and the revisions of applications need."""
     deployed = (state(system, name).container for name in known(system))
     containers = (*declared(system).values(), *filter(None, deployed))
-    return {container.image_name for container in containers if not container.has_init}
+    names = {container.image_name for container in containers if not container.has_init}
+    for app in listing(system.path(_APPS)):
+        names.update(system.text(f"{_APPS}/{app.name}/images").split())
+    return names
 
 
 # --- State --------------------------------------------------------------------------------------

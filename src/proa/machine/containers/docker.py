@@ -46,10 +46,11 @@ def _error(done: Completed) -> MachineError:
     return MachineError(Code.UNEXPECTED, last.removeprefix("Error response from daemon: "))
 
 
-def pull(system: System, name: str) -> None:
+def pull(system: System, name: str, platform: str = "") -> None:
     """Download an image, or raise :class:`MachineError`."""
+    options = ("--quiet", f"--platform={platform}") if platform else ("--quiet",)
     try:
-        docker(system, "pull", "--quiet", name, seconds=DOWNLOAD_SECONDS)
+        docker(system, "pull", *options, name, seconds=DOWNLOAD_SECONDS)
     except MachineError as error:
         if any(words in error.message.lower() for words in _REFUSALS):
             raise MachineError(Code.UNEXPECTED, f"{error.message}; {_LOGIN}") from None

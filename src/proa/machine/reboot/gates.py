@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from proa.machine import apps
 from proa.machine.cloudconfig import first_boot
 from proa.machine.system.machine import System, running
 from proa.machine.update import progress, trial, windows
@@ -154,6 +155,8 @@ def obstacle(system: System, config: Config, reboot: Reboot) -> Wait | None:
     """Return why this machine must not reboot now. An operator's request skips window and users."""
     if reboot.waits_for_trial and first_boot.is_unfinished(system):
         return Wait(first_boot.REASON, 5, from_obstacle=True)
+    if reboot.waits_for_trial and system.path(apps.BUSY).exists():
+        return Wait("an application is being changed", 5, from_obstacle=True)
     if reboot.by:
         return None
     if config.reboot_problem:

@@ -1,0 +1,113 @@
+"""Print what machines do with an application."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from proa.cli import progress
+from proa.wire import apps
+from proa.wire.apps import Action
+from proa.wire.health import Verdict
+from proa.wire.text import printable
+
+if TYPE_CHECKING:
+    from proa.remote.deploy import Result
+
+UNDONE = 4
+"""The exit status if a revision was tried, and was not good."""
+
+
+class Printer:
+    """Prints each machine's result as a line. With ``as_json``, it prints only to stderr."""
+
+    def __init__(self, machines: Sequence[str], *, as_json: bool) -> None:
+        self._width = max(map(len, machines))
+        self._as_json = as_json
+        self._notes: list[str] = []
+        self._step: progress.Step | None = None
+
+    @contextlib.contextmanager
+    def working(self, machine: str) -> Iterator[Callable[[str], None]]:
+        with progress.announced(machine) as self._step:
+            yield self._step.report
+        self._step = None
+
+    def note(self, text: str) -> None:
+        if text not in self._notes:  # each machine has the same
+            self._notes.append(text)
+            show = self._step.report if self._step else progress.warn
+            show(f"warning: {text}")
+
+    def done(self, result: Result) -> None:
+        outcome = result.outcome
+        mark = progress.DONE if outcome.is_good else progress.FAILED
+        if result.action is Action.UNDO and outcome.is_good:
+            mark = "↩"
+        lines = [f"{mark} {result.machine:<{self._width}}  {_sentence(result)}"]
+        if result.action in (Action.PLAN, Action.REMOVE):
+            lines += [f"    {change}" for change in outcome.changes]
+        lines += [f"    │ {line.expandtabs(4)}" for line in outcome.output]
+        if outcome.hint:
+            lines.append(f"    {outcome.hint}")
+        is_undone = outcome.verdict not in (None, Verdict.GOOD) and result.action is not Action.UNDO
+        if is_undone and outcome.revision != outcome.previous:
+            lines.append(
+                f"↩ {result.machine:<{self._width}}  {_returned(outcome.name, outcome.previous)}"
+            )
+        text = "\n".join(map(printable, lines))
+        if self._as_json:
+            progress.warn(text)
+        else:
+            print(text, flush=True)
+
+    def as_document(self, results: Sequence[Result]) -> dict[str, object]:
+        """Return what ``--json`` prints."""
+        machines = [
+            {
+                "machine": result.machine,
+                "action": result.action,
+                "revision": result.outcome.revision,
+                "previous": result.outcome.previous,
+                "verdict": result.outcome.verdict,
+                "reason": result.outcome.reason,
+                "changes": result.outcome.changes,
+                "images": {name: pin.reference for name, pin in result.outcome.images.items()},
+                "output": result.outcome.output,
+            }
+            for result in results
+        ]
+        return {
+            "name": results[0].outcome.name,
+            "ok": exit_status(results) == 0,
+            "machines": machines,
+            "warnings": self._notes,
+        }
+
+
+def exit_status(results: Sequence[Result]) -> int:
+    """Return the exit status for the first result that is not good."""
+    for result in results:
+        if not result.outcome.is_good:
+            return 1 if result.outcome.verdict is None else UNDONE
+    return 0
+
+
+def _sentence(result: Result) -> str:
+    outcome = result.outcome
+    if outcome.is_good and result.action is Action.PLAN:
+        if not outcome.changes:
+            return f"{outcome.name}, revision {outcome.previous} would not change"
+        return f"{outcome.name} would get revision {outcome.revision}"
+    if outcome.is_good and result.action is Action.REMOVE:
+        return f"{outcome.name} is removed"
+    if outcome.is_good and result.action is Action.UNDO:
+        return _returned(outcome.name, outcome.revision)
+    return apps.summary(outcome)
+
+
+def _returned(name: str, revision: int) -> str:
+    if not revision:
+        return f"{name} is stopped; its volumes stay"
+    return f"{name} is back at revision {revision}; its data was not rolled back"

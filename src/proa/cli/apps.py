@@ -1,0 +1,203 @@
+"""List the applications of machines, show their logs and history, and roll back or remove them."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Any
+
+from proa.cli import app_output, machine_options, options, progress
+from proa.wire.apps import Action, Task, check_name
+from proa.wire.errors import ErrorKind, UserError
+
+if TYPE_CHECKING:
+    from proa.remote.machines import Address
+
+EPILOG = """\
+Without --on, Proa asks the machines to which this computer has deployed the application.
+`proactl apps` does the same on a machine.
+
+examples:
+  proa apps
+  proa apps --on web-1 --on web-2
+  proa apps logs shop web --follow
+  proa apps exec shop db psql -U postgres
+  proa apps history shop
+  proa apps rollback shop                  return to the previous revision; data stays as it is
+  proa apps remove shop                    stop it; its volumes stay
+"""
+
+EXITS = {
+    0: "success; for exec, the status is that of the command",
+    ErrorKind.FAILED: "it has failed; the message says why",
+    app_output.UNDONE: "the earlier revision does not work, so the rollback was undone",
+    ErrorKind.UNREACHABLE: "a machine cannot be reached",
+}
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    _add_shared(parser, inherited=False)
+    actions = parser.add_subparsers(dest="action", metavar="ACTION")
+
+    def add(name: str, summary: str) -> argparse.ArgumentParser:
+        action = actions.add_parser(name, help=summary, description=summary)
+        _add_shared(action, inherited=True)
+        if name != "list":
+            action.add_argument("app", metavar="APP")
+        return action
+
+    add("list", "show each application's revision and health (the default)")
+    logs = add("logs", "show what the services print")
+    logs.add_argument("services", nargs="*", metavar="SERVICE")
+    logs.add_argument("-f", "--follow", action="store_true", help="keep printing new lines")
+    logs.add_argument(
+        "-n", "--lines", type=int, default=100, help="for each service (default: 100)"
+    )
+    execute = add("exec", "run a command in a service's container, on the first machine")
+    execute.add_argument("service", metavar="SERVICE")
+    execute.add_argument("words", nargs=argparse.REMAINDER, metavar="COMMAND", help="default: sh")
+    add("history", "show the revisions, with their verdicts and changes")
+    rollback = add("rollback", "return to the previous revision; data does not roll back")
+    rollback.add_argument("--to", type=int, default=0, metavar="REVISION", help="another good one")
+    add("remove", "stop an application and delete its revisions; its volumes stay")
+
+
+def _add_shared(parser: argparse.ArgumentParser, *, inherited: bool) -> None:
+    parser.add_argument(
+        "--on",
+        action="append",
+        default=argparse.SUPPRESS if inherited else [],
+        metavar="MACHINE",
+        help="an SSH address, or a machine of `proa up`",
+    )
+    options.add(parser, "--json", inherited=inherited)
+    machine_options.add_ssh_options(parser, inherited=inherited)
+
+
+def run(args: argparse.Namespace) -> int:
+    app = check_name(args.app) if "app" in args else ""
+    addresses = machine_options.choose(args, args.on, app)
+    return _ACTIONS[args.action or "list"](args, addresses)
+
+
+def _ask(addresses: Sequence[Address], words: Sequence[str]) -> tuple[list[dict[str, Any]], int]:
+    """Return the rows that `proactl apps` has on each machine, and the exit status."""
+    from proa.remote import machines
+
+    rows = []
+    status = 0
+    for address in addresses:
+        try:
+            with machines.connected([address]) as (machine,):
+                answer = machine.output(["proactl", "apps", *words, "--json"])
+        except UserError as error:
+            if len(addresses) == 1:
+                raise
+            progress.warn(f"warning: {error.message}")
+            status = status or error.code
+        else:
+            rows += [{"machine": address.name, **row} for row in json.loads(answer)]
+    return rows, status
+
+
+def _list(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    rows, status = _ask(addresses, ["list"])
+    rows.sort(key=lambda row: row["name"])
+    if args.json:
+        options.show_json(rows)
+    elif rows:
+        cells = [
+            (row["name"], row["machine"], str(row["revision"] or "-"), row["health"], row["detail"])
+            for row in rows
+        ]
+        print(options.table(("APP", "MACHINE", "REVISION", "HEALTH", ""), cells))
+    elif not status:
+        print("There are no applications. `proa deploy compose.yaml` adds one.")
+    return status
+
+
+def _history(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    rows, status = _ask(addresses, ["history", args.app])
+    if args.json:
+        options.show_json(rows)
+    elif rows:
+        headings = ("MACHINE", "REVISION", "DEPLOYED", "BY", "VERDICT", "")
+        print(options.table(headings, map(_history_cells, rows)))
+    return status
+
+
+def _history_cells(row: Mapping[str, Any]) -> Sequence[str]:
+    return (
+        row["machine"],
+        f"{row['revision']}{' (runs)' if row['current'] else ''}",
+        time.strftime("%Y-%m-%d %H:%M", time.localtime(row["deployed"])),
+        row["user"],
+        row["verdict"],
+        row["reason"] or "; ".join(row["changes"]),
+    )
+
+
+def _logs(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    from proa.remote import machines
+
+    words = ["proactl", "apps", "logs", f"--lines={args.lines}"]
+    words += ["--follow"] * args.follow + ["--", args.app, *args.services]
+    with machines.connected(addresses) as connected:
+        return machines.print_output(connected, words)
+
+
+def _exec(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    from proa.remote import machines
+
+    words = ["proactl", "apps", "exec", args.app, args.service, *args.words]
+    with machines.connected(addresses[:1]) as (machine,):
+        is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+        command = machine.command(words, terminal=is_terminal)
+        return subprocess.run(command, check=False).returncode
+
+
+def _rollback(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    from proa.remote import deploy, machines
+
+    printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
+    with machines.connected(addresses) as connected:
+        results = deploy.rollback(connected, args.app, args.to, printer)
+    status = app_output.exit_status(results)
+    if args.json:
+        options.show_json(printer.as_document(results))
+    elif status == 0:
+        print("The data in its volumes was not rolled back.")
+    return status
+
+
+def _remove(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    from proa.remote import deploy, machines
+
+    printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
+    task = Task(action=Action.REMOVE, name=args.app)
+    with machines.connected(addresses) as connected:
+        results = [deploy.perform(machine, task, printer) for machine in connected]
+    pairs = zip(addresses, results, strict=True)
+    gone = [
+        address
+        for address, result in pairs
+        if result.outcome.is_good or not result.outcome.previous
+    ]
+    machine_options.remember(args.app, gone, is_removed=True)
+    if args.json:
+        options.show_json(printer.as_document(results))
+    return app_output.exit_status(results)
+
+
+_ACTIONS: Mapping[str, Callable[[argparse.Namespace, Sequence[Address]], int]] = {
+    "list": _list,
+    "logs": _logs,
+    "exec": _exec,
+    "history": _history,
+    "rollback": _rollback,
+    "remove": _remove,
+}

@@ -1,0 +1,175 @@
+"""Run a Compose file on machines, with HTTPS. If any machine gets worse, all return."""
+
+from __future__ import annotations
+
+import argparse
+import tempfile
+from collections.abc import Sequence
+from dataclasses import asdict
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from proa import paths
+from proa.cli import app_output, machine_options, options, progress
+from proa.wire import app_settings
+from proa.wire.errors import ErrorKind
+
+if TYPE_CHECKING:
+    from proa.remote.deploy import Result
+    from proa.remote.machines import Machine
+    from proa.remote.reachability import Reachability
+
+EPILOG = """\
+Proa sends the Compose file with the files that it uses, such as .env, over SSH. The machine pulls
+or builds the images, so this computer needs no Docker. Requests wait while a container is replaced.
+Volumes are never deleted, and data does not roll back.
+
+A MACHINE is an SSH address, or the name of a machine of `proa up`. Without one, Proa uses those to
+which this computer has deployed the application before, or else the machine of `proa up`.
+
+Later deployments keep the settings. Each is also a key of `x-proa` in the Compose file.
+
+examples:
+  proa deploy compose.yaml 192.0.2.10 --domain shop.example.org
+  proa deploy compose.yaml web-1 web-2 --domain shop.example.org --beside
+  proa deploy compose.yaml web-1 --domain shop.example.org=web:8080 --domain api.example.org=api
+  proa deploy compose.yaml --dry-run
+"""
+
+EXITS = {
+    0: "the revision is good on all machines",
+    ErrorKind.FAILED: "a machine has refused it, or could not get its images",
+    app_output.UNDONE: "it does not work, and all machines have returned to the previous revision",
+    ErrorKind.UNREACHABLE: "a machine cannot be reached",
+}
+
+_SETTINGS = ("domain", "check", "beside", "timeout", "acme_directory")
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("file", type=Path, metavar="FILE", help="a Compose file, or its directory")
+    parser.add_argument("machines", nargs="*", metavar="MACHINE", help="the first one goes first")
+    parser.add_argument("--dry-run", action="store_true", help="only show what would change")
+    options.add(parser, "--json")
+    project = parser.add_argument_group("as in docker compose")
+    project.add_argument("--name", default="", help="the application's name (default: Compose's)")
+    project.add_argument(
+        "-f",
+        "--file",
+        dest="more_files",
+        action="append",
+        default=[],
+        type=Path,
+        metavar="FILE",
+        help="another Compose file, which overrides the earlier ones",
+    )
+    project.add_argument(
+        "--profile", action="append", default=[], help="also run the services of this profile"
+    )
+    _add_settings(parser.add_argument_group("settings"))
+    machine_options.add_ssh_options(parser)
+
+
+def _add_settings(group: argparse._ArgumentGroup) -> None:
+    group.add_argument(
+        "--domain",
+        action="append",
+        metavar="NAME[=SERVICE[:PORT]]",
+        help="answer at this name by HTTPS; with http://NAME, without a certificate",
+    )
+    group.add_argument(
+        "--no-domain",
+        dest="domain",
+        action="store_const",
+        const=[],
+        help="remove the domains, for an application with its own proxy",
+    )
+    group.add_argument(
+        "--check", metavar="PATH", help="the path that must work (default: / is no server error)"
+    )
+    group.add_argument(
+        "--beside",
+        action=argparse.BooleanOptionalAction,
+        help="start a service without state beside its old container, so that no request waits",
+    )
+    group.add_argument("--timeout", metavar="TIME", help="how long a start may take, such as 10m")
+    group.add_argument(
+        "--acme-directory", metavar="URL", help="the certificate authority (default: Let's Encrypt)"
+    )
+
+
+def check(args: argparse.Namespace) -> None:
+    app_settings.read(_given_settings(args))
+
+
+def _given_settings(args: argparse.Namespace) -> dict[str, Any]:
+    return {key: getattr(args, key) for key in _SETTINGS if getattr(args, key) is not None}
+
+
+def run(args: argparse.Namespace) -> int:
+    from proa.remote import bundle, deploy, machines, project
+
+    found = project.load([args.file, *args.more_files], name=args.name, profiles=args.profile)
+    addresses = machine_options.choose(args, args.machines, found.name)
+    printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
+    if inherited := sorted(found.variables.keys() - {"COMPOSE_PROFILES"}):
+        printer.note(f"these variables come from your shell: {', '.join(inherited)}")
+    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
+        packed = bundle.pack(found, Path(directory, "files.tar.gz"), printer.note)
+        task = deploy.task_for(found, packed, _given_settings(args))
+        with machines.connected(addresses) as connected:
+            if args.dry_run:
+                results = deploy.plan(connected, task, packed, printer)
+            else:
+                machine_options.remember(found.name, addresses)
+                results = deploy.deploy(connected, task, packed, printer)
+    status = app_output.exit_status(results)
+    urls = _check_urls(connected, results) if status == 0 and not args.dry_run else []
+    if args.json:
+        options.show_json({**printer.as_document(results), "urls": list(map(asdict, urls))})
+    else:
+        for url in urls:
+            print(_describe(url, connected[0]))
+    return status
+
+
+def _check_urls(machines: Sequence[Machine], results: Sequence[Result]) -> list[Reachability]:
+    from proa.remote import reachability
+
+    addresses = {
+        machine.name: [*sorted(reachability.resolve(machine.host)), *result.outcome.addresses]
+        for machine, result in zip(machines, results, strict=True)
+    }
+    found = []
+    for url in results[0].outcome.urls:
+        if _is_test_machine(machines[0]):
+            found.append(reachability.Reachability(url, False, "it is on a test machine"))
+            continue
+        with progress.announced(f"Requesting {url}"):
+            found.append(reachability.check(url, addresses))
+    return found
+
+
+def _is_test_machine(machine: Machine) -> bool:
+    return machine.host == "127.0.0.1"
+
+
+def _describe(url: Reachability, machine: Machine) -> str:
+    if url.answers:
+        return f"{url.url} answers."
+    scheme, _, name = url.url.partition("://")
+    if _is_test_machine(machine):
+        local, port = (8443, 443) if scheme == "https" else (8080, 80)
+        choice = "" if machine.name == "proa" else f" --name {machine.name}"
+        tunnel = f"{paths.command()} ssh{choice} -- -N -L {local}:127.0.0.1:{port}"
+        if not name.endswith(".localhost"):
+            return f"{url.url} answers on the machine. A name like app.localhost works here, too."
+        return f"To open {url.url}:{local} on this computer, run: {tunnel}"
+    if not url.records:
+        return f"{url.url} works on the machine, but not from here: {url.problem}."
+    these = "these records" if url.records[1:] else "this record"
+    lines = [f"{url.problem}. Unless a load balancer serves it, create {these}:"]
+    lines += [f"    {record}" for record in url.records]
+    if scheme == "https":
+        lines.append("Then run this command again, to get the certificate at once.")
+    return "\n".join(lines)

@@ -1,0 +1,153 @@
+"""Write Caddy's configuration for the domains of all applications. No disk, network or clock.
+
+A deployment does not change it, because a reload can lose requests. Caddy finds each service under
+a name in its own ``/etc/hosts``. While that name has the address :data:`CLOSED`, requests wait.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from proa.machine.apps.store import Route
+from proa.wire.app_settings import is_local
+
+CLOSED = "224.0.0.1"
+"""A multicast address, so that a connection fails at once and never leaves the machine."""
+REFRESH_SECONDS = 0.1
+"""How long Caddy may still use an address after it has changed."""
+WAIT_SECONDS = 120
+"""How long a request waits for its service."""
+CHECK_HEADER = "Proa-Check"
+"""With this header, a request from the machine itself is not redirected to HTTPS."""
+DEFAULT_AUTHORITY = "https://acme-v02.api.letsencrypt.org/directory"
+TEST_AUTHORITY = "https://acme-staging-v02.api.letsencrypt.org/directory"
+"""After a failure, Caddy first tries this one, which has higher limits."""
+
+Json = dict[str, Any]
+
+_LOCAL_ADDRESSES = ["127.0.0.0/8", "::1"]
+_PRIVATE_ADDRESSES = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fd00::/8"]
+
+
+@dataclass(frozen=True)
+class Site:
+    """The domains of one application."""
+
+    app: str
+    routes: Sequence[Route]
+    authority: str
+    """The URL of an ACME directory."""
+    thumbprint: str
+    """Of the application's ACME account, which all its machines share (RFC 7638)."""
+
+
+def upstream_name(app: str, route: Route) -> str:
+    """Return the name under which Caddy finds the service of a route."""
+    digest = hashlib.sha256(f"{app} {route.service} {route.port}".encode()).hexdigest()
+    return f"{digest[:16]}.proa.invalid"
+
+
+def configuration(sites: Sequence[Site]) -> Json:
+    """Return the whole configuration."""
+    secure = []
+    plain = []
+    for site in sites:
+        for route in site.routes:
+            host = {"host": [route.domain]}
+            proxy = _reverse_proxy(site.app, route)
+            if route.has_tls:
+                is_check = {"header": {CHECK_HEADER: []}, "remote_ip": {"ranges": _LOCAL_ADDRESSES}}
+                secure.append(_route(host, proxy))
+                plain.append(_challenge(host, site.thumbprint))
+                plain.append(_route({**host, **is_check}, proxy))
+                plain.append(_route(host, _REDIRECT))
+            else:
+                plain.append(_route(host, proxy))
+    # A load balancer that ends TLS passes on the client's address and protocol.
+    balancers = {"source": "static", "ranges": _LOCAL_ADDRESSES + _PRIVATE_ADDRESSES}
+    servers = {
+        "http": {**_server(80, plain), "trusted_proxies": balancers},
+        "https": {**_server(443, secure), "automatic_https": {"disable_redirects": True}},
+    }
+    return {
+        # Two versions of Caddy run at once while one replaces the other.
+        "admin": {"listen": "unix/{env.ADMIN_SOCKET}", "config": {"persist": False}},
+        "storage": {"module": "file_system", "root": "/data/.caddy"},
+        "apps": {
+            "http": {"servers": servers, "grace_period": f"{WAIT_SECONDS}s"},
+            "tls": {"automation": {"policies": [p for site in sites for p in _policies(site)]}},
+            "pki": {"certificate_authorities": {"local": {"install_trust": False}}},
+        },
+    }
+
+
+_REDIRECT = {
+    "handler": "static_response",
+    "status_code": 308,
+    "headers": {"Location": ["https://{http.request.host}{http.request.uri}"]},
+}
+_NOT_FOUND = {"handle": [{"handler": "static_response", "status_code": 404}]}
+
+
+def _server(port: int, routes: list[Json]) -> Json:
+    # HTTP/3 would lose its connections whenever a new version of Caddy starts.
+    return {"listen": [f":{port}"], "protocols": ["h1", "h2"], "routes": [*routes, _NOT_FOUND]}
+
+
+def _route(match: Json, handler: Json) -> Json:
+    return {"match": [match], "handle": [handler], "terminal": True}
+
+
+def _reverse_proxy(app: str, route: Route) -> Json:
+    return {
+        "handler": "reverse_proxy",
+        "dynamic_upstreams": {
+            "source": "a",
+            "name": upstream_name(app, route),
+            "port": str(route.port),
+            "refresh": f"{REFRESH_SECONDS}s",
+            "versions": {"ipv4": True, "ipv6": False},
+        },
+        "load_balancing": {
+            "try_duration": f"{WAIT_SECONDS}s",
+            "try_interval": "100ms",
+            # Only requests that were not sent are repeated: one that crashes a service must end.
+            "retry_match": [{"method": ["NONE"]}],
+        },
+        # Idle connections end soon, so the remaining ones show which requests are in progress.
+        "transport": {"protocol": "http", "keep_alive": {"idle_timeout": "200ms"}},
+        "stream_close_delay": "24h",  # otherwise, a new domain would close all WebSockets
+    }
+
+
+def _challenge(host: Json, thumbprint: str) -> Json:
+    """Answer the challenges that another machine with the same name has asked for."""
+    path = {"name": "token", "pattern": r"^/\.well-known/acme-challenge/([\w-]+)$"}
+    answer = {
+        "handler": "static_response",
+        "headers": {"Content-Type": ["text/plain"]},
+        "body": f"{{http.regexp.token.1}}.{thumbprint}",
+    }
+    return _route({**host, "path_regexp": path}, answer)
+
+
+def _policies(site: Site) -> list[Json]:
+    names = [route.domain for route in site.routes if route.has_tls]
+    is_public = site.authority == DEFAULT_AUTHORITY
+    local = [name for name in names if is_local(name) and is_public]
+    acme = {
+        "module": "acme",
+        "ca": site.authority,
+        # Only the challenge on port 80 can be answered by every machine.
+        "challenges": {"tls-alpn": {"disabled": True}},
+    }
+    groups = ((local, {"module": "internal"}), ([n for n in names if n not in local], acme))
+    storage = {"module": "file_system", "root": f"/data/{site.app}"}
+    return [
+        {"subjects": subjects, "issuers": [issuer], "storage": storage}
+        for subjects, issuer in groups
+        if subjects
+    ]

@@ -1,0 +1,57 @@
+"""Call Docker Compose."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+from proa.machine.apps.errors import AppError
+from proa.machine.apps.store import App, Model
+from proa.machine.system import programs
+from proa.machine.system.machine import Completed
+
+PROGRAM = "/usr/libexec/docker/cli-plugins/docker-compose"
+
+_WARNING = re.compile(r'^time="[^"]*" level=warning msg=(".*")$', re.MULTILINE)
+_UNSET = re.compile(r'The "(\w+)" variable is not set')
+
+
+def normalise(
+    app: App, files: Sequence[Path], variables: Mapping[str, str]
+) -> tuple[dict[str, Any], list[str]]:
+    """Return the project in Compose files, and the variables that it uses but that are not set."""
+    directory = files[0].parent
+    result = directory / ".proa-model.json"
+    command = [str(app.system.path(PROGRAM)), "--project-name", app.name]
+    command += [f"--file={file}" for file in files]
+    command += ["config", "--format=json", f"--output={result}"]
+    # As arguments, the values would show in the list of processes.
+    environment = {**variables, **programs.ENVIRONMENT, "HOME": "/root", "PWD": str(directory)}
+    status, printed = programs.run(command, environment=environment, timeout=300)
+    output = printed.decode("utf-8", "replace").replace(f"{directory}/", "")
+    if status != 0:
+        raise AppError(f"Compose rejects {files[0].name}", output=_WARNING.sub("", output))
+    model = json.loads(result.read_text().replace("$$", "$"))
+    result.unlink()
+    return model, sorted(set(_UNSET.findall(output.replace('\\"', '"'))))
+
+
+def run(app: App, model: Model, *arguments: str, seconds: float) -> Completed:
+    """Run a command of Compose for a project."""
+    # Compose would replace variables once more.
+    text = json.dumps(model).replace("$", "$$")
+    file = app.system.run_dir / "apps-compose.json"
+    descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
+    try:
+        with os.fdopen(descriptor, "w") as stream:
+            stream.write(text)
+        project = ("--project-name", app.name, f"--project-directory={app.directory}")
+        command = [PROGRAM, *project, f"--file={file}", "--ansi=never", *arguments]
+        done = app.system.run(command, seconds)
+    finally:
+        file.unlink()
+    return Completed(done.code, _WARNING.sub("", done.output))

@@ -1,0 +1,100 @@
+"""The containers of an application, as Docker describes them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+
+from proa.machine.apps import model, network
+from proa.machine.apps.store import App, Model
+from proa.machine.containers import docker
+from proa.machine.system.machine import Completed
+
+_PROJECT = "com.docker.compose.project"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Container:
+    """A container of a service."""
+
+    id: str
+    name: str
+    service: str
+    definition: str = ""
+    """The hash of its service's definition, or "" if Proa has not created it."""
+    is_job: bool = False
+    """Whether `compose run` has started it."""
+    status: str = "running"
+    """Docker's word, such as running, restarting or exited."""
+    exit_status: int = 0
+    health: str = ""
+    """healthy, unhealthy, starting, or "" without a health check."""
+    restarts: int = 0
+    age: float = 0
+    """Seconds since it last started."""
+    address: str = ""
+    """In the proxy's network."""
+
+    @property
+    def is_up(self) -> bool:
+        return self.status in ("running", "restarting")
+
+    @property
+    def has_finished(self) -> bool:
+        return self.status == "exited" and self.exit_status == 0
+
+
+def find(app: App) -> list[Container]:
+    """Return all containers of an application, also the stopped ones."""
+
+    def client(*arguments: str) -> Completed:
+        only = (f"--filter=label={_PROJECT}={app.name}",) if arguments[0] == "ps" else ()
+        return app.system.run(["docker", *arguments, *only], 120)
+
+    return [_container(app, inspected) for inspected in docker.inspect_all(client)]
+
+
+def _container(app: App, inspected: Model) -> Container:
+    state = inspected["State"]
+    labels = inspected["Config"]["Labels"]
+    edge = (inspected["NetworkSettings"]["Networks"] or {}).get(network.name(app)) or {}
+    has_run = not state["StartedAt"].startswith("0001")
+    started = datetime.fromisoformat(state["StartedAt"]).timestamp() if has_run else None
+    return Container(
+        id=inspected["Id"],
+        name=inspected["Name"].removeprefix("/"),
+        service=labels.get("com.docker.compose.service", ""),
+        definition=labels.get(model.LABEL, ""),
+        is_job=labels.get("com.docker.compose.oneoff") == "True",
+        status=state["Status"],
+        exit_status=state["ExitCode"],
+        health=(state.get("Health") or {}).get("Status", ""),
+        restarts=inspected["RestartCount"],
+        age=0 if started is None else app.system.now() - started,
+        address=(edge.get("IPAMConfig") or {}).get("IPv4Address", ""),
+    )
+
+
+def stop(app: App, containers: Sequence[Container]) -> None:
+    """Stop containers. Each gets the time that its service allows."""
+    if running := [container.id for container in containers if container.is_up]:
+        docker.docker(app.system, "stop", *running, seconds=3600)
+
+
+def remove(app: App, containers: Sequence[Container]) -> None:
+    """Stop and remove containers. Their volumes stay."""
+    stop(app, containers)
+    if containers:
+        docker.docker(app.system, "rm", "--force", *(container.id for container in containers))
+
+
+def last_lines(app: App, container: Container) -> str:
+    """Return what a container has printed last, and its health check if that fails."""
+    output = app.system.run(["docker", "logs", "--tail=15", container.id], 60).output
+    if container.health in ("starting", "unhealthy"):
+        last = "{{range .State.Health.Log}}{{json .Output}}\n{{end}}"
+        checks = app.system.run(["docker", "inspect", "--format", last, container.id], 60).output
+        if printed := checks.strip().rpartition("\n")[2].strip('"').removesuffix("\\n"):
+            output += f"\nhealth check: {printed}"
+    return output

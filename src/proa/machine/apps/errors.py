@@ -1,0 +1,32 @@
+"""The error of a task, and how a task reports what it is doing."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from proa.wire.errors import UserError
+
+_LAST_LINES = 20
+
+
+class AppError(UserError):
+    """An error with the ``output`` of a program. Only the output can contain secrets."""
+
+    def __init__(self, message: str, *, hint: str | None = None, output: str = "") -> None:
+        super().__init__(message, hint=hint)
+        self.output = tuple(line[:1000] for line in output.strip().splitlines()[-_LAST_LINES:])
+
+
+class Unavailable(AppError):
+    """A registry does not answer, or the disk is full. The revision is not to blame."""
+
+
+@dataclass(frozen=True)
+class Reporter:
+    """Where a task sends texts for the owner. They contain no secrets."""
+
+    progress: Callable[[str], None]
+    """Receives what the task is doing now."""
+    note: Callable[[str], None]
+    """Receives what the owner should know, even if the task succeeds."""

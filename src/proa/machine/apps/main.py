@@ -1,0 +1,108 @@
+"""The program that changes applications.
+
+* ``task`` reads a task from standard input, and prints events as lines of JSON.
+  /usr/lib/proa/app-task runs it in a unit, so that it continues if nobody listens any more.
+* ``recover`` undoes interrupted deployments, and starts the proxy of this release.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import sys
+from dataclasses import asdict
+from typing import IO
+
+from proa.machine.apps import proxy, store, tasks, trial
+from proa.machine.apps.errors import Reporter
+from proa.machine.apps.store import App
+from proa.machine.system import CommandFailed
+from proa.machine.system.files import FileProblem
+from proa.machine.system.machine import System, system_from_environment
+from proa.wire import apps
+from proa.wire.apps import Action, Outcome, Task
+from proa.wire.errors import UserError
+
+FAILURES = (UserError, FileProblem, CommandFailed, OSError)
+
+
+def main() -> int:
+    """Run the command that the argument names."""
+    system = system_from_environment()
+    if sys.argv[1:] == ["task"]:
+        outcome = serve(system, sys.stdin.buffer, _Events().reporter)
+        _send({"outcome": asdict(outcome)})
+        return 0
+    reporter = Reporter(progress=_log, note=_log)
+    try:
+        with store.exclusive(system, _log):
+            trial.recover(system, reporter)
+            proxy.sync(system)
+    except FAILURES as error:
+        _log(str(error))
+        return 1
+    return 0
+
+
+def serve(system: System, stream: IO[bytes], reporter: Reporter) -> Outcome:
+    """Do the task in a stream."""
+    outcome = Outcome(name="")
+    try:
+        task = apps.load_task(stream.readline())
+        outcome = Outcome(name=task.name, previous=App(system, task.name).state().current)
+        wait_for_system(system, reporter)
+        with store.exclusive(system, reporter.progress):
+            trial.recover(system, reporter)
+            return _perform(App(system, task.name), task, stream, reporter)
+    except FAILURES as error:
+        return trial.failure(outcome, error)
+
+
+def wait_for_system(system: System, reporter: Reporter) -> None:
+    """Wait for the verdict on this boot, because two changes at once cannot be judged."""
+    while system.output("systemctl", "list-jobs", "--no-legend", "proa-health.service").strip():
+        reporter.progress("waiting for the health check of this boot")
+        system.sleep(1)
+
+
+def _perform(app: App, task: Task, stream: IO[bytes], reporter: Reporter) -> Outcome:
+    match task.action:
+        case Action.INSPECT:
+            return tasks.inspect(app)
+        case Action.PLAN:
+            with tasks.received(app, task, stream) as unpacked:
+                return tasks.plan(app, task, unpacked, reporter)
+        case Action.DEPLOY:
+            with tasks.received(app, task, stream) as unpacked:
+                return tasks.deploy(app, task, unpacked, reporter)
+        case Action.UNDO:
+            return tasks.undo(app, task, reporter)
+        case Action.ROLLBACK:
+            return tasks.rollback(app, task.revision, reporter)
+        case Action.REMOVE:
+            return tasks.remove(app, reporter)
+
+
+class _Events:
+    """Sends progress and notes to the workstation, without repetitions."""
+
+    def __init__(self) -> None:
+        self._last = ""
+        self.reporter = Reporter(self._progress, lambda text: _send({"note": text}))
+
+    def _progress(self, text: str) -> None:
+        if text != self._last:
+            self._last = text
+            _send({"progress": text})
+
+
+def _send(event: dict[str, object]) -> None:
+    data = json.dumps(event).encode() + b"\n"
+    with contextlib.suppress(OSError):  # the connection is lost, and the task goes on
+        while data:
+            data = data[os.write(1, data) :]
+
+
+def _log(text: str) -> None:
+    print(text, flush=True)

@@ -1,0 +1,235 @@
+"""Run Caddy for the applications that have a domain, and tell it where their services are.
+
+It runs in a container on the host's network, so it keeps answering during a quiet update.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from collections.abc import Mapping, Sequence
+
+from proa.machine.apps import acme, caddy, proxy_image, store
+from proa.machine.apps.errors import AppError
+from proa.machine.apps.store import App, Model, Revision, Route
+from proa.machine.containers import docker
+from proa.machine.system import disk
+from proa.machine.system.machine import System
+
+DIRECTORY = "/var/lib/proa/proxy"
+CONTAINER = "proa-proxy"
+
+_NEXT = "proa-proxy-next"
+_HOSTS = f"{DIRECTORY}/hosts"
+_CONFIGURATION = f"{DIRECTORY}/config/caddy.json"
+_AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
+_START_SECONDS = 120
+_STOP_SECONDS = 30
+"""How long the requests of a replaced Caddy may take."""
+
+
+def sync(
+    system: System, *, preferred: tuple[App, Revision] | None = None, reload: bool = False
+) -> None:
+    """Serve the domains of all applications with this release's Caddy, or stop if there are none.
+
+    During a trial, the domains of both revisions are served, and the ``preferred`` one decides
+    where they lead. With ``reload``, Caddy tries at once to get the certificates that it lacks.
+    """
+    sites = [site for app in store.all_apps(system) if (site := _site(app, preferred))]
+    if not sites:
+        stop(system)
+        return
+    configuration = _write_files(system, sites)
+    image = proxy_image.ensure(system)
+    running = _inspect(system, CONTAINER)
+    if running is None or running["Config"]["Image"] != image or not _runs(running):
+        _replace(system, image)
+    elif reload or _loaded(system, image) != configuration:
+        _load(system, image)
+
+
+def stop(system: System) -> None:
+    """Free ports 80 and 443."""
+    if system.path(_CONFIGURATION).exists():
+        system.run(["docker", "rm", "--force", CONTAINER, _NEXT], 120)
+        system.files.remove(system.path(_CONFIGURATION))
+
+
+def certificates(app: App, domain: str) -> str:
+    """Return a pattern for the paths of a domain's certificates."""
+    return f"{DIRECTORY}/data/{app.name}/certificates/*/{domain}/{domain}.crt"
+
+
+def has_certificate(app: App, domain: str) -> bool:
+    return any(app.system.root.glob(certificates(app, domain).removeprefix("/")))
+
+
+def _site(app: App, preferred: tuple[App, Revision] | None) -> caddy.Site | None:
+    state = app.state()
+    revisions = [found for found in map(app.revision, (state.trial, state.current)) if found]
+    if preferred is not None and preferred[0] == app:
+        revisions.append(preferred[1])
+    routes = {route.domain: route for revision in revisions for route in revision.routes}
+    if not routes:
+        return None
+    return caddy.Site(
+        app=app.name,
+        routes=[routes[domain] for domain in sorted(routes)],
+        authority=_authority(revisions[-1]),
+        thumbprint=acme.thumbprint(acme.account_key(app)),
+    )
+
+
+def _authority(revision: Revision) -> str:
+    return revision.settings.acme_directory or caddy.DEFAULT_AUTHORITY
+
+
+def _write_files(system: System, sites: Sequence[caddy.Site]) -> caddy.Json:
+    """Write what Caddy reads, and return its configuration."""
+    directory = system.path(DIRECTORY)
+    directory.mkdir(mode=0o700, exist_ok=True)
+    for name in ("config", "data"):
+        (directory / name).mkdir(exist_ok=True)
+    for site in sites:
+        acme.install(App(system, site.app), directory / "data" / site.app, site.authority)
+    # The owner may have added an authority. A volume from /etc would not survive a quiet update.
+    authorities = system.path(_AUTHORITIES).read_bytes()
+    if disk.read(directory / "config/authorities.crt") != authorities:
+        system.files.replace(directory / "config/authorities.crt", authorities)
+    names = {caddy.upstream_name(site.app, route) for site in sites for route in site.routes}
+    _write_hosts(system, dict.fromkeys(names, caddy.CLOSED) | _read_hosts(system))
+    configuration = caddy.configuration(sites)
+    text = json.dumps(configuration, indent=1)
+    if system.text(_CONFIGURATION) != text:
+        system.files.replace(system.path(_CONFIGURATION), text)
+    return configuration
+
+
+# --- Where requests go --------------------------------------------------------------------------
+
+
+def point(app: App, addresses: Mapping[Route, str]) -> None:
+    """Send new requests to these addresses. With :data:`caddy.CLOSED`, they wait."""
+    known = _read_hosts(app.system)
+    wanted = {caddy.upstream_name(app.name, route): address for route, address in addresses.items()}
+    if not wanted.items() <= known.items():
+        _write_hosts(app.system, known | wanted)
+        app.system.sleep(caddy.REFRESH_SECONDS)
+
+
+def _read_hosts(system: System) -> dict[str, str]:
+    rows = (line.split() for line in system.text(_HOSTS).splitlines())
+    return {row[1]: row[0] for row in rows if len(row) == 2}
+
+
+def _write_hosts(system: System, addresses: Mapping[str, str]) -> None:
+    """Overwrite the file in place, because the container has mounted it and not its directory.
+
+    No line ever moves, so a reader sees each name with its old or its new address.
+    """
+    entries = {"localhost": "127.0.0.1"} | _read_hosts(system) | dict(addresses)
+    text = "".join(f"{address:<15} {name}\n" for name, address in entries.items())
+    if text != f"{system.text(_HOSTS)}\n":
+        system.path(DIRECTORY).mkdir(mode=0o700, exist_ok=True)
+        with system.files.target(system.path(_HOSTS), create=True) as file:
+            file.write(0, text.encode())
+            file.sync()
+
+
+def drain(system: System, targets: Sequence[tuple[str, int]], seconds: float) -> None:
+    """Wait until the requests to these addresses and ports have been answered."""
+    wanted = " or ".join(f"dst {address}:{port}" for address, port in targets)
+    deadline = system.monotonic() + seconds
+    while targets and system.monotonic() < deadline:
+        if not system.output("ss", "-Htn", "state", "established", f"( {wanted} )").strip():
+            return
+        system.sleep(0.05)
+
+
+# --- The container ------------------------------------------------------------------------------
+
+
+def _inspect(system: System, name: str) -> Model | None:
+    done = system.run(["docker", "container", "inspect", "--format", "{{json .}}", name], 120)
+    return docker.json_lines(done.output)[0] if done.code == 0 else None
+
+
+def _runs(container: Model) -> bool:
+    return bool(container["State"]["Status"] == "running")
+
+
+def _socket(image: str) -> str:
+    """Return the socket of Caddy's API, below :data:`DIRECTORY`."""
+    return f"/data/.admin-{image.rpartition(':')[2]}.sock"
+
+
+def _call(system: System, image: str, path: str, *options: str) -> tuple[bool, str]:
+    curl = ("curl", "--silent", "--fail-with-body", "--noproxy", "*", *options)
+    socket = ("--unix-socket", DIRECTORY + _socket(image))
+    done = system.run([*curl, *socket, f"http://127.0.0.1/{path}"], 300)
+    return done.code == 0, done.output
+
+
+def _loaded(system: System, image: str) -> caddy.Json | None:
+    """Return the configuration that Caddy uses, or None if it has not started yet."""
+    answers, output = _call(system, image, "config/")
+    configuration: caddy.Json | None = json.loads(output) if answers else None
+    return configuration
+
+
+def _load(system: System, image: str) -> None:
+    _migrate_connections(system)
+    headers = ("--header", "Content-Type: application/json", "-H", "Cache-Control: must-revalidate")
+    is_loaded, output = _call(
+        system, image, "load", *headers, "--data-binary", f"@{_CONFIGURATION}"
+    )
+    if not is_loaded:
+        raise AppError("the proxy rejects its configuration", output=output)
+
+
+def _migrate_connections(system: System) -> None:
+    """Let the kernel pass waiting connections from a closing socket to its successor."""
+    with contextlib.suppress(OSError):
+        system.path("/proc/sys/net/ipv4/tcp_migrate_req").write_text("1")
+
+
+def _replace(system: System, image: str) -> None:
+    """Start Caddy beside the one that runs, if any. Both can listen on the same ports."""
+    _migrate_connections(system)
+    system.run(["docker", "rm", "--force", _NEXT], 120)
+    docker.docker(system, "run", "--detach", f"--name={_NEXT}", *_options(image))
+    deadline = system.monotonic() + _START_SECONDS
+    while not _loaded(system, image):
+        started = _inspect(system, _NEXT)
+        if started is None or started["RestartCount"] or system.monotonic() > deadline:
+            output = system.run(["docker", "logs", "--tail=1", _NEXT], 60).output
+            system.run(["docker", "rm", "--force", _NEXT], 120)
+            hint = "ports 80 and 443 must be free; `sudo ss -ltnp` shows what uses them"
+            raise AppError("the proxy does not start", hint=hint, output=output)
+        system.sleep(0.1)
+    if (old := _inspect(system, CONTAINER)) is not None:
+        docker.docker(system, "stop", f"--time={_STOP_SECONDS}", CONTAINER)
+        docker.docker(system, "rm", CONTAINER)
+        if old["Config"]["Image"] != image:
+            system.run(["docker", "image", "rm", old["Config"]["Image"]], 120)
+    docker.docker(system, "rename", _NEXT, CONTAINER)
+
+
+def _options(image: str) -> list[str]:
+    # For the certificate authority. Requests to the services never use a proxy.
+    proxy_variables = [name for name in os.environ if name.lower() in ("https_proxy", "no_proxy")]
+    return [
+        *("--restart=always", "--network=host", "--read-only", "--pull=never"),
+        *("--cap-drop=ALL", "--cap-add=NET_BIND_SERVICE", "--security-opt=no-new-privileges"),
+        f"--volume={DIRECTORY}/config:/config:ro",
+        f"--volume={DIRECTORY}/data:/data",
+        f"--volume={_HOSTS}:/etc/hosts:ro",
+        f"--env=ADMIN_SOCKET={_socket(image)}",
+        "--env=HOME=/data/.caddy",
+        "--env=SSL_CERT_FILE=/config/authorities.crt",
+        "--env=GODEBUG=netdns=cgo",  # Go's own resolver reads /etc/hosts only every five seconds
+        *(f"--env={name}" for name in proxy_variables),
+        *(image, "run", "--config", "/config/caddy.json"),
+    ]

@@ -1,0 +1,85 @@
+"""Decide whether a container that was just started is ready. No disk, network or clock."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from proa.machine.apps.containers import Container
+
+STABLE_SECONDS = 10
+"""A new container must run for this long before its revision is good."""
+TIMEOUT = 300
+"""Seconds until a service must be ready, unless its health check or the owner says otherwise."""
+GRACE_SECONDS = 60
+"""How long a service may fail while others that it may need are starting."""
+
+_ERROR_SECONDS = 5
+_SHORTEST_HEALTH_SECONDS = 20
+_STILL_STARTING = (502, 503, 504)
+
+
+@dataclass(frozen=True)
+class Problem:
+    """Why a service is not ready. The sentence has no output of the application."""
+
+    sentence: str
+    is_final: bool
+
+
+@dataclass(frozen=True, kw_only=True)
+class Expectation:
+    """What a service must do after it was started."""
+
+    may_finish: bool = False
+    grace: float = 0
+    """For so many seconds, it may crash or be unhealthy."""
+    health_seconds: float = 0
+    """How long its health check may fail, by its own settings."""
+    timeout: float = 0
+    """The owner's limit, or 0."""
+
+    def is_late(self, elapsed: float) -> bool:
+        return elapsed > (self.timeout or TIMEOUT)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Answer:
+    """The result of a request to a service."""
+
+    url: str
+    status: int | None
+    """None if the service does not answer."""
+    lowest_error: int = 500
+    seconds: float = 0
+    """How long it has answered like this."""
+
+
+def of_container(container: Container, expected: Expectation, elapsed: float) -> Problem | None:
+    """Return why a container is not ready ``elapsed`` seconds after its service was started."""
+    name = container.service
+    has_grace = elapsed < min(expected.grace, expected.timeout or TIMEOUT)
+    if not container.is_up:
+        if container.has_finished and expected.may_finish:
+            return None
+        return Problem(f"{name} exited with status {container.exit_status}", is_final=True)
+    is_young = container.age < STABLE_SECONDS
+    if container.status == "restarting" or (container.restarts and is_young and not has_grace):
+        return Problem(f"{name} keeps restarting", is_final=not has_grace)
+    if container.health in ("starting", "unhealthy"):
+        own_limit = max(expected.health_seconds, expected.grace, _SHORTEST_HEALTH_SECONDS)
+        is_final = elapsed > (expected.timeout or own_limit)
+        return Problem(f"{name} does not pass its health check", is_final)
+    return None
+
+
+def of_answer(answer: Answer, expected: Expectation, elapsed: float) -> Problem | None:
+    """Return why an answer shows that a service is not ready."""
+    if answer.status is None:
+        return Problem(f"{answer.url} does not answer", expected.is_late(elapsed))
+    if answer.status < answer.lowest_error:
+        return None
+    # A service that reports an error and does not ask for patience will hardly recover.
+    is_definite = answer.status not in _STILL_STARTING and not expected.timeout
+    is_lasting = answer.seconds > _ERROR_SECONDS and elapsed > expected.grace
+    is_final = expected.is_late(elapsed) or (is_definite and is_lasting)
+    return Problem(f"{answer.url} answers with status {answer.status}", is_final)

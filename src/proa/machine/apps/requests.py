@@ -1,0 +1,91 @@
+"""Ask an application whether it works: directly, and through the proxy."""
+
+from __future__ import annotations
+
+import http.client
+import shlex
+from pathlib import Path
+
+from proa.machine.apps import caddy, proxy
+from proa.machine.apps.store import App, Revision, Route
+from proa.machine.system import disk
+
+_SECONDS = 10
+
+# It needs nothing of Proa, so it also works after a rollback to a release without applications.
+_GUARD = """\
+#!/bin/sh
+# Written by `proa deploy`. A system update is undone if this stops working.
+ask() {{
+    domain=$1 url=$2://$1$3 lowest_error=$4 certificates=$5
+    # Until the domain has a certificate, this header avoids the redirect to HTTPS.
+    set -- --header '{header}: 1' --header "X-Forwarded-Proto: $2" "http://$domain$3"
+    for file in $certificates; do
+        # The proxy is on this machine, and its authority may be a private one.
+        [ ! -e "$file" ] || set -- --insecure "$url"
+    done
+    status=$(curl --silent --globoff --noproxy '*' --max-time {seconds} --connect-to ::127.0.0.1: \\
+        --output /dev/null --write-out '%{{http_code}}' "$@")
+    [ "$status" != 000 ] || {{ echo "$url does not answer" && exit 1; }}
+    [ "$status" -lt "$lowest_error" ] || {{ echo "$url answers with status $status" && exit 1; }}
+}}
+{requests}
+"""
+
+
+def target(revision: Revision, route: Route) -> tuple[str, int]:
+    """Return the path to request, and the lowest status that is a failure.
+
+    The owner's path is for the service of the first domain. Many services have nothing at ``/``.
+    """
+    first = revision.routes[0]
+    is_first_service = (route.service, route.port) == (first.service, first.port)
+    check = revision.settings.check
+    return (check, 400) if check and is_first_service else ("/", 500)
+
+
+def status(address: str, route: Route, path: str) -> int | None:
+    """Request a path from a container as the proxy would. Return None if it does not answer."""
+    headers = {
+        "Host": route.domain,
+        "User-Agent": "Proa",
+        "X-Forwarded-For": "127.0.0.1",
+        "X-Forwarded-Host": route.domain,
+        "X-Forwarded-Proto": "https" if route.has_tls else "http",
+    }
+    connection = http.client.HTTPConnection(address, route.port, timeout=_SECONDS)
+    try:
+        connection.request("GET", path, headers=headers)
+        return connection.getresponse().status
+    except (OSError, http.client.HTTPException):
+        return None
+    finally:
+        connection.close()
+
+
+def ask_guard(app: App) -> str:
+    """Send the requests through the proxy. Return what fails, or ""."""
+    done = app.system.run([str(_guard(app))], 300)
+    return done.output.strip() if done.code else ""
+
+
+def _guard(app: App) -> Path:
+    return app.system.path(f"/etc/proa/health.d/app-{app.name}")
+
+
+def write_guard(app: App, revision: Revision | None) -> None:
+    """Let each verdict of the machine include a request to each domain of this revision."""
+    file = _guard(app)
+    if revision is None or not revision.routes:
+        app.system.files.remove(file)
+        return
+    lines = []
+    for route in revision.routes:
+        scheme = "https" if route.has_tls else "http"
+        pattern = proxy.certificates(app, route.domain) if route.has_tls else ""
+        path, lowest_error = target(revision, route)
+        lines.append(shlex.join(["ask", route.domain, scheme, path, str(lowest_error), pattern]))
+    script = _GUARD.format(header=caddy.CHECK_HEADER, seconds=_SECONDS, requests="\n".join(lines))
+    if disk.read(file) != script.encode():
+        file.parent.mkdir(parents=True, exist_ok=True)
+        app.system.files.replace(file, script, 0o755)

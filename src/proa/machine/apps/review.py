@@ -1,0 +1,186 @@
+"""Find what speaks against a revision, and what it changes. No disk, network or clock."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+
+from proa.machine.apps import model, routes
+from proa.machine.apps.errors import AppError
+from proa.machine.apps.store import Model, Revision
+
+# Debian's Compose 2.26 reads these keys, and does nothing with them. `*` is any name or entry.
+_IGNORED = (
+    "services.*.post_start",
+    "services.*.pre_stop",
+    "services.*.gpus",
+    "services.*.build.entitlements",
+    "services.*.networks.*.driver_opts",
+    "services.*.networks.*.gw_priority",
+    "services.*.volumes.*.bind.recursive",
+    "services.*.volumes.*.volume.subpath",
+    "services.*.deploy.resources.reservations.devices.*.options",
+    "networks.*.enable_ipv4",
+)
+# No version of Compose uses these, so the application works without them.
+_WITHOUT_EFFECT = (
+    *(f"services.*.secrets.*.{key}" for key in ("uid", "gid", "mode")),
+    *(f"services.*.configs.*.{key}" for key in ("uid", "gid", "mode")),
+    *(f"services.*.deploy.{key}" for key in ("update_config", "rollback_config", "endpoint_mode")),
+    "services.*.deploy.placement.*",
+)
+
+
+def check_keys(*projects: Model) -> list[str]:
+    """Reject keys that Debian's Compose would ignore. Return the harmless ones."""
+    ignored = [key for project in projects for key in _find_all(project, _IGNORED)]
+    if ignored:
+        raise AppError(
+            f"this machine's Compose would ignore {', '.join(ignored)}",
+            hint="remove these keys; Proa's docs/reference/apps.md lists what to use instead",
+        )
+    return [key for project in projects for key in _find_all(project, _WITHOUT_EFFECT)]
+
+
+def _find_all(project: Model, patterns: tuple[str, ...]) -> list[str]:
+    return [".".join(path) for pattern in patterns for path in _find(project, pattern.split("."))]
+
+
+def _find(value: object, pattern: list[str]) -> Iterator[tuple[str, ...]]:
+    if not pattern:
+        yield ()
+    elif isinstance(value, dict | list):
+        children = value.items() if isinstance(value, dict) else enumerate(value)
+        for key, child in children:
+            if pattern[0] in ("*", key):
+                yield from ((str(key), *rest) for rest in _find(child, pattern[1:]))
+
+
+def check(
+    new: Revision, old: Revision | None, others: Mapping[str, Revision], images: Mapping[str, Model]
+) -> None:
+    """Raise :class:`AppError` if a revision cannot run beside the ``others`` of the machine."""
+    _check_ports(new, others)
+    for route in new.routes:
+        service = new.services[model.network_owner(new.model, route.service)]
+        if model.replicas(service) != 1 or service.get("network_mode", "host") != "host":
+            message = f"{route.service} has a domain, so it needs one container in a network"
+            raise AppError(message, hint="remove its `replicas`, `scale` or `network_mode`")
+        if new.settings.beside and (reason := _runs_once(new, route.service, images)):
+            message = f"{route.service} cannot start beside its old container: it {reason}"
+            raise AppError(message, hint="deploy with --no-beside; requests then wait for it")
+    if old is not None:
+        _check_unchanged("volume", new.model.get("volumes", {}), old.model.get("volumes", {}))
+        _check_unchanged("network", new.model.get("networks", {}), old.model.get("networks", {}))
+
+
+def _check_ports(new: Revision, others: Mapping[str, Revision]) -> None:
+    publishers = routes.web_publishers(new.model)
+    for port, service in publishers.items():
+        if new.routes:
+            raise AppError(
+                f"{service} publishes port {port}, which Proa's proxy needs for the domain",
+                hint="if the application has its own proxy, deploy it with --no-domain",
+            )
+    for name, other in others.items():
+        if publishers and other.routes:
+            raise AppError(
+                f"port {min(publishers)} belongs to Proa's proxy, which serves {name}",
+                hint="give this application a --domain, or publish another port",
+            )
+        if new.routes and (taken := routes.web_publishers(other.model)):
+            raise AppError(
+                f"Proa's proxy needs port {min(taken)}, which the application {name} publishes",
+                hint=f"deploy {name} with a --domain first",
+            )
+        domains = {route.domain for route in other.routes}
+        for route in new.routes:
+            if route.domain in domains:
+                raise AppError(f"{route.domain} belongs to the application {name}")
+
+
+def _runs_once(revision: Revision, name: str, images: Mapping[str, Model]) -> str:
+    """Return why a service must not have two containers, or ""."""
+    service = revision.services[name]
+    mounts = service.get("volumes", ())
+    writable = [
+        mount["target"]
+        for mount in mounts
+        if mount["type"] != "tmpfs" and not mount.get("read_only")
+    ]
+    covered = {mount["target"] for mount in mounts} | set(service.get("tmpfs", ()))
+    of_image = images.get(name, {}).get("Config", {}).get("Volumes") or ()
+    writable += [target for target in of_image if target not in covered]
+    if writable or service.get("volumes_from"):
+        return f"can write to {writable[0] if writable else 'the volumes of another service'}"
+    if "container_name" in service:
+        return "has a container_name"
+    if any(port.get("published") for port in service.get("ports", ())):
+        return "publishes a port"
+    networks = service.get("networks", {}).values()
+    if "network_mode" in service or any("ipv4_address" in (entry or {}) for entry in networks):
+        return "has a fixed address"
+    return ""
+
+
+def _check_unchanged(kind: str, new: Model, old: Model) -> None:
+    """Docker cannot change a volume or network, and Compose would keep the old one silently."""
+    existing = {entry["name"]: _options(entry) for entry in old.values() if "external" not in entry}
+    for key, entry in new.items():
+        if "external" not in entry and existing.get(entry["name"], _options(entry)) != _options(
+            entry
+        ):
+            raise AppError(
+                f"the options of the {kind} {key} have changed, but Docker cannot change a {kind}",
+                hint=f"give it another name to get a new, empty {kind}; the old one stays",
+            )
+
+
+def _options(entry: Model) -> Model:
+    return {key: value for key, value in entry.items() if key != "labels" and value}
+
+
+def changes(new: Revision, old: Revision | None) -> tuple[str, ...]:
+    """Return what a revision changes, without any value that could be a secret."""
+    old = old or Revision(model={"services": {}})
+    found = list(_changed_services(new, old))
+    found += [f"{name}: removed" for name in sorted(old.services.keys() - new.services.keys())]
+    for key in sorted(old.model.get("volumes", {}).keys() - new.model.get("volumes", {}).keys()):
+        found.append(f"volume {key}: no longer used; its data stays")
+    for route in new.routes:
+        if route not in old.routes:
+            found.append(f"{route.url}: leads to {route.service}:{route.port}")
+    kept = {route.domain for route in new.routes}
+    found += [f"{route.url}: removed" for route in old.routes if route.domain not in kept]
+    settings = vars(new.settings).items()
+    keys = [key for key, value in settings if value != vars(old.settings)[key] and key != "domain"]
+    if keys:
+        found.append(f"settings: {', '.join(keys)}")
+    return tuple(found)
+
+
+def _changed_services(new: Revision, old: Revision) -> Iterator[str]:
+    new_hashes = model.definitions(new)
+    old_hashes = model.definitions(old)
+    for name, service in sorted(new.services.items()):
+        if name not in old.services:
+            yield f"{name}: new, {service.get('image', 'built here')}"
+        elif new_hashes[name] != old_hashes[name]:
+            yield f"{name}: {_difference(new, old, name)}"
+
+
+def _difference(new: Revision, old: Revision, name: str) -> str:
+    service = new.services[name]
+    before = old.services[name]
+    keys = sorted(key for key in {*service, *before} if service.get(key) != before.get(key))
+    parts = []
+    if "image" in keys:
+        keys.remove("image")
+        parts.append(f"image {service.get('image', 'built here')}")
+    elif new.images.get(name) != old.images.get(name):
+        parts.append(f"new image for {service['image']}" if "image" in service else "built again")
+    if keys:
+        parts.append(f"changed {', '.join(keys)}")
+    if parts:
+        return "; ".join(parts)
+    alone = [model.definitions(revision, with_dependencies=False)[name] for revision in (new, old)]
+    return "restarts with a service that it needs" if alone[0] == alone[1] else "changed files"

@@ -1,0 +1,161 @@
+"""Turn the files of a deployment into a Compose project with the paths of this machine."""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+from proa.machine.apps import compose, trees
+from proa.machine.apps.errors import AppError
+from proa.machine.apps.store import App, Model
+from proa.wire.apps import Task
+
+_PARENT = "_parent"
+"""Stands for ``..`` in the paths below ``data``."""
+
+
+@dataclass(frozen=True)
+class Source:
+    """A project as the owner has written it."""
+
+    model: Model = field(repr=False)
+    """Its services have no ``build``, and a service that is built has no ``image``."""
+    builds: Model = field(repr=False)
+    """A project that builds those images from the unpacked files."""
+    x_proa: Mapping[str, Any]
+    unset: tuple[str, ...]
+    """Variables that the files use, and that have no value."""
+    trees: Mapping[str, Path]
+    """The unpacked files that must be kept, by the names of their trees."""
+    seeds: Mapping[str, str]
+    """As in a revision."""
+
+
+def read(app: App, task: Task, unpacked: Path) -> Source:
+    """Return the project whose files are in the directory ``unpacked``."""
+    files = [unpacked / name for name in task.compose_files]
+    model, unset = compose.normalise(app, files, task.variables)
+    x_proa = model.get("x-proa") or {}
+    if not isinstance(x_proa, dict):
+        raise AppError("x-proa must have entries like `domain: shop.example.org`")
+    model = {key: value for key, value in model.items() if not key.startswith("x-")}
+    if not model.get("services"):
+        raise AppError(f"{files[0].name} has no services")
+    for service in model["services"].values():
+        service.pop("profiles", None)  # Compose has left out the inactive ones
+    _variables_to_files(app, task, model, files)
+    builds = _take_builds(model)
+    mover = _Mover(app, unpacked, files[0].parent)
+    mover.move_mounts(model)
+    mover.move_secrets(model)
+    return Source(model, builds, x_proa, tuple(unset), mover.trees, mover.seeds)
+
+
+def _take_builds(model: dict[str, Any]) -> Model:
+    """Remove ``build`` from the services, and return a project with only that."""
+    builds = {}
+    for name, service in model["services"].items():
+        build = service.pop("build", None)
+        if build is not None and not _is_pulled(service, build):
+            builds[name] = {key: service[key] for key in ("image", "platform") if key in service}
+            builds[name]["build"] = build
+            service.pop("image", None)
+    return {"services": builds, "secrets": copy.deepcopy(model.get("secrets", {}))}
+
+
+def _is_pulled(service: Model, build: Model) -> bool:
+    """Return whether a service uses its image. Many Compose files come without their source."""
+    dockerfile = Path(build["context"], build.get("dockerfile", "Dockerfile"))
+    has_source = "dockerfile_inline" in build or not dockerfile.is_absolute() or dockerfile.exists()
+    return "image" in service and (service.get("pull_policy") == "always" or not has_source)
+
+
+def _declarations(model: Model) -> Iterator[tuple[str, dict[str, Any]]]:
+    for section in ("secrets", "configs"):
+        yield from model.get(section, {}).items()
+
+
+def _variables_to_files(app: App, task: Task, model: Model, files: list[Path]) -> None:
+    """Store the secrets that come from variables, because a rollback lacks the variables."""
+    entries = [entry for _, entry in _declarations(model) if "environment" in entry]
+    if not entries:
+        return
+    directory = files[0].parent
+    names = [entry["environment"] for entry in entries]
+    question = directory / ".proa-variables.json"
+    question.write_text(json.dumps({"x-values": {name: f"${{{name}?}}" for name in names}}))
+    values = compose.normalise(app, [*files, question], task.variables)[0]["x-values"]
+    question.unlink()
+    for number, entry in enumerate(entries):
+        file = directory / f".proa-secret-{number}"
+        file.write_text(values[entry.pop("environment")])
+        entry["file"] = str(file)
+
+
+class _Mover:
+    """Replaces the paths of unpacked files with those that they get on this machine."""
+
+    def __init__(self, app: App, unpacked: Path, project: Path) -> None:
+        self._app = app
+        self._unpacked = unpacked
+        self._project = project
+        self.trees: dict[str, Path] = {}
+        self.seeds: dict[str, str] = {}
+
+    def move_mounts(self, model: Model) -> None:
+        mounts = [
+            mount
+            for service in model["services"].values()
+            for mount in service.get("volumes", ())
+            if mount["type"] == "bind" and Path(mount["source"]).is_relative_to(self._unpacked)
+        ]
+        sources = {Path(mount["source"]) for mount in mounts}
+        writable = {Path(mount["source"]) for mount in mounts if not mount.get("read_only")}
+        writable |= {source for source in sources if not source.exists()}
+        for mount in mounts:
+            source = Path(mount["source"])
+            # One service may read what another one writes.
+            if any(_overlap(source, other) for other in writable):
+                mount["source"] = str(self._app.data / self._data_path(source))
+                is_outermost = not any(parent in sources for parent in source.parents)
+                if is_outermost and source.exists():
+                    self.seeds[self._data_path(source)] = self._tree(source).name
+            else:
+                mount["source"] = str(self._tree(source))
+        for volume in model.get("volumes", {}).values():
+            options = volume.get("driver_opts", {})
+            if Path(options.get("device", "")).is_relative_to(self._unpacked):
+                raise AppError(
+                    f"the volume {volume['name']} has a relative path as its device",
+                    hint="mount the directory itself, such as ./data:/data",
+                )
+
+    def move_secrets(self, model: Model) -> None:
+        for name, entry in _declarations(model):
+            file = Path(entry.get("file", "/"))
+            if not file.is_relative_to(self._unpacked):
+                continue
+            if not file.exists():
+                raise AppError(f"{name} needs the file {os.path.relpath(file, self._project)}")
+            if file.is_file():
+                # Containers have other users. On the machine, the directory keeps everyone out.
+                file.chmod(0o555 if file.stat().st_mode & 0o100 else 0o444)
+            entry["file"] = str(self._tree(file))
+
+    def _tree(self, source: Path) -> Path:
+        name = trees.digest(source)
+        self.trees[name] = source
+        return self._app.trees / name
+
+    def _data_path(self, source: Path) -> str:
+        parts = Path(os.path.relpath(source, self._project)).parts
+        return "/".join(_PARENT if part == ".." else part for part in parts) or "."
+
+
+def _overlap(first: Path, second: Path) -> bool:
+    return first.is_relative_to(second) or second.is_relative_to(first)

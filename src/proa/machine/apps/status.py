@@ -1,0 +1,103 @@
+"""Describe the applications of this machine. Nothing here has a secret."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from proa.machine.apps import containers, model, proxy, readiness, requests, store
+from proa.machine.apps.store import App, Revision
+from proa.machine.system.machine import System
+
+
+@dataclass(frozen=True, kw_only=True)
+class AppView:
+    """What `proactl apps --json` prints for each application."""
+
+    name: str
+    revision: int
+    """The one that runs, or 0 if none was good."""
+    health: str
+    """healthy, unhealthy, changing, or failed if no revision was good."""
+    problem: str
+    urls: tuple[str, ...]
+    without_certificate: tuple[str, ...]
+    """The domains that have no certificate yet."""
+    deployed: float
+    """When, in seconds since 1970."""
+    detail: str
+    """The problem, or else the URLs, for people."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class RevisionView:
+    """What `proactl apps history --json` prints for each revision."""
+
+    revision: int
+    current: bool
+    deployed: float
+    user: str
+    verdict: str
+    reason: str
+    changes: tuple[str, ...]
+    images: dict[str, str]
+
+
+def gather(system: System) -> list[AppView]:
+    """Return the applications with their health now."""
+    return [_view(app, kept) for app in store.all_apps(system) if (kept := app.revisions())]
+
+
+def _view(app: App, revisions: list[Revision]) -> AppView:
+    current = app.current()
+    if app.state().trial:
+        health, problem = "changing", ""
+    elif current is None:
+        health, problem = "failed", revisions[-1].reason
+    else:
+        problem = _problem(app, current)
+        health = "unhealthy" if problem else "healthy"
+    routes = current.routes if current else ()
+    secure = (route.domain for route in routes if route.has_tls)
+    waiting = tuple(name for name in secure if not proxy.has_certificate(app, name))
+    shown = (route.url + " (no certificate yet)" * (route.domain in waiting) for route in routes)
+    return AppView(
+        name=app.name,
+        revision=current.number if current else 0,
+        health=health,
+        problem=problem,
+        urls=tuple(route.url for route in routes),
+        without_certificate=waiting,
+        detail=problem or ", ".join(shown),
+        deployed=(current or revisions[-1]).time,
+    )
+
+
+def _problem(app: App, revision: Revision) -> str:
+    found = [container for container in containers.find(app) if not container.is_job]
+    for name in sorted(revision.services.keys() - model.jobs(revision.model)):
+        own = [container for container in found if container.service == name]
+        if len(own) < model.replicas(revision.services[name]):
+            return f"{name} has no container"
+        expected = readiness.Expectation(may_finish=model.may_finish(revision, name))
+        for container in own:
+            if problem := readiness.of_container(container, expected, 0):
+                return problem.sentence
+    return requests.ask_guard(app) if revision.routes else ""
+
+
+def history(app: App) -> list[RevisionView]:
+    """Return the kept revisions, the newest first."""
+    current = app.state().current
+    return [
+        RevisionView(
+            revision=revision.number,
+            current=revision.number == current,
+            deployed=revision.time,
+            user=revision.user,
+            verdict=revision.verdict or "on trial",
+            reason=revision.reason,
+            changes=revision.changes,
+            images={name: pin.reference for name, pin in revision.images.items()},
+        )
+        for revision in reversed(app.revisions())
+    ]

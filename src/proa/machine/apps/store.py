@@ -1,0 +1,204 @@
+"""What a machine keeps about an application: its state, its revisions and its keys.
+
+docs/reference/apps.md lists the files. A revision is complete on disk before anything switches to
+it, and the one write that makes it :attr:`State.current` commits it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import json
+import os
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import asdict, dataclass, field, replace
+from pathlib import Path
+from typing import Any
+
+from proa.machine import apps
+from proa.machine.system import disk
+from proa.machine.system.machine import System
+from proa.wire import app_settings
+from proa.wire.app_settings import Settings
+from proa.wire.apps import Pin, known_fields, load_pins
+
+Model = Mapping[str, Any]
+"""A Compose project or a part of one, as ``docker compose config`` prints it."""
+
+_LOCK = "/run/proa/apps.lock"
+
+
+@dataclass(frozen=True)
+class Route:
+    """A domain, and the service that answers its requests."""
+
+    domain: str
+    has_tls: bool
+    service: str
+    port: int
+
+    @property
+    def url(self) -> str:
+        return f"{'https' if self.has_tls else 'http'}://{self.domain}"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Revision:
+    """One deployment of an application. It has all that is needed to run it again."""
+
+    number: int = 0
+    time: float = 0
+    """When it was deployed, in seconds since 1970."""
+    user: str = ""
+    """Who or what has deployed it."""
+    verdict: str = ""
+    """A value of ``health.Verdict``, or "" while it is on trial."""
+    reason: str = ""
+    """Why it is not good."""
+    changes: tuple[str, ...] = ()
+    """How it differs from the revision that ran before."""
+    model: Model = field(repr=False)
+    """The Compose project with the paths of this machine, and with the values of all variables."""
+    x_proa: Mapping[str, Any] = field(default_factory=dict)
+    """Its settings, from the file and from the command line."""
+    remembered: Mapping[str, Any] = field(default_factory=dict)
+    """The settings that came from a command line. The next deployment keeps them."""
+    images: Mapping[str, Pin] = field(default_factory=dict)
+    routes: tuple[Route, ...] = ()
+    trees: tuple[str, ...] = ()
+    """The deployed files that it needs, by their hashes."""
+    seeds: Mapping[str, str] = field(default_factory=dict)
+    """For each writable mount that came with files: its path below ``data``, and their tree."""
+    permanent: tuple[str, ...] = ()
+    """The services without a restart policy that have kept running."""
+
+    @property
+    def settings(self) -> Settings:
+        return app_settings.read_stored(self.x_proa)
+
+    @property
+    def services(self) -> Mapping[str, Model]:
+        services: Mapping[str, Model] = self.model["services"]
+        return services
+
+    def runs_like(self, other: Revision) -> bool:
+        """Return whether switching to the other revision would change nothing."""
+        compared = ("model", "settings", "images", "routes", "seeds")
+        return all(getattr(self, name) == getattr(other, name) for name in compared)
+
+
+@dataclass(frozen=True, kw_only=True)
+class State:
+    """Which revision of an application runs."""
+
+    current: int = 0
+    """The revision that was last judged good, or 0 if the application does not run."""
+    trial: int = 0
+    """The revision that is being switched to. After an interruption, ``current`` runs again."""
+    highest: int = 0
+    """No number is used twice, even after the application was removed."""
+    subnet: str = ""
+    """The network between the proxy and the application."""
+
+
+@dataclass(frozen=True)
+class App:
+    """An application on this machine. It need not exist yet."""
+
+    system: System
+    name: str
+
+    @property
+    def directory(self) -> Path:
+        return self.system.path(f"{apps.DIRECTORY}/{self.name}")
+
+    @property
+    def data(self) -> Path:
+        """The directory for writable mounts with relative paths."""
+        return self.directory / "data"
+
+    @property
+    def trees(self) -> Path:
+        """The directory for deployed files, which never change."""
+        return self.directory / "files"
+
+    def state(self) -> State:
+        return State(**known_fields(State, self._read("state.json") or {}))
+
+    def change_state(self, **values: Any) -> None:
+        self.write("state.json", json.dumps(asdict(replace(self.state(), **values))))
+
+    def revision(self, number: int) -> Revision | None:
+        """Return a revision, or None if it is not kept."""
+        document = self._read(f"revisions/{number}.json")
+        if document is None:
+            return None
+        values = known_fields(Revision, document)
+        values["images"] = load_pins(values["images"])
+        values["routes"] = tuple(Route(**known_fields(Route, route)) for route in values["routes"])
+        return Revision(**values)
+
+    def current(self) -> Revision | None:
+        return self.revision(self.state().current)
+
+    def revisions(self) -> list[Revision]:
+        """Return the kept revisions, the oldest first."""
+        paths = disk.listing(self.directory / "revisions", "[0-9]*.json")
+        found = map(self.revision, sorted(int(path.stem) for path in paths))
+        return [revision for revision in found if revision is not None]
+
+    def save(self, revision: Revision) -> None:
+        self.write(f"revisions/{revision.number}.json", json.dumps(asdict(revision)))
+
+    def forget(self, revision: Revision) -> None:
+        self.system.files.remove(self.directory / f"revisions/{revision.number}.json")
+
+    def keys(self) -> dict[str, str]:
+        """Return the secrets that all machines of the application share."""
+        return dict(self._read("keys.json") or {})
+
+    def add_keys(self, keys: Mapping[str, str]) -> None:
+        known = self.keys()
+        if not keys.items() <= known.items():
+            self.write("keys.json", json.dumps({**known, **keys}))
+
+    def create(self) -> None:
+        """Create the directory, if it is missing."""
+        self.directory.parent.mkdir(parents=True, exist_ok=True)
+        self.directory.mkdir(mode=0o700, exist_ok=True)
+        (self.directory / "revisions").mkdir(exist_ok=True)
+
+    def write(self, name: str, text: str) -> None:
+        """Replace a file in the application's directory. Only root can read it."""
+        self.create()
+        self.system.files.replace(self.directory / name, text, 0o600)
+
+    def _read(self, name: str) -> Mapping[str, Any] | None:
+        content = disk.read(self.directory / name)
+        return None if content is None else dict(json.loads(content))
+
+
+def all_apps(system: System) -> list[App]:
+    """Return the applications that have been deployed here, including removed ones."""
+    directories = disk.listing(system.path(apps.DIRECTORY), "[a-z0-9]*")
+    return [App(system, path.name) for path in directories if disk.listing(path, "state.json")]
+
+
+@contextlib.contextmanager
+def exclusive(system: System, progress: Callable[[str], None]) -> Iterator[None]:
+    """Wait until no other application is being changed: a verdict is about the whole machine."""
+    system.run_dir.mkdir(parents=True, exist_ok=True)
+    lock = os.open(system.path(_LOCK), os.O_WRONLY | os.O_CREAT, 0o600)
+    try:
+        try:
+            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            progress("waiting for another change of an application")
+            fcntl.flock(lock, fcntl.LOCK_EX)
+        system.path(apps.BUSY).touch()
+        try:
+            yield
+        finally:
+            system.path(apps.BUSY).unlink(missing_ok=True)
+    finally:
+        os.close(lock)

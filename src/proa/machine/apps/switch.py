@@ -1,0 +1,332 @@
+"""Bring the containers of an application to a revision, without losing a request.
+
+A switch looks only at what runs, so it can start from any state: the previous revision, a failed
+one, or whatever a power cut has left.
+"""
+
+from __future__ import annotations
+
+import math
+import secrets
+from collections.abc import Collection, Sequence
+
+from proa.machine.apps import (
+    caddy,
+    compose,
+    containers,
+    model,
+    network,
+    proxy,
+    readiness,
+    requests,
+    trees,
+)
+from proa.machine.apps.containers import Container
+from proa.machine.apps.errors import AppError, Reporter
+from proa.machine.apps.readiness import Expectation, Problem
+from proa.machine.apps.store import App, Model, Revision, Route
+from proa.machine.containers import docker
+
+_DRAIN_SECONDS = 30
+_JOB_SECONDS = 3 * 3600
+_START_SECONDS = 3600
+
+
+class Switch:
+    """A switch to ``revision``. ``images`` has Docker's description of each service's image.
+
+    Its methods raise :class:`AppError` if the revision does not work.
+    """
+
+    def __init__(
+        self, app: App, revision: Revision, images: dict[str, Model], reporter: Reporter
+    ) -> None:
+        self._app = app
+        self._system = app.system
+        self._revision = revision
+        self._images = images
+        self._reporter = reporter
+        self._definitions = model.definitions(revision)
+        self._found = containers.find(app)
+        self._was_stopped = not any(container.is_up for container in self._found)
+        self._started: dict[str, float] = {}
+        """When this switch has started each service."""
+        self._answers: dict[Route, tuple[int | None, float]] = {}
+        """The last status of each route, and since when it has been the same."""
+        self._is_holding = False
+
+    def start(self, *, with_jobs: bool) -> None:
+        """Start the services that have changed, and send requests to them when they are ready."""
+        self._follow_seeds()
+        if model.behind_proxy(self._revision):
+            network.ensure(self._app)
+        jobs = model.jobs(self._revision.model)
+        for stage in model.stages(self._revision.model):
+            for name in sorted(jobs.intersection(stage)) if with_jobs else ():
+                self._run_job(name)
+            if names := [name for name in stage if name not in jobs and not self._is_running(name)]:
+                self._start_services(names)
+                self._wait(self._awaited(names))
+        self._stop_removed()
+        self._wait(self._started, with_requests=True)
+        self.open()
+
+    def open(self) -> None:
+        """Send requests to the containers of this revision."""
+        proxy.point(self._app, {route: self._address(route) for route in self._revision.routes})
+
+    def watch(self) -> None:
+        """Wait until the started containers have kept running for a while."""
+        self._reporter.progress("checking that it keeps running")
+        self._wait(self._started, with_requests=True, age=readiness.STABLE_SECONDS)
+
+    def check_all(self) -> None:
+        """Check the services that were running already, too. They get no time to recover."""
+        for name in self._definitions.keys() - self._started.keys():
+            self._started[name] = -math.inf
+        self._wait(self._started, with_requests=True)
+
+    def permanent(self) -> tuple[str, ...]:
+        """Let the services without a restart policy that still run start at every boot."""
+        running = [
+            container
+            for name, service in self._revision.services.items()
+            if not model.own_restart_policy(service)
+            for container in self._own(name)
+            if container.is_up
+        ]
+        if running:
+            ids = (container.id for container in running)
+            docker.docker(self._system, "update", "--restart=unless-stopped", *ids)
+        return tuple(sorted({container.service for container in running}))
+
+    def remove_others(self) -> None:
+        """Remove the containers of other revisions."""
+        others = [container for container in self._found if self._is_outdated(container)]
+        self._drain(others)
+        containers.remove(self._app, others)
+
+    # --- What runs ------------------------------------------------------------------------------
+
+    def _own(self, name: str) -> list[Container]:
+        """Return the containers that a service has in this revision."""
+        return [
+            container
+            for container in self._found
+            if container.service == name and not container.is_job
+            if container.definition == self._definitions[name]
+        ]
+
+    def _is_outdated(self, container: Container) -> bool:
+        if container.is_job:
+            return container.definition != ""  # and not one that the owner has started
+        is_service = container.service in self._definitions.keys() - model.jobs(
+            self._revision.model
+        )
+        return not is_service or container.definition != self._definitions[container.service]
+
+    def _is_running(self, name: str) -> bool:
+        """Return whether a service needs nothing, because it runs or has finished."""
+        own = self._own(name)
+        may_finish = model.may_finish(self._revision, name)
+        return len(own) == model.replicas(self._revision.services[name]) and all(
+            container.status == "running" or (may_finish and container.has_finished)
+            for container in own
+        )
+
+    def _address(self, route: Route) -> str:
+        owner = model.network_owner(self._revision.model, route.service)
+        if owner not in model.behind_proxy(self._revision):
+            return "127.0.0.1"
+        return next((container.address for container in self._own(owner)), caddy.CLOSED)
+
+    # --- Changes --------------------------------------------------------------------------------
+
+    def _follow_seeds(self) -> None:
+        """Update the writable mounts in which the application has changed nothing."""
+        app = self._app
+        revisions = app.revisions()
+        current = app.current()
+        for path, tree in self._revision.seeds.items():
+            deployed = {app.trees / kept.seeds[path] for kept in revisions if path in kept.seeds}
+            if not trees.has_own_data(app.data / path, deployed):
+                trees.follow(app.trees / tree, app.data / path, app.directory)
+            elif current is None or current.seeds.get(path) != tree:
+                self._reporter.note(
+                    f"./{path} has data of the application, so your files were not copied there;"
+                    " mount files that you edit with :ro"
+                )
+
+    def _run_job(self, name: str) -> None:
+        self._reporter.progress(f"running {name}")
+        container = f"{self._app.name}-{name}-{secrets.token_hex(3)}"
+        options = ("--rm", "--no-deps", "--no-TTY", f"--name={container}")
+        done = compose.run(self._app, self._model({}), "run", *options, name, seconds=_JOB_SECONDS)
+        if done.code != 0:
+            raise AppError(f"{name} exited with status {done.code}", output=done.output)
+
+    def _start_services(self, names: Sequence[str]) -> None:
+        self._reporter.progress(f"starting {', '.join(names)}")
+        beside = [name for name in names if self._starts_beside(name)]
+        in_place = [name for name in names if name not in beside]
+        old = [c for c in self._found if c.service in in_place and not c.is_job]
+        if any(container.is_up and self._is_needed(container.service) for container in old):
+            self._hold()
+        self._stop_removed()
+        if in_place:
+            # An interrupted switch may have left the containers of two revisions.
+            returning = {name for name in in_place if self._own(name)}
+            containers.remove(
+                self._app, [c for c in old if c.service in returning and self._is_outdated(c)]
+            )
+            self._up(in_place, self._addresses(in_place, keep=True))
+        if beside:
+            scales = [f"--scale={name}=2" for name in beside]
+            self._up(beside, self._addresses(beside, keep=False), "--no-recreate", *scales)
+
+    def _up(self, names: Sequence[str], addresses: dict[str, str], *options: str) -> None:
+        arguments = ("up", "--detach", "--no-deps", "--no-build", *options, *names)
+        done = compose.run(self._app, self._model(addresses), *arguments, seconds=_START_SECONDS)
+        self._started |= dict.fromkeys(names, self._system.monotonic())
+        self._found = containers.find(self._app)
+        if done.code != 0:
+            raise AppError(f"cannot start {', '.join(names)}", output=done.output)
+
+    def _model(self, addresses: dict[str, str]) -> Model:
+        return model.complete(self._revision, self._images, network.name(self._app), addresses)
+
+    def _addresses(self, names: Sequence[str], *, keep: bool) -> dict[str, str]:
+        """Return the addresses for new containers. With ``keep``, those of the old ones."""
+        subnet = self._app.state().subnet
+        used = {container.address for container in self._found}
+        addresses: dict[str, str] = {}
+        for name in sorted(model.behind_proxy(self._revision).intersection(names)):
+            old = self._own(name) or [c for c in self._found if c.service == name and c.address]
+            if keep and old:
+                addresses[name] = old[0].address
+            else:
+                addresses[name] = network.free_address(subnet, {*used, *addresses.values()})
+        return addresses
+
+    def _starts_beside(self, name: str) -> bool:
+        old = [c for c in self._found if c.service == name and not c.is_job]
+        is_allowed = self._revision.settings.beside and name in model.behind_proxy(self._revision)
+        serves = len(old) == 1 and old[0].status == "running" and old[0].address != ""
+        return is_allowed and serves and not self._own(name)
+
+    def _is_needed(self, name: str) -> bool:
+        """Return whether requests must wait while a service is replaced."""
+        if not self._revision.settings.beside:
+            return True  # many files do not declare what depends on what
+        served = {route.service for route in self._revision.routes}
+        return name in served | model.dependencies(self._revision.model, served)
+
+    def _stop_removed(self) -> None:
+        """Stop the services that this revision lacks: a renamed one would share their volumes.
+
+        Their containers stay until the verdict, because they may have anonymous volumes.
+        """
+        removed = [c for c in self._found if c.service not in self._definitions and not c.is_job]
+        if any(container.is_up for container in removed):
+            if any(container.address for container in removed):
+                self._hold()
+            containers.stop(self._app, removed)
+        names = {service.get("container_name") for service in self._revision.services.values()}
+        containers.remove(
+            self._app, [container for container in removed if container.name in names]
+        )
+        if removed:
+            self._found = containers.find(self._app)
+
+    def _hold(self) -> None:
+        """Let new requests wait, and wait for those in progress."""
+        if not self._is_holding:
+            self._is_holding = True
+            proxy.point(self._app, dict.fromkeys(self._all_routes(), caddy.CLOSED))
+            self._drain(self._found, with_host=True)
+
+    def _all_routes(self) -> set[Route]:
+        """Return the routes of this revision, and of the one that it replaces."""
+        state = self._app.state()
+        others = filter(None, map(self._app.revision, (state.current, state.trial)))
+        return {route for revision in (self._revision, *others) for route in revision.routes}
+
+    def _drain(self, found: Sequence[Container], *, with_host: bool = False) -> None:
+        addresses = {container.address for container in found if container.address}
+        if with_host and any(self._address(r) == "127.0.0.1" for r in self._revision.routes):
+            addresses.add("127.0.0.1")
+        targets = {(address, route.port) for address in addresses for route in self._all_routes()}
+        proxy.drain(self._system, sorted(targets), _DRAIN_SECONDS)
+
+    # --- Waiting --------------------------------------------------------------------------------
+
+    def _awaited(self, names: Sequence[str]) -> list[str]:
+        """Return the services that must be ready before the next ones start."""
+        needs = (service.get("depends_on", {}) for service in self._revision.services.values())
+        conditions = {(name, need["condition"]) for entry in needs for name, need in entry.items()}
+        return [name for name in names if (name, "service_healthy") in conditions]
+
+    def _wait(self, names: Collection[str], *, with_requests: bool = False, age: float = 0) -> None:
+        """Wait until these services are ready, and have run for ``age`` seconds."""
+        began = self._system.monotonic()
+        while True:
+            problems = self._problems(names, with_requests=with_requests)
+            for container, problem in problems:
+                if problem.is_final:
+                    output = containers.last_lines(self._app, container)
+                    raise AppError(problem.sentence, output=output)
+            running = (c for name in names for c in self._own(name) if c.is_up)
+            if not problems and all(container.age >= age for container in running):
+                return
+            waited = self._system.monotonic() - began
+            if problems and waited > 2:
+                self._reporter.progress(f"waiting: {problems[0][1].sentence}")
+            self._system.sleep(0.5 if age else min(0.05 + waited / 30, 1))
+            self._found = containers.find(self._app)
+
+    def _problems(
+        self, names: Collection[str], *, with_requests: bool
+    ) -> list[tuple[Container, Problem]]:
+        now = self._system.monotonic()
+        found = []
+        for name in names:
+            for container in self._own(name):
+                elapsed = now - self._started[name]
+                problem = readiness.of_container(container, self._expectation(name), elapsed)
+                if problem is None and with_requests:
+                    problem = self._ask(name, elapsed)
+                if problem is not None:
+                    found.append((container, problem))
+        return found
+
+    def _ask(self, name: str, elapsed: float) -> Problem | None:
+        """Send a request for each domain of a service directly to its new container."""
+        for route in self._revision.routes:
+            if route.service != name:
+                continue
+            path, lowest_error = requests.target(self._revision, route)
+            status = requests.status(self._address(route), route, path)
+            now = self._system.monotonic()
+            if route not in self._answers or self._answers[route][0] != status:
+                self._answers[route] = (status, now)
+            answer = readiness.Answer(
+                url=f"{route.url}{path} (port {route.port} of {name})",
+                status=status,
+                lowest_error=lowest_error,
+                seconds=now - self._answers[route][1],
+            )
+            if problem := readiness.of_answer(answer, self._expectation(name), elapsed):
+                return problem
+        return None
+
+    def _expectation(self, name: str) -> Expectation:
+        revision = self._revision
+        # It may need a database that has just started. A worker with the same image is no reason.
+        images = {revision.images[other].id for other in self._started}
+        has_company = self._was_stopped or len(images) > 1
+        return Expectation(
+            may_finish=model.may_finish(revision, name),
+            grace=readiness.GRACE_SECONDS if has_company else 0,
+            health_seconds=model.health_seconds(revision.services[name], self._images[name]),
+            timeout=revision.settings.timeout,
+        )

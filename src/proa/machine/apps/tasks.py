@@ -1,0 +1,277 @@
+"""What a machine can be asked to do with an application. The caller has the lock."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
+from pathlib import Path
+from typing import IO, Any
+
+from proa.machine import apps
+from proa.machine.apps import (
+    acme,
+    compose,
+    containers,
+    images,
+    proxy,
+    review,
+    routes,
+    source,
+    store,
+    trees,
+    trial,
+)
+from proa.machine.apps.errors import AppError, Reporter
+from proa.machine.apps.source import Source
+from proa.machine.apps.store import App, Model, Revision
+from proa.machine.apps.switch import Switch
+from proa.machine.health import addresses, observe
+from proa.machine.system import firewall
+from proa.wire import app_settings
+from proa.wire.apps import Outcome, Pin, Task
+from proa.wire.health import Verdict
+
+
+def inspect(app: App) -> Outcome:
+    """Return what the other machines of an application must agree on."""
+    state = app.state()
+    return Outcome(
+        name=app.name,
+        revision=state.highest,
+        previous=state.current,
+        remembered=_remembered(app),
+        keys=app.keys(),
+    )
+
+
+@contextlib.contextmanager
+def received(app: App, task: Task, stream: IO[bytes]) -> Iterator[Path]:
+    """Yield a directory with the files in an archive."""
+    if not app.system.path(compose.PROGRAM).exists():
+        hint = "run `sudo proactl extension enable compose`, or add docker-compose to the recipe"
+        raise AppError("this release has no Docker Compose", hint=hint)
+    directory = app.system.path(f"{apps.DIRECTORY}/.received")
+    trees.remove(directory)
+    directory.parent.mkdir(parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700)
+    try:
+        trees.unpack(stream, directory / "files", task.file_count)
+        yield directory / "files"
+    finally:
+        trees.remove(directory)
+
+
+def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
+    """Return what a deployment would change. It pulls and builds nothing."""
+    project = _read(app, task, unpacked, reporter)
+    current = app.current()
+    pins = {}
+    described = {}
+    for name, service in project.model["services"].items():
+        pin = current.images.get(name) if current else None
+        if pin is not None and pin.name == service.get("image", ""):
+            digest = images.newest_digest(app.system, pin.name) if pin.is_in_registry else ""
+            pins[name] = pin if pin.reference.endswith(digest) else Pin(pin.name, digest, digest)
+        known = service.get("image") or (pin and pin.reference)
+        if known and (image := images.describe(app.system, known)):
+            described[name] = image
+    revision = _revision(app, task, project, pins, described, reporter)
+    built = (
+        f"{name}: is built, and restarts if that changes it" for name in project.builds["services"]
+    )
+    changes = (*revision.changes, *(built if current else ()))
+    outcome = Outcome(name=app.name, revision=revision.number, previous=app.state().current)
+    return _completed(app, replace(outcome, changes=changes), revision)
+
+
+def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
+    """Make a revision from the files, and try it."""
+    with ThreadPoolExecutor(1) as pool:
+        before = pool.submit(observe.condition, app.system)
+        project = _read(app, task, unpacked, reporter)
+        app.create()
+        pins = task.images or images.pin_all(app, project.model, project.builds, reporter)
+        if pins.keys() != project.model["services"].keys():
+            raise AppError("this machine reads other services from the files than the first one")
+        described = images.provide(app.system, pins, reporter)
+        revision = _revision(app, task, project, pins, described, reporter)
+    app.add_keys(task.keys)
+    if revision.routes:
+        acme.account_key(app)
+    current = app.current()
+    if current is not None and current.runs_like(revision):
+        app.save(replace(current, x_proa=revision.x_proa, remembered=revision.remembered))
+        return _confirm(app, current, described, reporter)
+    for name, path in project.trees.items():
+        trees.keep(path, app.trees / name)
+    outcome = trial.attempt(app, revision, described, before.result(), reporter, with_jobs=True)
+    return _completed(app, replace(outcome, changes=revision.changes), revision)
+
+
+def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
+    """Return to a revision, or else to the good one before the current one. No job runs."""
+    current = _current(app)
+    good = {kept.number: kept for kept in app.revisions() if kept.verdict == Verdict.GOOD}
+    number = number or max((earlier for earlier in good if earlier < current.number), default=0)
+    if number not in good:
+        what = f"good revision {number}" if number else f"good revision before {current.number}"
+        hint = f"its good revisions are {', '.join(map(str, good))}"
+        raise AppError(f"{app.name} has no {what} on this machine", hint=hint)
+    revision = good[number]
+    described = images.provide(app.system, revision.images, reporter)
+    if number == current.number:
+        return _confirm(app, current, described, reporter)
+    review.check(revision, None, _others(app), described)
+    before = observe.condition(app.system)
+    outcome = trial.attempt(app, revision, described, before, reporter, with_jobs=False)
+    return _completed(app, replace(outcome, changes=review.changes(revision, current)), revision)
+
+
+def undo(app: App, task: Task, reporter: Reporter) -> Outcome:
+    """Return to the previous revision, because the current one has failed on another machine."""
+    current = _current(app)
+    app.change_state(current=task.revision, trial=current.number)
+    problem = trial.restore(app, reporter)
+    if task.reason:
+        app.save(replace(current, verdict=Verdict.INCONCLUSIVE, reason=task.reason))
+    outcome = Outcome(name=app.name, revision=task.revision, previous=current.number)
+    return replace(outcome, verdict=Verdict.BAD, reason=problem) if problem else outcome
+
+
+def remove(app: App, reporter: Reporter) -> Outcome:
+    """Stop an application, and delete its revisions with their secrets. Its data stays."""
+    state = app.state()
+    revisions = app.revisions()
+    if not revisions:
+        raise _missing(app)
+    app.change_state(current=0, trial=revisions[-1].number)
+    if problem := trial.restore(app, reporter):
+        raise AppError(problem)
+    trial.stop(app)
+    for revision in revisions:
+        app.forget(revision)
+    trees.remove(app.trees)
+    images.release(app, ())
+    only_own = f"--filter=label=com.docker.compose.project={app.name}"
+    volumes = app.system.output("docker", "volume", "ls", "--quiet", only_own).split()
+    kept = [f"the volume {name}" for name in volumes] + [str(app.data)] * app.data.exists()
+    changes = tuple(f"{what} stays" for what in kept)
+    return Outcome(name=app.name, previous=state.current, changes=changes)
+
+
+def _current(app: App) -> Revision:
+    if (current := app.current()) is None:
+        raise _missing(app)
+    return current
+
+
+def _missing(app: App) -> AppError:
+    names = [other.name for other in store.all_apps(app.system) if other.state().current]
+    hint = f"its applications are {', '.join(names)}" if names else "it has no applications"
+    return AppError(f"{app.name} does not run on this machine", hint=hint)
+
+
+def _read(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Source:
+    """Return the project, and report all that can be known without its images."""
+    project = source.read(app, task, unpacked)
+    app_settings.read(_settings(app, task, project)[0])
+    if harmless := review.check_keys(project.model, project.builds):
+        reporter.note(f"Compose ignores {', '.join(harmless)}")
+    if project.unset:
+        reporter.note(f"these variables are not set, so they are empty: {', '.join(project.unset)}")
+    if not app.state().highest and containers.find(app):
+        raise AppError(
+            f"a Compose project named {app.name} was started by hand on this machine",
+            hint=f"run `sudo docker compose -p {app.name} down` there, which keeps its volumes,"
+            " or deploy with another --name",
+        )
+    return project
+
+
+def _remembered(app: App) -> Mapping[str, Any]:
+    """Return the options of the current revision, or else those of the last attempt."""
+    revisions = app.revisions()
+    last = app.current() or (revisions[-1] if revisions else None)
+    return last.remembered if last else {}
+
+
+def _settings(app: App, task: Task, project: Source) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return all settings, and the options among them that later deployments keep."""
+    earlier = _remembered(app) if task.remembered is None else task.remembered
+    kept = {key: value for key, value in earlier.items() if key not in project.x_proa}
+    options = {**kept, **task.options}
+    return {**project.x_proa, **options}, options
+
+
+def _revision(
+    app: App,
+    task: Task,
+    project: Source,
+    pins: Mapping[str, Pin],
+    described: Mapping[str, Model],
+    reporter: Reporter,
+) -> Revision:
+    """Return the next revision, or raise :class:`AppError` if it cannot run here."""
+    x_proa, remembered = _settings(app, task, project)
+    chosen = routes.choose(project.model, app_settings.read(x_proa).domain, described)
+    model, unpublished = routes.without_proxied_ports(project.model, chosen)
+    current = app.current()
+    if unpublished and (current is None or current.routes != chosen):
+        reporter.note(f"port {', '.join(unpublished)} is not published: the domain replaces it")
+    revision = Revision(
+        number=max(task.revision, app.state().highest + 1),
+        time=app.system.now(),
+        user=task.user,
+        model=model,
+        x_proa=x_proa,
+        remembered=remembered,
+        images=pins,
+        routes=chosen,
+        trees=tuple(project.trees),
+        seeds=project.seeds,
+        permanent=current.permanent if current else (),
+    )
+    review.check(revision, current, _others(app), described)
+    if chosen:
+        ports = routes.WEB_PORTS if any(route.has_tls for route in chosen) else (80,)
+        if closed := [str(port) for port in ports if firewall.is_closed(app.system, port)]:
+            reporter.note(f"the firewall blocks visitors; add {', '.join(closed)} to proa.firewall")
+    return replace(revision, changes=review.changes(revision, current))
+
+
+def _others(app: App) -> dict[str, Revision]:
+    found = ((other.name, other.current()) for other in store.all_apps(app.system) if other != app)
+    return {name: revision for name, revision in found if revision is not None}
+
+
+def _confirm(
+    app: App, current: Revision, described: dict[str, Model], reporter: Reporter
+) -> Outcome:
+    """Start what has stopped of the current revision, and return whether it works."""
+    outcome = Outcome(name=app.name, revision=current.number, previous=current.number)
+    secure = (route.domain for route in current.routes if route.has_tls)
+    # The owner may have just created the DNS record, and Caddy may wait hours for its next try.
+    proxy.sync(app.system, reload=not all(proxy.has_certificate(app, name) for name in secure))
+    try:
+        switch = Switch(app, current, described, reporter)
+        switch.start(with_jobs=False)
+        switch.watch()
+        switch.check_all()
+    except AppError as error:
+        Switch(app, current, described, reporter).open()
+        outcome = trial.failure(outcome, error, Verdict.INCONCLUSIVE)
+    return _completed(app, outcome, current)
+
+
+def _completed(app: App, outcome: Outcome, revision: Revision) -> Outcome:
+    """Add what the workstation and the next machines need."""
+    return replace(
+        outcome,
+        urls=tuple(route.url for route in revision.routes),
+        addresses=addresses.own(app.system) if revision.routes else (),
+        images=revision.images,
+        remembered=revision.remembered,
+        keys=app.keys(),
+    )

@@ -1,0 +1,164 @@
+"""The files that come with a deployment.
+
+Each file or directory that a service mounts is kept as a *tree*, under the hash of its content. A
+read-only mount uses the tree itself, so it changes and rolls back with its container. A writable
+mount uses a copy below ``data``, which follows the tree only until the application changes it.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import os
+import shutil
+import stat
+import tarfile
+import zlib
+from collections.abc import Collection, Iterable, Iterator
+from pathlib import Path, PurePosixPath
+from typing import IO
+
+from proa.machine.apps.errors import AppError
+from proa.machine.system import disk, files
+from proa.wire.apps import MAX_BYTES, MAX_FILES
+
+_DIRECTORY = "directory"
+
+
+def unpack(stream: IO[bytes], target: Path, count: int) -> None:
+    """Write the ``count`` entries of a tar archive to an empty directory."""
+    written = 0
+    size = 0
+    try:
+        with tarfile.open(fileobj=stream, mode="r|*") as archive:
+            for entry in archive:
+                written += 1
+                size += entry.size
+                if written > MAX_FILES or size > MAX_BYTES:
+                    raise AppError("the files of the application are too large")
+                _unpack_entry(archive, entry, target)
+    except (tarfile.TarError, EOFError, zlib.error):
+        written = -1
+    if written != count:
+        raise AppError("the files did not arrive completely")
+
+
+def _unpack_entry(archive: tarfile.TarFile, entry: tarfile.TarInfo, target: Path) -> None:
+    relative = PurePosixPath(entry.name)
+    path = target / relative
+    is_outside = relative.is_absolute() or ".." in relative.parts
+    if is_outside or path.resolve() != target.resolve() / relative:  # not through a link
+        raise AppError(f"the archive has an invalid path: {entry.name!r}")
+    path.parent.mkdir(parents=True, exist_ok=True)
+    if entry.issym():
+        path.symlink_to(entry.linkname)
+    elif entry.isdir():
+        path.mkdir(exist_ok=True)
+    elif entry.isfile() and (content := archive.extractfile(entry)):
+        with path.open("wb") as file:
+            shutil.copyfileobj(content, file)
+    else:
+        raise AppError(f"{entry.name!r} is no file, directory or link")
+    if os.geteuid() == 0:  # a container that runs as the owner of its files must be able to write
+        os.lchown(path, entry.uid, entry.gid)
+    if not entry.issym():
+        path.chmod(entry.mode & 0o777)
+
+
+def digest(source: Path) -> str:
+    """Return the name of the tree with this file or directory."""
+    entries = [
+        (relative, _content(path), stat.S_IMODE(path.lstat().st_mode))
+        for relative, path in _walk(source)
+    ]
+    return hashlib.sha256(json.dumps(entries).encode()).hexdigest()[:32]
+
+
+def keep(source: Path, tree: Path) -> None:
+    """Copy a file or directory to its tree, unless that exists."""
+    if tree.exists():
+        return
+    tree.parent.mkdir(exist_ok=True)
+    temporary = tree.with_name(".new")
+    remove(temporary)
+    for relative, path in _walk(source):
+        _copy(path, tree.parent, str(PurePosixPath("/.new", relative)))
+    disk.Files().move(temporary, tree)
+
+
+def remove(path: Path) -> None:
+    """Remove a file or directory, if it exists."""
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)
+
+
+def remove_unused(trees: Path, needed: Collection[str]) -> None:
+    """Remove the trees that no revision needs."""
+    for tree in disk.listing(trees):
+        if tree.name not in needed:
+            remove(tree)
+
+
+def has_own_data(copy: Path, deployed: Iterable[Path]) -> bool:
+    """Return whether a writable mount has anything that is in none of the ``deployed`` trees."""
+    trees = list(deployed)
+    for relative, path in _walk(copy):
+        if not relative and path.is_dir():
+            continue
+        originals = [tree / relative for tree in trees if os.path.lexists(tree / relative)]
+        if not originals or _content(path) not in map(_content, originals):
+            return True
+    return False
+
+
+def follow(tree: Path, copy: Path, root: Path) -> None:
+    """Make a writable mount below ``root`` equal to a tree. It must have no data of its own."""
+    wanted = {name: _content(path) for name, path in _walk(tree)}
+    for name, path in reversed(list(_walk(copy))):
+        if name not in wanted or (wanted[name] == _DIRECTORY) != (_content(path) == _DIRECTORY):
+            # Unlike rmtree, these fail if the application has just added a file.
+            (path.rmdir if _content(path) == _DIRECTORY else path.unlink)()
+    for name, path in _walk(tree):
+        if not os.path.lexists(copy / name) or _content(copy / name) != wanted[name]:
+            _copy(path, root, f"/{(copy / name).relative_to(root)}")
+
+
+def _copy(source: Path, root: Path, target: str) -> None:
+    """Copy one entry with its mode and owner. No link below ``root`` is followed."""
+    status = source.lstat()
+    mode = stat.S_IMODE(status.st_mode)
+    if stat.S_ISLNK(status.st_mode):
+        files.link(root, target, str(source.readlink()))
+    elif stat.S_ISDIR(status.st_mode):
+        files.make_directory(root, target, mode, status.st_uid, status.st_gid)
+    else:
+        with (
+            source.open("rb") as old,
+            files.replacing(root, target, mode, status.st_uid, status.st_gid) as new,
+        ):
+            shutil.copyfileobj(old, new)
+
+
+def _walk(path: Path, relative: str = "") -> Iterator[tuple[str, Path]]:
+    """Yield a file or directory and all that it contains, parents first."""
+    if not os.path.lexists(path):
+        return
+    yield relative, path
+    if not path.is_symlink() and path.is_dir():
+        for child in disk.listing(path):
+            yield from _walk(child, f"{relative}/{child.name}".removeprefix("/"))
+
+
+def _content(path: Path) -> str:
+    """Return a text that is the same for entries with the same content."""
+    mode = path.lstat().st_mode
+    if stat.S_ISLNK(mode):
+        return f"link to {path.readlink()}"
+    if stat.S_ISDIR(mode):
+        return _DIRECTORY
+    if not stat.S_ISREG(mode):
+        return "special"
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()

@@ -1,0 +1,195 @@
+"""``proactl apps``: show and change the applications that ``proa deploy`` has brought here."""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import sys
+import time
+from collections.abc import Sequence
+from dataclasses import asdict
+from typing import TYPE_CHECKING, NoReturn
+
+from proa.machine.commands.progress import log
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import System
+
+if TYPE_CHECKING:
+    from proa.machine.apps.store import App
+    from proa.wire.apps import Task
+
+EPILOG = """\
+examples:
+  proactl apps
+  proactl apps logs shop web --follow
+  sudo proactl apps exec shop db psql -U postgres
+  proactl apps history shop
+  sudo proactl apps rollback shop      return to the previous revision; data stays as it is
+  sudo proactl apps remove shop        stop it; its volumes stay
+"""
+
+
+def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
+    """Add ``apps`` to the command line of ``proactl``."""
+    parser = commands.add_parser(
+        "apps",
+        help="show the applications, and roll back or remove them",
+        description="Show and change the applications of this machine.",
+        epilog=EPILOG,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    actions = parser.add_subparsers(metavar="ACTION", dest="action")
+
+    def add_action(name: str, summary: str) -> argparse.ArgumentParser:
+        action = actions.add_parser(name, help=summary, description=summary)
+        if name != "list":
+            action.add_argument("app", metavar="APP")
+        if name not in ("logs", "exec"):
+            action.add_argument(
+                "--json", action="store_true", default=argparse.SUPPRESS, help="print JSON"
+            )
+        return action
+
+    add_action("list", "show each application's revision and health (the default)")
+    logs = add_action("logs", "show what the services print")
+    logs.add_argument("services", nargs="*", metavar="SERVICE")
+    logs.add_argument("-f", "--follow", action="store_true", help="keep printing new lines")
+    logs.add_argument(
+        "-n", "--lines", type=int, default=100, help="for each service (default: 100)"
+    )
+    execute = add_action("exec", "run a command in a service's container")
+    execute.add_argument("service", metavar="SERVICE")
+    execute.add_argument("words", nargs=argparse.REMAINDER, metavar="COMMAND", help="default: sh")
+    add_action("history", "show the revisions, with their verdicts and changes")
+    rollback = add_action("rollback", "return to the previous revision; data does not roll back")
+    rollback.add_argument("--to", type=int, default=0, metavar="REVISION", help="another good one")
+    add_action("remove", "stop an application and delete its revisions; its volumes stay")
+
+
+def run(system: System, options: argparse.Namespace) -> int:
+    """Run ``proactl apps ACTION``."""
+    from proa.wire.apps import Action, Task
+
+    if options.action in (None, "list"):
+        return _list(system, options)
+    app = _existing(system, options.app)
+    match options.action:
+        case "history":
+            return _history(app, options)
+        case "logs":
+            _check_services(app, options.services)
+            flags = ["--no-color", f"--tail={options.lines}", *["--follow"] * options.follow]
+            _become_compose(app, "logs", *flags, *options.services)
+        case "exec":
+            _check_services(app, [options.service])
+            words = options.words[1:] if options.words[:1] == ["--"] else options.words
+            flags = [] if sys.stdin.isatty() else ["--no-TTY"]
+            _become_compose(app, "exec", *flags, options.service, *(words or ["sh"]))
+    task = Task(action=Action(options.action), name=app.name, revision=getattr(options, "to", 0))
+    return _perform(task, options)
+
+
+def _existing(system: System, name: str) -> App:
+    from proa.machine.apps import store
+
+    known = {app.name: app for app in store.all_apps(system) if app.revisions()}
+    if name not in known:
+        hint = f"its applications are {', '.join(known)}" if known else None
+        raise MachineError(Code.UNEXPECTED, f"this machine has no application {name!r}", hint)
+    return known[name]
+
+
+def _check_services(app: App, names: Sequence[str]) -> None:
+    current = app.current()
+    if current is None:
+        hint = f"`proactl apps history {app.name}` shows why"
+        raise MachineError(Code.UNEXPECTED, f"{app.name} does not run", hint)
+    for name in names:
+        if name not in current.services:
+            hint = f"its services are {', '.join(current.services)}"
+            raise MachineError(Code.USAGE, f"{app.name} has no service {name!r}", hint)
+
+
+def _become_compose(app: App, *arguments: str) -> NoReturn:
+    from proa.machine.apps.compose import PROGRAM
+
+    os.chdir(app.directory / "revisions")  # Compose must find no file of another project
+    os.execv(PROGRAM, [PROGRAM, "--project-name", app.name, *arguments])  # noqa: S606
+
+
+def _list(system: System, options: argparse.Namespace) -> int:
+    from proa.machine.apps import status
+
+    views = status.gather(system)
+    if options.json:
+        print(json.dumps([asdict(view) for view in views], indent=1))
+    elif not views:
+        print("There are no applications.")
+    else:
+        rows = [(view.name, str(view.revision or "-"), view.health, view.detail) for view in views]
+        _print_table([("APP", "REVISION", "HEALTH", ""), *rows])
+    return 0
+
+
+def _history(app: App, options: argparse.Namespace) -> int:
+    from proa.machine.apps import status
+
+    views = status.history(app)
+    if options.json:
+        print(json.dumps([asdict(view) for view in views], indent=1))
+        return 0
+    rows = [
+        (
+            f"{view.revision}{' (runs)' if view.current else ''}",
+            time.strftime("%Y-%m-%d %H:%M", time.localtime(view.deployed)),
+            view.user,
+            view.verdict,
+            view.reason or "; ".join(view.changes),
+        )
+        for view in views
+    ]
+    _print_table([("REVISION", "DEPLOYED", "BY", "VERDICT", ""), *rows])
+    return 0
+
+
+def _print_table(rows: Sequence[Sequence[str]]) -> None:
+    from proa.wire.text import printable
+
+    widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
+    for row in rows:
+        cells = (cell.ljust(width) for cell, width in zip(row, widths, strict=True))
+        print(printable("  ".join(cells).rstrip()))
+
+
+def _perform(task: Task, options: argparse.Namespace) -> int:
+    """Let a unit do a task, so that Ctrl-C does not leave it half done."""
+    import subprocess
+
+    from proa.wire import apps
+    from proa.wire.text import printable
+
+    with subprocess.Popen(
+        [apps.TASK_PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as unit:
+        assert unit.stdin and unit.stdout  # noqa: S101
+        unit.stdin.write(apps.dump_task(task))
+        unit.stdin.close()
+        try:
+            outcome = apps.follow(unit.stdout, log, log)
+        except KeyboardInterrupt:
+            log("proactl: the change goes on; `proactl apps` shows the result")
+            return 130
+    if outcome is None:
+        raise MachineError(Code.UNEXPECTED, "the change was interrupted", "see `proactl apps`")
+    if options.json:
+        shown = ("name", "revision", "previous", "verdict", "reason", "changes", "output")
+        print(json.dumps({name: getattr(outcome, name) for name in shown}, indent=1))
+    elif outcome.is_good and task.action is apps.Action.REMOVE:
+        print(f"{task.name} is removed", *outcome.changes, sep="\n  ")
+    elif outcome.is_good:
+        print(f"{apps.summary(outcome)}; its data was not rolled back")
+    else:
+        lines = (apps.summary(outcome), *outcome.output, outcome.hint)
+        log("\n  ".join(map(printable, filter(None, lines))))
+    return 0 if outcome.is_good else 1

@@ -1,0 +1,1 @@
+"""What a workstation does to machines over SSH. It needs only Python and OpenSSH."""

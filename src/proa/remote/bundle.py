@@ -1,0 +1,114 @@
+"""Pack the files that a Compose project uses, and no others."""
+
+from __future__ import annotations
+
+import os
+import stat
+import tarfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from proa.remote.dockerignore import Ignored
+from proa.remote.project import Project, Reference
+from proa.wire import words
+from proa.wire.apps import MAX_BYTES, MAX_FILES
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.text import decode
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """A tar archive with the files of a project."""
+
+    archive: Path
+    file_count: int
+    compose_files: tuple[str, ...]
+    """Their paths in the archive."""
+
+
+def pack(project: Project, archive: Path, note: Callable[[str], None]) -> Bundle:
+    """Write the archive, or raise :class:`UserError` if a file is unreadable or it is too large."""
+    entries: dict[Path, os.stat_result] = {}
+    for reference in project.references:
+        try:
+            entries |= _entries(reference, entries, project)
+        except PermissionError as error:
+            if not reference.is_writable:
+                raise
+            note(f"{_shown(reference.path, project)} is not sent: cannot read {error.filename}")
+    # Also for paths that do not exist, so that no `..` leads out of the machine's directory.
+    paths = [*entries, *(reference.path for reference in project.references)]
+    root = Path(os.path.commonpath([path.parent for path in paths]))
+    for path in list(entries):
+        parents = (parent for parent in path.parents if root in parent.parents)
+        entries |= {parent: parent.stat() for parent in parents}  # directories, even if links
+    with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
+        for path, status in sorted(entries.items()):
+            _add(tar, path, status, path.relative_to(root).as_posix())
+    names = tuple(file.relative_to(root).as_posix() for file in project.files)
+    return Bundle(archive, len(entries), names)
+
+
+def _entries(
+    reference: Reference, others: dict[Path, os.stat_result], project: Project
+) -> dict[Path, os.stat_result]:
+    """Return the files of a reference. It stops at once when they exceed the limits."""
+    found = {}
+    size = sum(status.st_size for status in others.values())
+    for path, status in _walk(reference):
+        if stat.S_ISREG(status.st_mode) and not os.access(path, os.R_OK):
+            raise PermissionError(13, "Permission denied", str(path))
+        size += 0 if path in others else status.st_size
+        found[path] = status
+        if size > MAX_BYTES or len(found) + len(others) > MAX_FILES:
+            is_context = reference.dockerfile is not None
+            raise UserError(
+                f"with {_shown(reference.path, project)}, the application has more than"
+                f" {MAX_BYTES >> 30} GiB or {words.count(MAX_FILES, 'file')}",
+                hint="list what the build does not need in .dockerignore"
+                if is_context
+                else "move that data away, or copy it with rsync and mount it by its absolute path",
+                kind=ErrorKind.USAGE,
+            )
+    return found
+
+
+def _walk(reference: Reference) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield a reference and what it contains. Only the reference itself is followed if a link."""
+    if not reference.path.exists():
+        return
+    ignored = Ignored("")
+    if (dockerfile := reference.dockerfile) is not None:
+        own_rules = dockerfile.with_name(f"{dockerfile.name}.dockerignore")
+        rules = own_rules if own_rules.is_file() else reference.path / ".dockerignore"
+        ignored = Ignored(decode(rules.read_bytes()) if rules.is_file() else "")
+        yield from ((path, path.stat()) for path in (dockerfile, rules) if path.is_file())
+    pending = [(reference.path, reference.path.stat())]
+    while pending:
+        path, status = pending.pop()
+        relative = path.relative_to(reference.path).as_posix()
+        is_wanted = path == reference.path or relative not in ignored
+        if is_wanted and stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
+            yield path, status
+        if stat.S_ISDIR(status.st_mode) and (is_wanted or ignored.has_exception_in(relative)):
+            pending += [(child, child.lstat()) for child in path.iterdir()]
+
+
+def _add(tar: tarfile.TarFile, path: Path, status: os.stat_result, name: str) -> None:
+    entry = tarfile.TarInfo(name)
+    entry.mode = stat.S_IMODE(status.st_mode)
+    entry.uid = status.st_uid
+    entry.gid = status.st_gid
+    if stat.S_ISREG(status.st_mode):
+        entry.size = status.st_size
+        with path.open("rb") as file:
+            tar.addfile(entry, file)
+        return
+    entry.type = tarfile.DIRTYPE if stat.S_ISDIR(status.st_mode) else tarfile.SYMTYPE
+    entry.linkname = str(path.readlink()) if entry.issym() else ""
+    tar.addfile(entry)
+
+
+def _shown(path: Path, project: Project) -> str:
+    return os.path.relpath(path, project.files[0].parent)

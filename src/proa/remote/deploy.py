@@ -1,0 +1,192 @@
+"""Change an application on one machine after another. If one gets worse, all return."""
+
+from __future__ import annotations
+
+import contextlib
+import getpass
+import socket
+from collections.abc import Callable, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
+from dataclasses import dataclass, replace
+from typing import Any, Protocol
+
+from proa.remote import machines as connections
+from proa.remote.bundle import Bundle
+from proa.remote.machines import Lost, Machine, Report
+from proa.remote.project import Project
+from proa.wire.apps import Action, Outcome, Task
+from proa.wire.errors import ErrorKind, UserError
+
+LOST_HINT = "the machine finishes or undoes the change by itself; `proa apps` shows the result"
+
+
+@dataclass(frozen=True)
+class Result:
+    """What a machine has done."""
+
+    machine: str
+    action: Action
+    outcome: Outcome
+
+
+class Listener(Protocol):
+    """Is told what happens, while it happens."""
+
+    def working(self, machine: str) -> AbstractContextManager[Report]:
+        """Yield the function that receives the progress of a task."""
+
+    def note(self, text: str) -> None:
+        """Receive something that the owner should know."""
+
+    def done(self, result: Result) -> None:
+        """Receive the result of a task."""
+
+
+def task_for(project: Project, bundle: Bundle, options: Mapping[str, Any]) -> Task:
+    """Return the task that deploys a project."""
+    return Task(
+        action=Action.DEPLOY,
+        name=project.name,
+        compose_files=bundle.compose_files,
+        file_count=bundle.file_count,
+        variables=project.variables,
+        options=options,
+        user=_user(),
+    )
+
+
+def plan(
+    machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
+) -> list[Result]:
+    """Return what a deployment would change on each machine."""
+    task = replace(agree(machines, task), action=Action.PLAN)
+    return [perform(machine, task, listener, bundle) for machine in machines]
+
+
+def deploy(
+    machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
+) -> list[Result]:
+    """Deploy to the first machine, and then give the others the same images."""
+    task = agree(machines, task)
+
+    def deploy_to(machine: Machine, earlier: Sequence[Result]) -> Result:
+        if not earlier:
+            return perform(machine, task, listener, bundle)
+        first = earlier[0].outcome
+        local = [pin.reference for pin in first.images.values() if not pin.is_in_registry]
+        with listener.working(machine.name) as progress:
+            if local:
+                progress(f"copying images from {machines[0].name}")
+            connections.copy_images(machines[0], machine, local)
+        same = replace(task, revision=first.revision, images=first.images, keys=first.keys)
+        return perform(machine, same, listener, bundle)
+
+    return _in_turn(machines, deploy_to, listener)
+
+
+def rollback(
+    machines: Sequence[Machine], name: str, revision: int, listener: Listener
+) -> list[Result]:
+    """Return to a revision, or else to the one that the first machine had before."""
+
+    def return_on(machine: Machine, earlier: Sequence[Result]) -> Result:
+        number = earlier[0].outcome.revision if earlier else revision
+        return perform(machine, Task(action=Action.ROLLBACK, name=name, revision=number), listener)
+
+    return _in_turn(machines, return_on, listener)
+
+
+def agree(machines: Sequence[Machine], task: Task) -> Task:
+    """Return the task with a revision number, options and keys that suit all machines."""
+    if len(machines) == 1:
+        return task
+    question = Task(action=Action.INSPECT, name=task.name)
+    with ThreadPoolExecutor(8) as pool:
+        answers = list(pool.map(lambda m: m.perform(question, _ignore, _ignore), machines))
+    keys: dict[str, str] = {}
+    for machine, answer in zip(machines, answers, strict=True):
+        if not answer.is_good:
+            raise UserError(f"{machine.name}: {answer.reason}", hint=answer.hint or None)
+        keys = {**answer.keys, **keys}
+    # The machine with the newest revision knows the newest options.
+    newest = max(answers, key=lambda answer: (answer.previous, answer.revision))
+    return replace(
+        task,
+        revision=max(answer.revision for answer in answers) + 1,
+        remembered=newest.remembered,
+        keys={**keys, **task.keys},
+    )
+
+
+def perform(
+    machine: Machine, task: Task, listener: Listener, bundle: Bundle | None = None
+) -> Result:
+    """Let a machine do a task, and tell the listener."""
+    archive = bundle.archive if bundle else None
+    with listener.working(machine.name) as progress:
+        try:
+            outcome = machine.perform(task, progress, listener.note, archive)
+        except Lost as error:
+            raise Lost(error.message, hint=LOST_HINT, kind=error.kind) from None
+        except KeyboardInterrupt:
+            message = f"stopped while {machine.name} was working"
+            raise Lost(message, hint=LOST_HINT, kind=ErrorKind.INTERRUPTED) from None
+    result = Result(machine.name, task.action, outcome)
+    listener.done(result)
+    return result
+
+
+def _in_turn(
+    machines: Sequence[Machine],
+    change: Callable[[Machine, Sequence[Result]], Result],
+    listener: Listener,
+) -> list[Result]:
+    """Change one machine after another. If that fails on one, undo it on the earlier ones."""
+    results: list[Result] = []
+    for machine in machines:
+        try:
+            result = change(machine, results)
+        except UserError as error:
+            if error.kind is not ErrorKind.INTERRUPTED:  # the change may have broken that machine
+                _undo(machines, results, error.message, listener)
+            raise
+        if not result.outcome.is_good:
+            reason = f"undone, because on {machine.name}: {result.outcome.reason}"
+            return [*results, result, *_undo(machines, results, reason, listener)]
+        results.append(result)
+    return results
+
+
+def _undo(
+    machines: Sequence[Machine], results: Sequence[Result], reason: str, listener: Listener
+) -> list[Result]:
+    undone = []
+    for machine, result in zip(machines, results, strict=False):
+        outcome = result.outcome
+        if not outcome.has_switched:
+            continue
+        task = Task(
+            action=Action.UNDO,
+            name=outcome.name,
+            revision=outcome.previous,
+            reason=reason if result.action is Action.DEPLOY else "",
+        )
+        try:
+            undone.append(perform(machine, task, listener))
+        except Lost as error:  # the other machines must still return
+            if error.kind is ErrorKind.INTERRUPTED:
+                raise
+            listener.note(f"{error.message}, so it may still run revision {outcome.revision}")
+    return undone
+
+
+def _ignore(_text: str) -> None:
+    pass
+
+
+def _user() -> str:
+    user = "unknown"
+    with contextlib.suppress(KeyError, OSError):  # a container may have no name for its user
+        user = getpass.getuser()
+    return f"{user}@{socket.gethostname()}"

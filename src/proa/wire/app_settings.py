@@ -1,0 +1,147 @@
+"""Proa's own settings of an application: the keys of ``x-proa`` in a Compose file."""
+
+from __future__ import annotations
+
+import difflib
+import ipaddress
+import re
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from proa.wire.errors import ErrorKind, UserError
+
+_LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
+_DOMAIN = re.compile(
+    r"(?P<scheme>https?://)?(?P<name>[^=/]+)/?(=(?P<service>[\w.-]*)(:(?P<port>[0-9]{1,5}))?)?"
+)
+_LOCAL_SUFFIXES = (".localhost", ".local", ".internal", ".home.arpa")
+
+
+@dataclass(frozen=True)
+class Domain:
+    """A name at which the application answers."""
+
+    name: str
+    has_tls: bool = True
+    service: str = ""
+    port: int = 0
+    """The service and its port, unless the Compose file makes them obvious."""
+
+    @property
+    def url(self) -> str:
+        return f"{'https' if self.has_tls else 'http'}://{self.name}"
+
+
+def is_local(name: str) -> bool:
+    """Return whether no public authority issues certificates for a name."""
+    return "." not in name or name.endswith(_LOCAL_SUFFIXES)
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The settings of an application. Each field has the name of its key."""
+
+    domain: tuple[Domain, ...] = ()
+    check: str = ""
+    """A path that must answer with a status below 400. Without it, ``/`` must stay below 500."""
+    beside: bool = False
+    """Whether a new container starts while the old one still serves."""
+    timeout: int = 0
+    """Seconds until the services must be ready, or 0 for the default."""
+    acme_directory: str = ""
+    """The certificate authority, if it is not Let's Encrypt."""
+
+
+def read(values: Mapping[str, Any]) -> Settings:
+    """Return the settings, or raise :class:`UserError` for an unknown key or an invalid value."""
+    settings = {}
+    for key, value in values.items():
+        if key not in _READERS:
+            similar = difflib.get_close_matches(str(key), _READERS, 1)
+            hint = f"did you mean {similar[0]}?" if similar else f"keys: {', '.join(_READERS)}"
+            raise UserError(f"x-proa has no key {key!r}", hint=hint, kind=ErrorKind.USAGE)
+        if value is None or value == "":  # also an unset variable
+            continue
+        try:
+            settings[key] = _READERS[key](value)
+        except ValueError as error:
+            raise UserError(f"{key}: {error}", kind=ErrorKind.USAGE) from None
+    return Settings(**settings)
+
+
+def read_stored(values: Mapping[str, Any]) -> Settings:
+    """Return the settings of a revision, without the keys that only a later release knows."""
+    return read({key: value for key, value in values.items() if key in _READERS})
+
+
+def _domains(value: object) -> tuple[Domain, ...]:
+    entries = value if isinstance(value, list | tuple) else [value]
+    domains = tuple(
+        _domain(word) for entry in entries for word in re.findall(r"[^\s,]+", str(entry))
+    )
+    if len({domain.name for domain in domains}) < len(domains):
+        raise ValueError("a name is listed twice")
+    return domains
+
+
+def _domain(text: str) -> Domain:
+    problem = ValueError(f"{text!r} is not like shop.example.org or shop.example.org=web:8080")
+    match = _DOMAIN.fullmatch(text)
+    if match is None:
+        raise problem
+    try:
+        name = match["name"].lower().removesuffix(".").encode("idna").decode()
+    except UnicodeError:
+        raise problem from None
+    if len(name) > 253 or not re.fullmatch(rf"{_LABEL}(\.{_LABEL})*", name):
+        raise problem
+    if match["port"] and not 0 < int(match["port"]) < 65536:
+        raise problem
+    has_tls = match["scheme"] != "http://"
+    if has_tls and _is_address(name):
+        raise ValueError(f"an address gets no certificate; use a name, or http://{name}")
+    return Domain(name, has_tls, match["service"] or "", int(match["port"] or 0))
+
+
+def _is_address(name: str) -> bool:
+    try:
+        ipaddress.ip_address(name)
+    except ValueError:
+        return False
+    return True
+
+
+def _path(value: object) -> str:
+    if not re.fullmatch(r"/[!-~]{0,1000}", str(value)):
+        raise ValueError(f"{value!r} is not a path like /health")
+    return str(value)
+
+
+def _flag(value: object) -> bool:
+    word = str(value).lower()
+    if word not in ("true", "yes", "on", "false", "no", "off"):
+        raise ValueError(f"{value!r} is neither true nor false")
+    return word in ("true", "yes", "on")
+
+
+def _seconds(value: object) -> int:
+    match = re.fullmatch(r"([0-9]{1,5})([sm]?)", str(value))
+    if match is None:
+        raise ValueError(f"{value!r} is not a time like 90s or 10m")
+    return int(match[1]) * (60 if match[2] == "m" else 1)
+
+
+def _https_url(value: object) -> str:
+    if not re.fullmatch(r"https://[A-Za-z0-9.:-]+(/[\w./~-]*)?", str(value), re.ASCII):
+        raise ValueError(f"{value!r} is not an https URL")
+    return str(value)
+
+
+_READERS: Mapping[str, Callable[[object], Any]] = {
+    "domain": _domains,
+    "check": _path,
+    "beside": _flag,
+    "timeout": _seconds,
+    "acme_directory": _https_url,
+}

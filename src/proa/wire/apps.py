@@ -1,0 +1,197 @@
+"""What ``proa deploy`` and a machine tell each other about an application.
+
+The workstation sends a :class:`Task` as one line of JSON, and then the files as a tar archive. The
+machine answers with one line of JSON for each event. The last one has the :class:`Outcome`.
+"""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import asdict, dataclass, field, fields
+from enum import StrEnum
+from typing import Any
+
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.health import Verdict
+from proa.wire.text import printable
+
+MAX_BYTES = 1 << 30
+MAX_FILES = 50_000
+"""The limits for the files of a deployment."""
+
+TASK_PROGRAM = "/usr/lib/proa/app-task"
+"""The machine's program that reads a task and prints its events."""
+
+_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
+
+
+def check_name(name: str) -> str:
+    """Return the name of an application, or raise :class:`UserError` if it is not valid."""
+    if not _NAME.fullmatch(name):
+        raise UserError(
+            f"{name!r} is not a valid name for an application",
+            hint="use up to 50 lowercase letters, digits, - and _",
+            kind=ErrorKind.USAGE,
+        )
+    return name
+
+
+class Action(StrEnum):
+    """What a machine can do with an application."""
+
+    INSPECT = "inspect"  # change nothing, and return what other machines must know
+    PLAN = "plan"  # return what a deployment would change
+    DEPLOY = "deploy"
+    UNDO = "undo"  # another machine has got worse, so return to `revision` without a verdict
+    ROLLBACK = "rollback"
+    REMOVE = "remove"
+
+
+@dataclass(frozen=True)
+class Pin:
+    """The exact image of a service."""
+
+    name: str
+    """As the Compose file has it, such as ``postgres:17``, or "" if the image is built."""
+    reference: str
+    """What the container runs: the name with a digest, or a local name that never moves."""
+    id: str
+
+    @property
+    def is_in_registry(self) -> bool:
+        return "@" in self.reference
+
+
+@dataclass(frozen=True, kw_only=True)
+class Task:
+    """What a machine is asked to do. Fields that a release does not know are ignored."""
+
+    action: Action
+    name: str
+    revision: int = 0
+    """The number that a new revision should get, or the revision to return to."""
+    compose_files: tuple[str, ...] = ()
+    """Their paths in the archive. The first one is in the project's directory."""
+    file_count: int = 0
+    """The number of entries in the archive, so that a lost connection shows."""
+    variables: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """Those of the workstation's environment that the Compose files use."""
+    options: Mapping[str, Any] = field(default_factory=dict)
+    """Settings from the command line, with the keys of ``x-proa``."""
+    remembered: Mapping[str, Any] | None = None
+    """Options of earlier deployments from another machine. They replace this machine's own."""
+    images: Mapping[str, Pin] = field(default_factory=dict)
+    """The images that the first machine has chosen, by service."""
+    keys: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """Secrets that all machines of the application share, by name."""
+    user: str = ""
+    """Who has asked, for the history."""
+    reason: str = ""
+    """Why a revision is undone."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Outcome:
+    """The result of a task."""
+
+    name: str
+    verdict: Verdict | None = Verdict.GOOD
+    """None if the task was refused, or has failed without a verdict."""
+    revision: int = 0
+    """The revision that the task was about. For :attr:`Action.INSPECT`, the highest so far."""
+    previous: int = 0
+    """The revision that ran before the task, or 0."""
+    reason: str = ""
+    """Why it is not good. This text has no secrets."""
+    hint: str = ""
+    output: tuple[str, ...] = field(default=(), repr=False)
+    """The last lines of the application or of Compose, which can contain secrets."""
+    changes: tuple[str, ...] = ()
+    urls: tuple[str, ...] = ()
+    addresses: tuple[str, ...] = ()
+    """The machine's own, for DNS records."""
+    images: Mapping[str, Pin] = field(default_factory=dict)
+    remembered: Mapping[str, Any] = field(default_factory=dict)
+    keys: Mapping[str, str] = field(default_factory=dict, repr=False)
+
+    @property
+    def is_good(self) -> bool:
+        return self.verdict is Verdict.GOOD
+
+    @property
+    def has_switched(self) -> bool:
+        """Whether another revision runs than before."""
+        return self.is_good and self.revision != self.previous
+
+
+def summary(outcome: Outcome) -> str:
+    """Say in a sentence what has happened to a revision."""
+    subject = f"{outcome.name}, revision {outcome.revision}"
+    if outcome.verdict is None:
+        return f"{outcome.name} was not changed: {outcome.reason}"
+    if outcome.is_good:
+        return f"{subject} is good" + ("" if outcome.has_switched else "; nothing has changed")
+    if outcome.revision == outcome.previous:
+        return f"{subject} is unchanged, and does not work: {outcome.reason}"
+    return f"{subject} is {outcome.verdict}: {outcome.reason}"
+
+
+def follow(
+    lines: Iterable[bytes], progress: Callable[[str], None], note: Callable[[str], None]
+) -> Outcome | None:
+    """Pass on the events of a task. Return its outcome, or None if the lines end before it."""
+    for line in lines:
+        try:
+            event = dict(json.loads(line))
+        except (ValueError, TypeError):
+            continue  # a login script has printed it
+        if "outcome" in event:
+            return _load_outcome(event["outcome"])
+        if "note" in event:
+            note(printable(event["note"]))
+        if "progress" in event:
+            progress(printable(event["progress"]))
+    return None
+
+
+def dump_task(task: Task) -> bytes:
+    """Return the line that begins a task."""
+    return json.dumps(asdict(task)).encode() + b"\n"
+
+
+def load_task(line: bytes) -> Task:
+    """Return the task in a line, or raise :class:`UserError`."""
+    try:
+        values = known_fields(Task, json.loads(line))
+        values["action"] = Action(values["action"])
+        values["images"] = load_pins(values.get("images", {}))
+        task = Task(**values)
+    except (ValueError, KeyError, TypeError, AttributeError):
+        hint = "if your `proa` is newer than this machine's release, update the machine"
+        raise UserError("the machine cannot read the task", hint=hint) from None
+    check_name(task.name)
+    return task
+
+
+def _load_outcome(document: Mapping[str, Any]) -> Outcome:
+    values = known_fields(Outcome, document)
+    values["verdict"] = Verdict(values["verdict"]) if values["verdict"] else None
+    values["images"] = load_pins(values["images"])
+    return Outcome(**values)
+
+
+def load_pins(document: Mapping[str, Any]) -> dict[str, Pin]:
+    """Return the images of services from JSON."""
+    return {service: Pin(**known_fields(Pin, pin)) for service, pin in document.items()}
+
+
+def known_fields(record: type[Any], document: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the values for a record. A later release may have written more."""
+    names = {known.name for known in fields(record)}
+    return {
+        name: tuple(value) if isinstance(value, list) else value
+        for name, value in document.items()
+        if name in names
+    }

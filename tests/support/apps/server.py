@@ -1,0 +1,55 @@
+"""A web application that runs in a container, and exits at once on SIGTERM. It needs only Python.
+
+It answers with $VERSION, and a POST with its body. $FAULT makes it broken:
+
+    crash    it exits before it listens
+    late     it exits four seconds after it has started
+    500      it answers with this status
+
+The file /flags/$VERSION does the same on one machine.
+"""
+
+import os
+import signal
+import sys
+import threading
+import time
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+VERSION = os.environ.get("VERSION", "")
+FLAG = Path(f"/flags/{VERSION}")
+FAULT = os.environ.get("FAULT") or (FLAG.read_text().strip() if FLAG.is_file() else "")
+
+
+class Handler(BaseHTTPRequestHandler):
+    protocol_version = "HTTP/1.1"
+
+    def do_GET(self):
+        if self.path.startswith("/file/"):
+            self.answer(Path(self.path.removeprefix("/file")).read_bytes())
+        else:
+            self.answer(VERSION.encode())
+
+    def do_POST(self):
+        self.answer(self.rfile.read(int(self.headers["Content-Length"])))
+
+    def answer(self, body):
+        time.sleep(0.05)
+        self.send_response(500 if FAULT == "500" else 200)
+        self.send_header("Content-Length", str(len(body)))
+        self.end_headers()
+        self.wfile.write(body)
+
+    def log_message(self, *_):
+        pass
+
+
+signal.signal(signal.SIGTERM, lambda *_: os._exit(0))
+print(f"version {VERSION} starts", flush=True)
+time.sleep(0.5)
+if FAULT == "crash":
+    sys.exit("the settings are invalid")
+if FAULT == "late":
+    threading.Timer(4, os._exit, [3]).start()
+ThreadingHTTPServer(("", 8080), Handler).serve_forever()
