@@ -23,6 +23,7 @@ KEEP: Mapping[str, int] = {
     "kernels": 8,
     "libraries": 12,
     "lxc": 2,
+    "software": 16,
     "compression": 2,
 }
 
