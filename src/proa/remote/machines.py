@@ -27,7 +27,7 @@ _USER = "core"
 _DEFAULT_OPTIONS = ("-oConnectTimeout=20", "-oServerAliveInterval=15", "-oServerAliveCountMax=8")
 _NOT_PROA = 90
 _TOO_OLD = 91
-_COLOUR = re.compile(r"\x1b\[[0-9;]*m")
+_COLOUR = re.compile(r"\x1b\[[0-9;]*[mK]")
 
 Report = Callable[[str], None]
 

@@ -139,7 +139,8 @@ class _Reader:
             raise UserError(f"{file} is too large for a Compose file", kind=ErrorKind.USAGE)
         text = decode(content)
         try:
-            document = yaml.load(text, _Loader)  # noqa: S506 (a SafeLoader)
+            # Unlike PyYAML, Compose accepts tabs between values.
+            document = yaml.load(text.replace("\t", " "), _Loader)  # noqa: S506 (a SafeLoader)
         except yaml.MarkedYAMLError as error:
             line = error.problem_mark.line + 1 if error.problem_mark else 1
             raise UserError(f"{file}:{line}: {error.problem}", kind=ErrorKind.USAGE) from None

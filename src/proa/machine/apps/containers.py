@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
-from proa.machine.apps import model, network
+from proa.machine.apps import engine, model, network
 from proa.machine.apps.store import App, Model
 from proa.machine.containers import docker
-from proa.machine.system.machine import Completed
 
 _PROJECT = "com.docker.compose.project"
 
@@ -47,12 +47,10 @@ class Container:
 
 def find(app: App) -> list[Container]:
     """Return all containers of an application, also the stopped ones."""
-
-    def client(*arguments: str) -> Completed:
-        only = (f"--filter=label={_PROJECT}={app.name}",) if arguments[0] == "ps" else ()
-        return app.system.run(["docker", *arguments, *only], 120)
-
-    return [_container(app, inspected) for inspected in docker.inspect_all(client)]
+    filters = json.dumps({"label": [f"{_PROJECT}={app.name}"]})
+    listed = engine.inspect(app.system, "containers/json", all="1", filters=filters)
+    inspected = (engine.inspect(app.system, f"containers/{entry['Id']}/json") for entry in listed)
+    return [_container(app, description) for description in inspected if description]
 
 
 def _container(app: App, inspected: Model) -> Container:
@@ -92,9 +90,9 @@ def remove(app: App, containers: Sequence[Container]) -> None:
 def last_lines(app: App, container: Container) -> str:
     """Return what a container has printed last, and its health check if that fails."""
     output = app.system.run(["docker", "logs", "--tail=15", container.id], 60).output
-    if container.health in ("starting", "unhealthy"):
-        last = "{{range .State.Health.Log}}{{json .Output}}\n{{end}}"
-        checks = app.system.run(["docker", "inspect", "--format", last, container.id], 60).output
-        if printed := checks.strip().rpartition("\n")[2].strip('"').removesuffix("\\n"):
-            output += f"\nhealth check: {printed}"
+    inspected = engine.inspect(app.system, f"containers/{container.id}/json")
+    checks = (inspected["State"].get("Health") or {}).get("Log") if inspected else None
+    if checks and checks[-1]["ExitCode"] != 0:
+        printed = checks[-1]["Output"].strip().rpartition("\n")[2]
+        output += f"health check: {printed or 'failed without output'}"
     return output

@@ -8,7 +8,7 @@ import urllib.parse
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
-from proa.machine.apps import compose
+from proa.machine.apps import compose, engine
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Model
 from proa.machine.containers import docker
@@ -25,10 +25,8 @@ _AT_ONCE = 4
 
 def describe(system: System, reference: str) -> Model | None:
     """Return Docker's description of an image, or None if this machine lacks it."""
-    done = system.run(["docker", "image", "inspect", "--format", "{{json .}}", reference], 120)
-    if done.code != 0 and "no such image" in done.output.lower():
-        return None
-    return docker.json_lines(docker.output_of(done))[0]
+    image: Model | None = engine.inspect(system, f"images/{reference}/json")
+    return image
 
 
 def pin_all(app: App, project: Model, builds: Model, reporter: Reporter) -> dict[str, Pin]:

@@ -10,7 +10,7 @@ import ipaddress
 import json
 from collections.abc import Collection, Iterable
 
-from proa.machine.apps import store
+from proa.machine.apps import engine, store
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App
 from proa.machine.containers import docker
@@ -28,10 +28,8 @@ def name(app: App) -> str:
 def ensure(app: App) -> None:
     """Create the network, unless it exists."""
     system = app.system
-    show = ("network", "inspect", "--format", "{{(index .IPAM.Config 0).Subnet}}", name(app))
-    existing = system.run(["docker", *show], 120)
-    if existing.code == 0:
-        subnet = existing.output.split()[-1]
+    if existing := engine.inspect(system, f"networks/{name(app)}"):
+        subnet = existing["IPAM"]["Config"][0]["Subnet"]
     else:
         routes = json.loads(system.output("ip", "-json", "-4", "route"))
         used = [route["dst"] for route in routes if route["dst"] != "default"]

@@ -8,9 +8,10 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import socket
 from collections.abc import Mapping, Sequence
 
-from proa.machine.apps import acme, caddy, proxy_image, store
+from proa.machine.apps import acme, caddy, engine, proxy_image, routes, store
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model, Revision, Route
 from proa.machine.containers import docker
@@ -44,10 +45,12 @@ def sync(
     configuration = _write_files(system, sites)
     image = proxy_image.ensure(system)
     running = _inspect(system, CONTAINER)
-    if running is None or running["Config"]["Image"] != image or not _runs(running):
+    is_current = running is not None and running["Config"]["Image"] == image
+    loaded = _wait_for_start(system, CONTAINER, image) if is_current else None
+    if loaded is None:
         _replace(system, image)
-    elif reload or _loaded(system, image) != configuration:
-        _load(system, image)
+    elif reload or loaded != configuration:
+        _load(system, image, configuration)
 
 
 def stop(system: System) -> None:
@@ -71,12 +74,12 @@ def _site(app: App, preferred: tuple[App, Revision] | None) -> caddy.Site | None
     revisions = [found for found in map(app.revision, (state.trial, state.current)) if found]
     if preferred is not None and preferred[0] == app:
         revisions.append(preferred[1])
-    routes = {route.domain: route for revision in revisions for route in revision.routes}
-    if not routes:
+    by_domain = {route.domain: route for revision in revisions for route in revision.routes}
+    if not by_domain:
         return None
     return caddy.Site(
         app=app.name,
-        routes=[routes[domain] for domain in sorted(routes)],
+        routes=[by_domain[domain] for domain in sorted(by_domain)],
         authority=_authority(revisions[-1]),
         thumbprint=acme.thumbprint(acme.account_key(app)),
     )
@@ -152,12 +155,12 @@ def drain(system: System, targets: Sequence[tuple[str, int]], seconds: float) ->
 
 
 def _inspect(system: System, name: str) -> Model | None:
-    done = system.run(["docker", "container", "inspect", "--format", "{{json .}}", name], 120)
-    return docker.json_lines(done.output)[0] if done.code == 0 else None
+    container: Model | None = engine.inspect(system, f"containers/{name}/json")
+    return container
 
 
-def _runs(container: Model) -> bool:
-    return bool(container["State"]["Status"] == "running")
+def _runs(container: Model | None) -> bool:
+    return container is not None and container["State"]["Status"] == "running"
 
 
 def _socket(image: str) -> str:
@@ -165,28 +168,36 @@ def _socket(image: str) -> str:
     return f"/data/.admin-{image.rpartition(':')[2]}.sock"
 
 
-def _call(system: System, image: str, path: str, *options: str) -> tuple[bool, str]:
-    curl = ("curl", "--silent", "--fail-with-body", "--noproxy", "*", *options)
-    socket = ("--unix-socket", DIRECTORY + _socket(image))
-    done = system.run([*curl, *socket, f"http://127.0.0.1/{path}"], 300)
-    return done.code == 0, done.output
+def _wait_for_start(system: System, name: str, image: str) -> caddy.Json | None:
+    """Return the configuration with which a container's Caddy runs, or None if it does not."""
+    deadline = system.monotonic() + _START_SECONDS
+    while _runs(_inspect(system, name)) and system.monotonic() < deadline:
+        with contextlib.suppress(OSError):  # it does not listen yet
+            status, body = engine.request(system.path(DIRECTORY + _socket(image)), "/config/")
+            if status == 200 and (configuration := json.loads(body)):
+                return dict(configuration)
+        system.sleep(0.05)
+    return None
 
 
-def _loaded(system: System, image: str) -> caddy.Json | None:
-    """Return the configuration that Caddy uses, or None if it has not started yet."""
-    answers, output = _call(system, image, "config/")
-    configuration: caddy.Json | None = json.loads(output) if answers else None
-    return configuration
-
-
-def _load(system: System, image: str) -> None:
+def _load(system: System, image: str, configuration: caddy.Json) -> None:
     _migrate_connections(system)
-    headers = ("--header", "Content-Type: application/json", "-H", "Cache-Control: must-revalidate")
-    is_loaded, output = _call(
-        system, image, "load", *headers, "--data-binary", f"@{_CONFIGURATION}"
-    )
-    if not is_loaded:
+    body = json.dumps(configuration).encode()
+    status, answer = engine.request(system.path(DIRECTORY + _socket(image)), "/load", body)
+    if status != 200:
+        output = answer.decode(errors="replace")
         raise AppError("the proxy rejects its configuration", output=output)
+
+
+def _check_ports() -> None:
+    """Another program that shares its port like Caddy would get half of the requests."""
+    for port in routes.WEB_PORTS:
+        try:
+            socket.create_server(("", port)).close()
+        except OSError:
+            hint = "`sudo ss -ltnp` on the machine shows which; stop it, or deploy with --no-domain"
+            message = f"the proxy needs port {port}, which another program uses"
+            raise AppError(message, hint=hint) from None
 
 
 def _migrate_connections(system: System) -> None:
@@ -199,16 +210,13 @@ def _replace(system: System, image: str) -> None:
     """Start Caddy beside the one that runs, if any. Both can listen on the same ports."""
     _migrate_connections(system)
     system.run(["docker", "rm", "--force", _NEXT], 120)
+    if not _runs(_inspect(system, CONTAINER)):
+        _check_ports()
     docker.docker(system, "run", "--detach", f"--name={_NEXT}", *_options(image))
-    deadline = system.monotonic() + _START_SECONDS
-    while not _loaded(system, image):
-        started = _inspect(system, _NEXT)
-        if started is None or started["RestartCount"] or system.monotonic() > deadline:
-            output = system.run(["docker", "logs", "--tail=1", _NEXT], 60).output
-            system.run(["docker", "rm", "--force", _NEXT], 120)
-            hint = "ports 80 and 443 must be free; `sudo ss -ltnp` shows what uses them"
-            raise AppError("the proxy does not start", hint=hint, output=output)
-        system.sleep(0.1)
+    if _wait_for_start(system, _NEXT, image) is None:
+        output = system.run(["docker", "logs", "--tail=1", _NEXT], 60).output
+        system.run(["docker", "rm", "--force", _NEXT], 120)
+        raise AppError("the proxy does not start", output=output)
     if (old := _inspect(system, CONTAINER)) is not None:
         docker.docker(system, "stop", f"--time={_STOP_SECONDS}", CONTAINER)
         docker.docker(system, "rm", CONTAINER)

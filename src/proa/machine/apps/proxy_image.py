@@ -23,26 +23,29 @@ def ensure(system: System) -> str:
     if not system.path(_PROGRAM).exists():
         hint = "remove caddy from the excluded packages of your recipe"
         raise AppError("this release has no Caddy, so it cannot serve a domain", hint=hint)
-    paths = [_PROGRAM, *re.findall(r"(/\S+) \(0x", system.output("ldd", _PROGRAM))]
     # /usr never changes while it is mounted, and each boot and quiet update empties this directory.
     known = system.run_dir / "proxy-image"
     if not known.exists():
         digest = hashlib.sha256()
-        for path in paths:
+        for path in _paths(system):
             with system.path(path).open("rb") as file:
                 digest.update(hashlib.file_digest(file, "sha256").digest())
         system.files.replace(known, f"{REPOSITORY}:{digest.hexdigest()[:12]}")
     name = known.read_text()
     if images.describe(system, name) is None:
-        _import(system, name, paths)
+        _import(system, name)
     return name
 
 
-def _import(system: System, name: str, paths: list[str]) -> None:
+def _paths(system: System) -> list[str]:
+    return [_PROGRAM, *re.findall(r"(/\S+) \(0x", system.output("ldd", _PROGRAM))]
+
+
+def _import(system: System, name: str) -> None:
     file = system.path("/var/lib/proa/proxy/image.tar")
     try:
         with tarfile.open(file, "w", dereference=True) as archive:
-            for path in paths:
+            for path in _paths(system):
                 archive.add(system.path(path), path.removeprefix("/"))
             entry = tarfile.TarInfo("etc/nsswitch.conf")
             entry.size = len(_NSSWITCH)

@@ -56,7 +56,10 @@ def status(address: str, route: Route, path: str) -> int | None:
     connection = http.client.HTTPConnection(address, route.port, timeout=_SECONDS)
     try:
         connection.request("GET", path, headers=headers)
-        return connection.getresponse().status
+        response = connection.getresponse()
+        if response.length:  # otherwise, the service would log a reset connection
+            response.read(1 << 20)
+        return response.status
     except (OSError, http.client.HTTPException):
         return None
     finally:

@@ -55,9 +55,7 @@ def _find(value: object, pattern: list[str]) -> Iterator[tuple[str, ...]]:
                 yield from ((str(key), *rest) for rest in _find(child, pattern[1:]))
 
 
-def check(
-    new: Revision, old: Revision | None, others: Mapping[str, Revision], images: Mapping[str, Model]
-) -> None:
+def check(new: Revision, others: Mapping[str, Revision], images: Mapping[str, Model]) -> None:
     """Raise :class:`AppError` if a revision cannot run beside the ``others`` of the machine."""
     _check_ports(new, others)
     for route in new.routes:
@@ -68,9 +66,6 @@ def check(
         if new.settings.beside and (reason := _runs_once(new, route.service, images)):
             message = f"{route.service} cannot start beside its old container: it {reason}"
             raise AppError(message, hint="deploy with --no-beside; requests then wait for it")
-    if old is not None:
-        _check_unchanged("volume", new.model.get("volumes", {}), old.model.get("volumes", {}))
-        _check_unchanged("network", new.model.get("networks", {}), old.model.get("networks", {}))
 
 
 def _check_ports(new: Revision, others: Mapping[str, Revision]) -> None:
@@ -122,21 +117,29 @@ def _runs_once(revision: Revision, name: str, images: Mapping[str, Model]) -> st
     return ""
 
 
-def _check_unchanged(kind: str, new: Model, old: Model) -> None:
-    """Docker cannot change a volume or network, and Compose would keep the old one silently."""
-    existing = {entry["name"]: _options(entry) for entry in old.values() if "external" not in entry}
-    for key, entry in new.items():
-        if "external" not in entry and existing.get(entry["name"], _options(entry)) != _options(
-            entry
-        ):
-            raise AppError(
-                f"the options of the {kind} {key} have changed, but Docker cannot change a {kind}",
-                hint=f"give it another name to get a new, empty {kind}; the old one stays",
-            )
+def check_existing(kind: str, key: str, wanted: Model, existing: Model) -> None:
+    """Reject new options for a volume or network: Compose would keep the old ones silently.
 
-
-def _options(entry: Model) -> Model:
-    return {key: value for key, value in entry.items() if key != "labels" and value}
+    ``existing`` is Docker's description of it.
+    """
+    subnets = {entry.get("subnet") for entry in wanted.get("ipam", {}).get("config", ())}
+    actual_subnets = {entry.get("Subnet") for entry in existing.get("IPAM", {}).get("Config") or ()}
+    options = wanted.get("driver_opts", {}).items()
+    actual = (existing.get("Options") or {}).items()
+    comparisons = {
+        "driver": wanted.get("driver", "local" if kind == "volume" else "bridge")
+        == existing["Driver"].removesuffix(":latest"),
+        # Docker's settings can add options to each network.
+        "driver_opts": options == actual if kind == "volume" else options <= actual,
+        "internal": wanted.get("internal", False) == existing.get("Internal", False),
+        "enable_ipv6": wanted.get("enable_ipv6") in (None, existing.get("EnableIPv6")),
+        "ipam": subnets - {None} <= actual_subnets,
+    }
+    if changed := [option for option, is_same in comparisons.items() if not is_same]:
+        raise AppError(
+            f"Docker cannot change {', '.join(changed)} of the {kind} {key}",
+            hint=f"rename it to get a new, empty {kind}; the old one stays",
+        )
 
 
 def changes(new: Revision, old: Revision | None) -> tuple[str, ...]:

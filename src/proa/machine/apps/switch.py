@@ -147,11 +147,12 @@ class Switch:
         app = self._app
         revisions = app.revisions()
         current = app.current()
+        is_new = not self._revision.verdict
         for path, tree in self._revision.seeds.items():
             deployed = {app.trees / kept.seeds[path] for kept in revisions if path in kept.seeds}
             if not trees.has_own_data(app.data / path, deployed):
                 trees.follow(app.trees / tree, app.data / path, app.directory)
-            elif current is None or current.seeds.get(path) != tree:
+            elif is_new and (current is None or current.seeds.get(path) != tree):
                 self._reporter.note(
                     f"./{path} has data of the application, so your files were not copied there;"
                     " mount files that you edit with :ro"
@@ -281,7 +282,7 @@ class Switch:
             waited = self._system.monotonic() - began
             if problems and waited > 2:
                 self._reporter.progress(f"waiting: {problems[0][1].sentence}")
-            self._system.sleep(0.5 if age else min(0.05 + waited / 30, 1))
+            self._system.sleep(0.2 if age else min(0.02 + waited / 50, 1))
             self._found = containers.find(self._app)
 
     def _problems(

@@ -14,6 +14,7 @@ from proa.machine.apps import (
     acme,
     compose,
     containers,
+    engine,
     images,
     proxy,
     review,
@@ -123,7 +124,7 @@ def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     described = images.provide(app.system, revision.images, reporter)
     if number == current.number:
         return _confirm(app, current, described, reporter)
-    review.check(revision, None, _others(app), described)
+    review.check(revision, _others(app), described)
     before = observe.condition(app.system)
     outcome = trial.attempt(app, revision, described, before, reporter, with_jobs=False)
     return _completed(app, replace(outcome, changes=review.changes(revision, current)), revision)
@@ -149,7 +150,6 @@ def remove(app: App, reporter: Reporter) -> Outcome:
     app.change_state(current=0, trial=revisions[-1].number)
     if problem := trial.restore(app, reporter):
         raise AppError(problem)
-    trial.stop(app)
     for revision in revisions:
         app.forget(revision)
     trees.remove(app.trees)
@@ -177,11 +177,16 @@ def _read(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Source:
     """Return the project, and report all that can be known without its images."""
     project = source.read(app, task, unpacked)
     app_settings.read(_settings(app, task, project)[0])
+    for kind in ("volume", "network"):
+        for key, wanted in project.model.get(f"{kind}s", {}).items():
+            existing = engine.inspect(app.system, f"{kind}s/{wanted['name']}")
+            if existing is not None and not wanted.get("external"):
+                review.check_existing(kind, key, wanted, existing)
     if harmless := review.check_keys(project.model, project.builds):
         reporter.note(f"Compose ignores {', '.join(harmless)}")
     if project.unset:
         reporter.note(f"these variables are not set, so they are empty: {', '.join(project.unset)}")
-    if not app.state().highest and containers.find(app):
+    if not app.state().current and any(not found.definition for found in containers.find(app)):
         raise AppError(
             f"a Compose project named {app.name} was started by hand on this machine",
             hint=f"run `sudo docker compose -p {app.name} down` there, which keeps its volumes,"
@@ -218,8 +223,6 @@ def _revision(
     chosen = routes.choose(project.model, app_settings.read(x_proa).domain, described)
     model, unpublished = routes.without_proxied_ports(project.model, chosen)
     current = app.current()
-    if unpublished and (current is None or current.routes != chosen):
-        reporter.note(f"port {', '.join(unpublished)} is not published: the domain replaces it")
     revision = Revision(
         number=max(task.revision, app.state().highest + 1),
         time=app.system.now(),
@@ -233,7 +236,9 @@ def _revision(
         seeds=project.seeds,
         permanent=current.permanent if current else (),
     )
-    review.check(revision, current, _others(app), described)
+    review.check(revision, _others(app), described)
+    if unpublished and (current is None or current.routes != chosen):
+        reporter.note(f"port {', '.join(unpublished)} is not published: the domain replaces it")
     if chosen:
         ports = routes.WEB_PORTS if any(route.has_tls for route in chosen) else (80,)
         if closed := [str(port) for port in ports if firewall.is_closed(app.system, port)]:
@@ -254,6 +259,7 @@ def _confirm(
     secure = (route.domain for route in current.routes if route.has_tls)
     # The owner may have just created the DNS record, and Caddy may wait hours for its next try.
     proxy.sync(app.system, reload=not all(proxy.has_certificate(app, name) for name in secure))
+    app.change_state(trial=current.number)  # requests may have to wait
     try:
         switch = Switch(app, current, described, reporter)
         switch.start(with_jobs=False)
@@ -262,6 +268,7 @@ def _confirm(
     except AppError as error:
         Switch(app, current, described, reporter).open()
         outcome = trial.failure(outcome, error, Verdict.INCONCLUSIVE)
+    app.change_state(trial=0)
     return _completed(app, outcome, current)
 
 

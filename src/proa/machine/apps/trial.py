@@ -60,7 +60,10 @@ def attempt(
     except _FAILURES as error:
         outcome = failure(outcome, error, Verdict.BAD)
     if outcome.is_good:
-        _finish(app, switch)
+        try:
+            _finish(app, switch)
+        except _FAILURES as error:
+            reporter.note(f"cannot clean up after the previous revision: {error}")
         return outcome
     reporter.progress(f"returning to revision {previous}" if previous else "stopping it")
     problem = restore(app, reporter)
@@ -69,7 +72,7 @@ def attempt(
         judgement = health.judge(before, after, returned, change=Change.CONFIGURATION)
         if judgement.verdict is not Verdict.GOOD:
             outcome = replace(outcome, verdict=judgement.verdict, reason=judgement.sentence)
-    if problem:
+    if problem and previous:
         reason = f"{outcome.reason}; revision {previous} does not work either: {problem}"
         outcome = replace(outcome, verdict=Verdict.INCONCLUSIVE, reason=reason)
     if revision.verdict != Verdict.GOOD:  # a failed rollback does not change the history
@@ -94,7 +97,7 @@ def restore(app: App, reporter: Reporter) -> str:
     switch = None
     try:
         if current is None:
-            containers.remove(app, containers.find(app))
+            _stop(app)
         else:
             described = images.provide(app.system, current.images, reporter)
             switch = _switch(app, current, described, reporter, with_jobs=False)
@@ -104,10 +107,13 @@ def restore(app: App, reporter: Reporter) -> str:
     if current is not None and switch is None:  # requests must not wait forever if it recovers
         with contextlib.suppress(*_FAILURES):
             Switch(app, current, {}, reporter).open()
-    requests.write_guard(app, current)
-    if switch is not None:
-        switch.remove_others()
-    proxy.sync(app.system)
+    try:
+        requests.write_guard(app, current)
+        if switch is not None:
+            switch.remove_others()
+        proxy.sync(app.system)
+    except _FAILURES as error:
+        problem = problem or str(error)
     return problem
 
 
@@ -127,7 +133,7 @@ def recover(system: System, reporter: Reporter) -> None:
             reporter.note(f"{app.name}: revision {state.current} does not work: {problem}")
 
 
-def stop(app: App) -> None:
+def _stop(app: App) -> None:
     """Remove the containers and networks of an application that has no current revision."""
     system = app.system
     containers.remove(app, containers.find(app))

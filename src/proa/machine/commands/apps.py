@@ -79,7 +79,7 @@ def run(system: System, options: argparse.Namespace) -> int:
             return _history(app, options)
         case "logs":
             _check_services(app, options.services)
-            flags = ["--no-color", f"--tail={options.lines}", *["--follow"] * options.follow]
+            flags = [f"--tail={options.lines}", *["--follow"] * options.follow]
             _become_compose(app, "logs", *flags, *options.services)
         case "exec":
             _check_services(app, [options.service])
@@ -115,7 +115,7 @@ def _become_compose(app: App, *arguments: str) -> NoReturn:
     from proa.machine.apps.compose import PROGRAM
 
     os.chdir(app.directory / "revisions")  # Compose must find no file of another project
-    os.execv(PROGRAM, [PROGRAM, "--project-name", app.name, *arguments])  # noqa: S606
+    os.execv(PROGRAM, [PROGRAM, "--ansi=never", "--project-name", app.name, *arguments])  # noqa: S606
 
 
 def _list(system: System, options: argparse.Namespace) -> int:

@@ -1,0 +1,47 @@
+"""Ask Docker and Caddy through their sockets. A switch asks too often to start their clients."""
+
+from __future__ import annotations
+
+import http.client
+import json
+import socket
+import urllib.parse
+from pathlib import Path
+from typing import Any
+
+from proa.machine.apps.errors import Unavailable
+from proa.machine.system.machine import System
+
+_SECONDS = 300  # the first request may have to start Docker
+
+
+def request(path: Path, target: str, body: bytes | None = None) -> tuple[int, bytes]:
+    """Return the status and the body of an answer, or raise OSError. A ``body`` is JSON to post."""
+    connection = http.client.HTTPConnection("127.0.0.1")
+    connection.sock = socket.socket(socket.AF_UNIX)
+    headers = {"Content-Type": "application/json", "Cache-Control": "must-revalidate"}
+    try:
+        connection.sock.settimeout(_SECONDS)
+        connection.sock.connect(str(path))
+        connection.request("GET" if body is None else "POST", target, body, headers)
+        response = connection.getresponse()
+        return response.status, response.read()
+    except http.client.HTTPException as error:
+        raise ConnectionError(repr(error)) from None
+    finally:
+        connection.close()
+
+
+def inspect(system: System, path: str, **query: str) -> Any:
+    """Return Docker's description at a path like ``images/NAME/json``, or None if it has none."""
+    target = f"/{urllib.parse.quote(path, safe='/:@')}?{urllib.parse.urlencode(query)}"
+    try:
+        status, body = request(system.path("/run/docker.sock"), target)
+    except OSError as error:
+        hint = "`journalctl -u docker` on the machine shows why"
+        raise Unavailable(f"Docker does not answer: {error}", hint=hint) from None
+    if status == 404:
+        return None
+    if status != 200:
+        raise Unavailable(f"Docker cannot describe {path}: {body.decode(errors='replace').strip()}")
+    return json.loads(body)
