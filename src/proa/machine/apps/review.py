@@ -17,7 +17,6 @@ _IGNORED = (
     "services.*.networks.*.driver_opts",
     "services.*.networks.*.gw_priority",
     "services.*.volumes.*.bind.recursive",
-    "services.*.volumes.*.volume.subpath",
     "services.*.deploy.resources.reservations.devices.*.options",
     "networks.*.enable_ipv4",
 )

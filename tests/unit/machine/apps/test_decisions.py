@@ -1,0 +1,176 @@
+"""What a machine decides about a revision, from the project that Compose prints."""
+
+from dataclasses import replace
+
+import pytest
+
+from proa.machine.apps import model, network, readiness, review, routes
+from proa.machine.apps.containers import Container
+from proa.machine.apps.errors import AppError
+from proa.machine.apps.readiness import Answer, Expectation
+from proa.machine.apps.store import Revision, Route
+from proa.wire import app_settings
+from proa.wire.apps import Pin
+from proa.wire.errors import UserError
+
+DONE = {"condition": "service_completed_successfully"}
+STARTED = {"condition": "service_started"}
+ROUTE = Route("shop.example.org", True, "web", 8080)
+
+
+def revision(services, **fields):
+    pins = {name: Pin(name, name, f"id of {name}") for name in services}
+    return Revision(**{"model": {"services": services}, "images": pins, **fields})
+
+
+def port(published, target):
+    return {"published": str(published), "target": target, "protocol": "tcp"}
+
+
+SHOP = {
+    "db": {"image": "db"},
+    "cache": {"image": "cache"},
+    "migrate": {"image": "shop", "depends_on": {"db": STARTED}},
+    "web": {"image": "shop", "depends_on": {"migrate": DONE, "optional": STARTED}},
+}
+
+
+def test_jobs_run_before_any_service_that_they_do_not_need():
+    assert model.stages({"services": SHOP}) == [["db"], ["migrate"], ["cache", "web"]]
+
+
+@pytest.mark.parametrize(
+    ("changed", "restarted"),
+    [("web", {"web"}), ("db", {"db", "migrate", "web"}), ("migrate", {"migrate"})],
+)
+def test_a_service_restarts_with_those_that_it_needs(changed, restarted):
+    old = model.definitions(revision(SHOP))
+    new = model.definitions(revision({**SHOP, changed: {**SHOP[changed], "user": "1"}}))
+    assert {name for name in old if old[name] != new[name]} == restarted
+
+
+def test_the_list_of_changes_has_no_values():
+    old = revision(SHOP)
+    new = revision({**SHOP, "db": {"image": "db", "environment": {"PASSWORD": "horse"}}})
+    new = replace(new, images={**old.images, "cache": Pin("cache", "cache", "newer")})
+    assert review.changes(new, old) == (
+        "cache: new image for cache",
+        "db: changed environment",
+        "migrate: restarts with a service that it needs",
+        "web: restarts with a service that it needs",
+    )
+    assert review.changes(old, old) == ()
+
+
+def test_a_health_check_of_the_image_starts_early_and_keeps_its_patience():
+    image = {"Config": {"Healthcheck": {"Test": ["CMD", "true"], "Interval": 20 * 10**9}}}
+    completed = model.complete(revision({"web": {}}), {"web": image}, "", {})["services"]["web"]
+    assert completed["healthcheck"] == {"start_interval": "500ms", "start_period": "60s"}
+    assert model.health_seconds({"healthcheck": {"disable": True}}, image) == 0
+
+
+@pytest.mark.parametrize(
+    ("services", "domain", "chosen"),
+    [
+        ({"web": {"ports": [port(3000, 3000), port(222, 22)]}}, "a.org", ("web", 3000)),
+        ({"web": {"ports": [port(80, 81)]}, "ui": {"ports": [port(1, 2)]}}, "a.org", ("web", 81)),
+        ({"web": {"expose": ["9000"]}, "db": {"ports": [port(1, 5432)]}}, "a.org", ("web", 9000)),
+        ({"web": {"ports": [port(80, 81)]}, "ui": {"expose": ["2"]}}, "a.org=ui", ("ui", 2)),
+        ({"image": {}}, "a.org", ("image", 2368)),
+        ({"web": {}}, "a.org=web:5432", ("web", 5432)),
+    ],
+)
+def test_a_domain_leads_to_the_obvious_service(services, domain, chosen):
+    images = {"image": {"Config": {"ExposedPorts": {"2368/tcp": {}, "53/udp": {}}}}}
+    domains = app_settings.read({"domain": domain}).domain
+    (route,) = routes.choose({"services": services}, domains, images)
+    assert (route.service, route.port) == chosen
+
+
+def test_proa_does_not_guess_between_two_services():
+    services = {"web": {"ports": [port(1, 1)]}, "admin": {"ports": [port(2, 2)]}}
+    with pytest.raises(AppError, match="it could be admin:2 or web:1"):
+        routes.choose({"services": services}, app_settings.read({"domain": "a.org"}).domain, {})
+
+
+@pytest.mark.parametrize(
+    ("service", "image", "reason"),
+    [
+        ({"volumes": [{"type": "volume", "target": "/data"}]}, {}, "can write to /data"),
+        ({}, {"Config": {"Volumes": {"/var/lib": {}}}}, "can write to /var/lib"),
+        ({"container_name": "web"}, {}, "has a container_name"),
+        ({"ports": [port(25, 25)]}, {}, "publishes a port"),
+        ({"network_mode": "host"}, {}, "has a fixed address"),
+        ({"network_mode": "none"}, {}, "needs one container in a network"),
+        ({"deploy": {"replicas": 2}}, {}, "needs one container in a network"),
+    ],
+)
+def test_a_service_with_state_never_runs_twice(service, image, reason):
+    new = revision({"web": service}, routes=(ROUTE,), x_proa={"beside": True})
+    with pytest.raises(AppError, match=reason):
+        review.check(new, {}, {"web": image})
+
+
+@pytest.mark.parametrize(
+    ("container", "expected", "elapsed", "is_final"),
+    [
+        ({}, {}, 0, None),
+        ({"status": "exited"}, {"may_finish": True}, 0, None),
+        ({"status": "exited"}, {"grace": 60}, 0, True),
+        ({"restarts": 1}, {}, 1, True),
+        ({"status": "restarting"}, {"grace": 60}, 30, False),
+        ({"status": "restarting"}, {"grace": 60}, 61, True),
+        ({"restarts": 3, "age": 40}, {"grace": 60}, 61, None),
+        ({"health": "starting"}, {"health_seconds": 900}, 600, False),
+        ({"health": "starting"}, {"health_seconds": 90}, 91, True),
+        ({"health": "unhealthy"}, {"health_seconds": 15, "timeout": 600}, 500, False),
+    ],
+)
+def test_when_a_container_is_ready_or_given_up(container, expected, elapsed, is_final):
+    found = Container(id="", name="", service="web", **container)
+    problem = readiness.of_container(found, Expectation(**expected), elapsed)
+    assert (problem and problem.is_final) == is_final
+
+
+@pytest.mark.parametrize(
+    ("status", "elapsed", "is_final"),
+    [(404, 0, None), (None, 200, False), (503, 200, False), (503, 301, True), (500, 6, True)],
+)
+def test_a_service_that_is_still_starting_gets_more_time(status, elapsed, is_final):
+    answer = Answer(url="", status=status, seconds=elapsed)
+    problem = readiness.of_answer(answer, Expectation(), elapsed)
+    assert (problem and problem.is_final) == is_final
+
+
+def test_the_proxys_network_avoids_the_machines_routes():
+    assert network.free_subnet(["10.213.0.0/26", "10.213.0.70"]) == "10.213.0.128/26"
+    assert network.free_subnet(["10.0.0.0/8"]) == "192.168.240.0/26"
+
+
+@pytest.mark.parametrize(
+    ("text", "url"),
+    [
+        ("https://Shop.Example.org./", "https://shop.example.org"),
+        ("bücher.example", "https://xn--bcher-kva.example"),
+        ("http://192.0.2.1=web", "http://192.0.2.1"),
+    ],
+)
+def test_domains_can_be_written_as_people_copy_them(text, url):
+    assert app_settings.read({"domain": text}).domain[0].url == url
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        *({"domain": text} for text in ("*.a.org", "a.org/x", "a.org:80", "192.0.2.1", "{env.X}")),
+        {"domain": ["a.org", "A.org"]},
+        {"domain": "a.org=web:0"},
+        {"domains": "a.org"},
+        {"check": "health"},
+        {"beside": "maybe"},
+        {"acme_directory": "http://ca/dir"},
+    ],
+)
+def test_invalid_settings_are_refused(settings):
+    with pytest.raises(UserError):
+        app_settings.read(settings)
