@@ -22,7 +22,8 @@ from proa.server.fleet.supervisor import Supervisor
 from proa.server.repository.catalogue import CatalogueReader
 from proa.server.store import machines
 from proa.server.store.database import Store
-from proa.wire import cluster_state, join, omaha
+from proa.wire import cluster_state, health_report, join, omaha
+from proa.wire.app_report import ReportedApp
 from proa.wire.cluster_state import GroupState, Instance, Machine, Service, Summary
 from proa.wire.omaha import AppRequest, Request
 from proa.wire.report import Signed
@@ -193,3 +194,17 @@ def reported_cluster(
     if degraded:
         cluster.report(context, DEGRADED_CLUSTER)
     return cluster
+
+
+def report_apps(
+    server: Server,
+    machine_id: str,
+    *apps: ReportedApp,
+    addresses: tuple[str, ...] = (),
+    signed: Signed | None = None,
+    **changes,
+) -> None:
+    """Send an update check whose health report has these applications."""
+    text = health_report.dump(health_report.HealthReport(apps=apps, addresses=addresses))
+    reported = {"health_report": text, "health_digest": health_report.digest(text)}
+    server.ask(app(machine_id, health="healthy", **reported, **changes), signed)

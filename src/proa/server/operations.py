@@ -23,7 +23,7 @@ from proa.server.fleet import (
     reboots,
     rollouts,
 )
-from proa.server.monitoring import status, timeline, why, workload
+from proa.server.monitoring import apps, status, timeline, why, workload
 from proa.server.releases import audit, maintenance, publications, release_list
 
 PREFIX = "/api/v1"
@@ -98,6 +98,8 @@ ROUTES: dict[Callable[..., Any], ApiRoute] = {
     machines.approve_machines: ApiRoute("POST", "/machines/approve", _ADMIN),
     machines.approve_all: ApiRoute("POST", "/machines/approve-all", _ADMIN),
     machines.revoke_machines: ApiRoute("POST", "/machines/revoke", _ADMIN),
+    apps.list_apps: ApiRoute("GET", "/apps", _VIEW),
+    apps.list_app_instances: ApiRoute("GET", "/apps/instances", _VIEW),
     clusters.list_clusters: ApiRoute("GET", "/clusters", _VIEW),
     state.list_states: ApiRoute("GET", "/cluster-states", _VIEW),
     clusters.create_cluster: ApiRoute("POST", "/clusters", _ADMIN),

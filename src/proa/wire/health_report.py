@@ -12,6 +12,8 @@ import json
 from dataclasses import astuple, dataclass, replace
 from typing import TypeGuard
 
+from proa.wire import app_report
+from proa.wire.app_report import AppHealth, ReportedApp
 from proa.wire.text import printable
 
 MAX_LENGTH = 4 << 10
@@ -24,6 +26,7 @@ UNHEALTHY = "unhealthy"
 UNKNOWN = "unknown"
 
 _MAX_PARTS = 60
+_MAX_APPS_LENGTH = 3 << 10
 _MAX_ADDRESSES = 8
 _MAX_KERNEL = 64
 _MAX_NAME = 120
@@ -44,7 +47,7 @@ class ReportedPart:
 
 @dataclass(frozen=True)
 class HealthReport:
-    """A machine's workload, kernel and addresses."""
+    """A machine's workload, applications, kernel and addresses."""
 
     parts: tuple[ReportedPart, ...] = ()
     """The most important first."""
@@ -55,10 +58,14 @@ class HealthReport:
     """When it booted, in seconds since 1970, or 0 if that is unknown."""
     addresses: tuple[str, ...] = ()
     """Its own IP addresses, the primary one first."""
+    apps: tuple[ReportedApp, ...] = ()
+    omitted_apps: int = 0
+    """How many more applications did not fit."""
 
 
 def dump(report: HealthReport) -> str:
     """Return a report as JSON, with as many parts as fit into :data:`MAX_LENGTH`."""
+    report = _with_fitting_apps(report)
     parts = tuple(
         ReportedPart(part.name[:_MAX_NAME], part.state, part.problem[:_MAX_PROBLEM])
         for part in report.parts[:_MAX_PARTS]
@@ -69,6 +76,22 @@ def dump(report: HealthReport) -> str:
         if len(text) <= MAX_LENGTH or not parts:
             return text
         parts = parts[:-1]
+
+
+def _with_fitting_apps(report: HealthReport) -> HealthReport:
+    """Leave out the applications that do not fit, first those that need no attention."""
+
+    def is_fine(app: ReportedApp) -> bool:
+        return app.health is AppHealth.HEALTHY and not app.warnings
+
+    kept = []
+    length = 0
+    for app in sorted(report.apps, key=is_fine):
+        length += len(json.dumps(app_report.as_row(app), separators=(",", ":"))) + 1
+        if length <= _MAX_APPS_LENGTH:
+            kept.append(app)
+    omitted = report.omitted_apps + len(report.apps) - len(kept)
+    return replace(report, apps=tuple(kept), omitted_apps=omitted)
 
 
 def load(text: str) -> HealthReport | None:
@@ -94,6 +117,9 @@ def _json(report: HealthReport) -> str:
         "booted": report.booted,
         "addresses": report.addresses[:_MAX_ADDRESSES],
     }
+    if report.apps:
+        document["apps"] = [app_report.as_row(app) for app in report.apps]
+        document["omitted_apps"] = report.omitted_apps
     return json.dumps(document, separators=(",", ":"))
 
 
@@ -105,15 +131,25 @@ def _report(document: object) -> HealthReport:
             "kernel": str(kernel),
             "booted": booted,
             "addresses": list(addresses),
+            **optional,
         } if _is_below(omitted, 1 << 31) and _is_below(booted, _YEAR_3000):
-            return HealthReport(
+            report = HealthReport(
                 parts=tuple(map(_part, parts)),
                 omitted=omitted,
                 kernel=printable(kernel[:_MAX_KERNEL]),
                 booted=booted,
                 addresses=tuple(map(_address, addresses[:_MAX_ADDRESSES])),
             )
+            return _with_apps(report, optional.get("apps", []), optional.get("omitted_apps", 0))
     raise ValueError("invalid report")
+
+
+def _with_apps(report: HealthReport, rows: object, omitted: object) -> HealthReport:
+    if not isinstance(rows, list) or not _is_below(omitted, 1 << 31):
+        raise ValueError("invalid applications")
+    by_name = {app.name: app for app in map(app_report.from_row, rows)}
+    apps = tuple(by_name[name] for name in sorted(by_name))
+    return replace(report, apps=apps, omitted_apps=omitted)
 
 
 def _is_below(number: object, limit: int) -> TypeGuard[int]:

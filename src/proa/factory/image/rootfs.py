@@ -48,6 +48,7 @@ _PROGRAMS = {
     "usr/lib/proa/reboot": "proa.machine.reboot.service",
     "usr/lib/proa/sockets": "proa.machine.health.sockets",
     "usr/lib/proa/update-firewall": "proa.machine.firewall.main",
+    "usr/lib/proa/update-soon": "proa.machine.update.soon",
 }
 # -I ignores modules in the current directory and in PYTHONPATH, -S those in /usr/local.
 # Imports create many objects and little garbage, so the collector runs less often and skips them.

@@ -14,7 +14,7 @@ import sys
 from dataclasses import asdict
 from typing import IO
 
-from proa.machine.apps import proxy, store, tasks, trial
+from proa.machine.apps import proxy, store, summary, tasks, trial
 from proa.machine.apps.errors import Reporter
 from proa.machine.apps.store import App
 from proa.machine.system import CommandFailed
@@ -52,9 +52,13 @@ def serve(system: System, stream: IO[bytes], reporter: Reporter) -> Outcome:
         task = apps.load_task(stream.readline())
         outcome = Outcome(name=task.name, previous=App(system, task.name).state().current)
         wait_for_system(system, reporter)
-        with store.exclusive(system, reporter.progress):
-            trial.recover(system, reporter)
-            return _perform(App(system, task.name), task, stream, reporter)
+        try:
+            with store.exclusive(system, reporter.progress):
+                trial.recover(system, reporter)
+                return _perform(App(system, task.name), task, stream, reporter)
+        finally:
+            if task.action not in (Action.INSPECT, Action.PLAN):
+                summary.report_soon(system)
     except FAILURES as error:
         return trial.failure(outcome, error)
 

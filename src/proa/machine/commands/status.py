@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
-from proa.machine import identity
+from proa.machine import apps, identity
 from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES, Entry
 from proa.machine.commands.disk import describe
@@ -44,10 +44,12 @@ from proa.machine.update.state import (
 )
 from proa.machine.update.trial import Phase
 from proa.wire import health
-from proa.wire.findings import Kind
+from proa.wire.findings import Condition, Finding, Kind
+from proa.wire.findings import State as PartState
 
 if TYPE_CHECKING:
     from proa.machine.system.firewall import State
+    from proa.wire.app_report import ReportedApp
 
 
 @dataclass(frozen=True)
@@ -93,6 +95,7 @@ class Status:
     disks: Disks
     updater: progress.Progress
     health: HealthCheck | None
+    apps: tuple[ReportedApp, ...]
     verdict: TrialOutcome | None
     inconclusive: Mapping[str, InconclusiveVersion]
     blocked: BlockedVersion | None
@@ -117,6 +120,9 @@ def gather(system: System) -> Status:
     reboots = staged or kernel.are_due or manager.is_active(system)
     forecast = manager.forecast(system, config) if reboots else None
     open_ports, firewall_warnings = _firewall(system)
+    has_apps = system.path(apps.DIRECTORY).exists()
+    now = observe.for_status(system) if state.health or has_apps else {}
+    checked = state.health and _health(system, state.health, now)
     return Status(
         time=system.now(),
         version=version,
@@ -144,7 +150,8 @@ def gather(system: System) -> Status:
         slots=slots,
         disks=disk_status.gather(system),
         updater=progress.read(system),
-        health=state.health and _health(system, state.health),
+        health=checked,
+        apps=_applications(system, now, checked) if has_apps else (),
         verdict=state.outcome,
         inconclusive=state.inconclusive,
         blocked=state.blocked,
@@ -201,7 +208,7 @@ def _warnings(system: System, config: settings.Config) -> Iterator[str]:
             yield f"the array {array.name} is degraded; see `mdadm --detail /dev/md/{array.name}`"
 
 
-def _health(system: System, last: HealthCheck) -> HealthCheck:
+def _health(system: System, last: HealthCheck, now: Condition) -> HealthCheck:
     """Return the present problems. For slow checks, the results of their last run count."""
     observed = observation.load(system)
     if observed.time > last.time:
@@ -210,11 +217,22 @@ def _health(system: System, last: HealthCheck) -> HealthCheck:
             last, time=observed.time, reasons=tuple(failed.values()), parts=tuple(failed)
         )
     saved = zip(last.parts, last.reasons, strict=False)
-    found = health.problems(observe.for_status(system))
+    found = health.problems(now)
     for part, text in saved:
         if Kind.of(part) in (Kind.CHECK, Kind.SERVICE) or part == checks.PORTS:
             found[part] = text
     return replace(last, reasons=tuple(found.values()), parts=tuple(found))
+
+
+def _applications(
+    system: System, now: Condition, checked: HealthCheck | None
+) -> tuple[ReportedApp, ...]:
+    """Return the applications. For the request through the proxy, its last result counts."""
+    from proa.machine.apps import summary  # most machines have none
+
+    failed = zip(checked.parts, checked.reasons, strict=False) if checked else ()
+    condition = {part: Finding(PartState.BROKEN, reason) for part, reason in failed} | dict(now)
+    return summary.gather(system, condition, health.problems(condition))
 
 
 def _outdated_containers(system: System) -> tuple[str, ...]:
@@ -320,6 +338,7 @@ def as_text(status: Status) -> str:
     if status.health is not None:
         problems = "; ".join(status.health.reasons) or "healthy"
         lines.append(("Health", f"{problems} (checks ran {_ago(now - status.health.time)})"))
+    lines += [("App", _application(app, now)) for app in status.apps]
     if (last := status.verdict) and last.version not in status.failed:
         lines.append(("Verdict", f"{last.version} is {last.verdict}: {last.sentence}"))
     for version, attempted in status.inconclusive.items():
@@ -338,6 +357,16 @@ def as_text(status: Status) -> str:
         lines.append(("Unsent", f"{status.messages_waiting} messages to the update server"))
     lines += [("Warning", warning) for warning in status.warnings]
     return "\n".join(f"{label:<9} {words}" for label, words in lines)
+
+
+def _application(app: ReportedApp, now: float) -> str:
+    subject = f"{app.name}, revision {app.revision}" if app.revision else app.name
+    facts = [f"{subject} is {app.health}: {app.problem}".removesuffix(": "), *app.urls[:1]]
+    if not app.revision and app.problem:
+        facts = [f"{app.name}: {app.problem}"]
+    if app.backed_up:
+        facts.append(f"backed up {_ago(now - app.backed_up)}")
+    return "; ".join([*facts, *(warning.text for warning in app.warnings)])
 
 
 def _trust(status: Status) -> str:

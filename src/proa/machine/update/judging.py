@@ -8,6 +8,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from proa.machine.apps import parts as app_parts
 from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES
 from proa.machine.health import checks, observe
@@ -145,8 +146,12 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
         is_last_try = waited and (not seconds or system.uptime - started >= _RETRY_SECONDS)
         return _fail(system, trial, tuple(judged.worse.values()), report, is_last_try=is_last_try)
     if not has_passed_quietly:
-        expected = health.expected_after_commit(before or {}, after)
-        baseline = Baseline(trial.version, findings.dump(expected), findings.dump(after))
+        baseline = Baseline(
+            version=trial.version,
+            condition=findings.dump(health.expected_after_commit(before or {}, after)),
+            seen=findings.dump(after),
+            apps=app_parts.last_changes(system),
+        )
         trial.record(lambda state: dataclasses.replace(state, baseline=baseline))
     # If the disk is full, only the boot loaders can record the result.
     if system.updated_quietly and trial.advance(Trigger.HEALTHY_QUIETLY, judged=judged):

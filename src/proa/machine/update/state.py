@@ -257,6 +257,8 @@ class Baseline:
     """What later checks expect, as JSON. It includes problems from before the update."""
     seen: str = ""
     """What the health check observed, as JSON."""
+    apps: Mapping[str, int] = field(default_factory=dict)
+    """The result of ``apps.parts.last_changes`` at that time."""
 
 
 @dataclass(frozen=True)

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import replace
 
+from proa.machine import apps
+from proa.machine.apps import parts as app_parts
 from proa.machine.health import addresses, observe
 from proa.machine.system import lingering
 from proa.machine.system.errors import MachineError
@@ -14,6 +16,7 @@ from proa.machine.update import observation
 from proa.machine.update.observation import Observation
 from proa.machine.update.state import UpdaterState
 from proa.wire import findings, health, health_report
+from proa.wire.app_report import ReportedApp
 from proa.wire.findings import Cause, Condition, Finding, Kind, Role, State
 from proa.wire.health import Change
 from proa.wire.health_report import HealthReport, ReportedPart
@@ -28,15 +31,19 @@ def look(system: System, state: UpdaterState) -> Observation:
     """Observe the machine, and save the result. If that fails, its health is unknown."""
     last = observation.load(system)
     unknown = replace(last, health=health_report.UNKNOWN, problems={})
-    if _is_on_trial(system, state):
+    if _is_on_trial(system, state) or system.path(apps.BUSY).exists():
         return unknown
     baseline = _baseline(system, state)
+    recorded = state.baseline.apps if state.baseline else {}
+    found: Observation | None
     try:
-        found: Observation = system.apart(lambda: _observe(system, baseline, last))
+        found = system.apart(lambda: _observe_if_steady(system, baseline, last, recorded))
     except (MachineError, OSError) as error:
         # For a rollout, no sentence would mean that the machine is healthy.
         sentence = "" if baseline is None else f"cannot check the machine's health: {error}"
         found = replace(unknown, worse=sentence, report="")
+    if found is None:
+        return unknown
     observation.save(system, found)
     return found
 
@@ -66,13 +73,32 @@ def _baseline(system: System, state: UpdaterState) -> Condition | None:
     return findings.load(state.baseline.condition)
 
 
-def _observe(system: System, baseline: Condition | None, last: Observation) -> Observation:
-    now = _condition(system)
+def _observe_if_steady(
+    system: System, baseline: Condition | None, last: Observation, recorded: Mapping[str, int]
+) -> Observation | None:
+    """Observe the machine. Return None if an application has changed meanwhile.
+
+    ``recorded`` has the changes of applications that the ``baseline`` knows.
+    """
+    changes = app_parts.last_changes(system)
+    if baseline is not None:
+        # The release is not to blame for what the owner has deployed since.
+        changed = [name for name in changes if changes[name] != recorded.get(name)]
+        baseline = app_parts.without(baseline, changed)
+    found = _observe(system, baseline, last, changes.keys())
+    is_steady = not system.path(apps.BUSY).exists() and app_parts.last_changes(system) == changes
+    return found if is_steady else None
+
+
+def _observe(
+    system: System, baseline: Condition | None, last: Observation, app_names: Collection[str]
+) -> Observation:
+    now = _condition(system, app_names)
     down_since = {part: last.down_since.get(part, system.uptime) for part in _down(baseline, now)}
     if down_since.keys() - last.down_since.keys():
         # One slow answer of a check must not raise an alarm, or stop a rollout.
         system.sleep(_SECOND_LOOK_SECONDS)
-        now = _condition(system)
+        now = _condition(system, app_names)
         down_since = {part: down_since[part] for part in _down(baseline, now) if part in down_since}
     found = assess(now, baseline, down_since, last, system.uptime)
     report = HealthReport(
@@ -80,6 +106,7 @@ def _observe(system: System, baseline: Condition | None, last: Observation) -> O
         kernel=system.text("/proc/sys/kernel/osrelease"),
         booted=_booted(system, last),
         addresses=addresses.own(system),
+        apps=_applications(system, now, found.problems) if app_names else (),
     )
     checks = {part: finding for part, finding in now.items() if Kind.of(part).needs_program}
     return replace(
@@ -90,8 +117,19 @@ def _observe(system: System, baseline: Condition | None, last: Observation) -> O
     )
 
 
-def _condition(system: System) -> Condition:
-    return {**observe.states(system), **observe.programs(system)}
+def _condition(system: System, app_names: Collection[str]) -> Condition:
+    # The health check of an application may print one of its secrets.
+    return app_parts.without_output(
+        {**observe.states(system), **observe.programs(system)}, app_names
+    )
+
+
+def _applications(
+    system: System, now: Condition, problems: Collection[str]
+) -> tuple[ReportedApp, ...]:
+    from proa.machine.apps import summary  # most machines have no applications
+
+    return summary.gather(system, now, problems)
 
 
 def _booted(system: System, last: Observation) -> int:

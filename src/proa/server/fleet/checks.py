@@ -118,7 +118,7 @@ class _Batch:
         self._changed: dict[str, Machine] = {}
         self._events: list[events.StoredEvent] = []
         self._activity: list[tuple[str, str]] = []
-        self._health_reports: dict[str, str] = {}
+        self._health_reports: dict[str, health_reports.NewReport] = {}
         self._rollouts_to_judge: dict[int, Rollout] = {}
         self._verdicts: dict[tuple[str, str], list[events.VerdictReport]] = {}
         self._quota = quota.Quota(db, catalogue, self._assigner.groups)

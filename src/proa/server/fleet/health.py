@@ -7,6 +7,7 @@ from typing import NamedTuple
 
 from proa.server.fleet.earlier_releases import unreported_health
 from proa.server.model import Health, Machine, Trust, stamp
+from proa.server.store.health_reports import NewReport
 from proa.wire import health_report
 from proa.wire.omaha import AppRequest
 
@@ -22,7 +23,7 @@ class HealthUpdate(NamedTuple):
     """What an update check changes."""
 
     machine: Machine
-    report: str | None = None
+    report: NewReport | None = None
     """The full report to store, if there is a new one."""
     activity: str = ""
     """A line for the machine's activity."""
@@ -88,20 +89,23 @@ def _describe(machine: Machine) -> str:
     return f"unhealthy: {machine.health_problem}".removesuffix(": ")
 
 
-def _with_report(machine: Machine, app: AppRequest) -> tuple[Machine, str | None]:
+def _with_report(machine: Machine, app: AppRequest) -> tuple[Machine, NewReport | None]:
     """Return a machine with the digest and the address of its report, and the report to store."""
     if app.health_digest == machine.health_digest and app.health_digest:
         return machine, None
     if not app.health_report:
         # The stored report is outdated. A release that reports no health has no address either.
         address = machine.address if app.health else ""
-        if (machine.health_digest, machine.address) != ("", address):
-            machine = machine._replace(health_digest="", address=address)
-        return machine, None
+        if (machine.health_digest, machine.address) == ("", address):
+            return machine, None
+        # Such a release would never correct the list of applications.
+        is_obsolete = not app.health and machine.trust is not Trust.PENDING
+        machine = machine._replace(health_digest="", address=address)
+        return machine, NewReport("") if is_obsolete else None
     report = health_report.load(app.health_report)
     address = report.addresses[0] if report and report.addresses else ""
     if machine.trust is Trust.PENDING:
         return machine._replace(health_digest="", address=address), None
     # An invalid report also replaces the stored one, or the server would ask for it for ever.
     machine = machine._replace(health_digest=app.health_digest, address=address)
-    return machine, app.health_report if report else ""
+    return machine, NewReport(app.health_report, report.apps) if report else NewReport("")

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 
 from proa.server.context import RequestContext, find_machines
 from proa.server.model import Health, stamp
+from proa.server.monitoring import apps
+from proa.server.monitoring.apps import AppInstance
 from proa.server.store import events, health_reports
 from proa.wire import comparison, health_report
 from proa.wire.comparison import Part as Part
@@ -47,16 +49,21 @@ class PresentHealth:
     booted_at: str
     addresses: list[str]
     """Its own addresses, the primary one first."""
+    apps: list[AppInstance] = field(default_factory=list)
+    """Its applications, by name."""
+    omitted_apps: int = 0
+    """How many more applications did not fit."""
 
 
 def present_health(context: RequestContext, machine: str) -> PresentHealth:
-    """Return the health, the workload, the kernel and the addresses of a machine.
+    """Return the health, the workload, the applications, the kernel and the addresses of a machine.
 
     Only the health is known of a machine that is pending, or whose release sends no full report.
     """
     with context.store.read() as db:
         latest = max(find_machines(db, machine), key=lambda found: found.last_seen)
         stored = health_reports.get(db, latest.machine_id) if latest.health_digest else None
+        instances = apps.of_machine(db, latest)
     loaded = health_report.load(stored.report) if stored else None
     report = loaded or HealthReport()
     return PresentHealth(
@@ -69,6 +76,8 @@ def present_health(context: RequestContext, machine: str) -> PresentHealth:
         kernel=report.kernel,
         booted_at=stamp(datetime.fromtimestamp(report.booted, UTC)) if report.booted else "",
         addresses=list(report.addresses),
+        apps=instances,
+        omitted_apps=report.omitted_apps,
     )
 
 

@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
-from proa.server.store import machines
+from proa.server.store import apps, machines
 from proa.server.store.tables import health_report
+from proa.wire.app_report import ReportedApp
 
 
 class StoredReport(NamedTuple):
@@ -19,12 +20,20 @@ class StoredReport(NamedTuple):
     report: str
 
 
-def save(db: Connection, reports: Mapping[str, str], at: str) -> None:
+class NewReport(NamedTuple):
+    """A report as JSON, or "" to forget the last one, and the applications in it."""
+
+    text: str
+    apps: Sequence[ReportedApp] = ()
+
+
+def save(db: Connection, reports: Mapping[str, NewReport], at: str) -> None:
     """Replace the reports of machines, which are given by ID."""
     for ids in machines.chunks(reports):
         db.execute(health_report.delete().where(health_report.c.machine_id.in_(ids)))
-        rows = [{"machine_id": key, "at": at, "report": reports[key]} for key in ids]
+        rows = [{"machine_id": key, "at": at, "report": reports[key].text} for key in ids]
         db.execute(health_report.insert(), rows)
+        apps.replace(db, {key: reports[key].apps for key in ids})
 
 
 def get(db: Connection, machine_id: str) -> StoredReport | None:

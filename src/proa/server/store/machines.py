@@ -12,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 
 from proa.server.model import Bucket, Machine, Stage, Status, Trust
-from proa.server.store import tables
+from proa.server.store import apps, tables
 from proa.server.store.tables import bucket, label, machine, reboot
 
 PRIME = 2**31 - 1
@@ -91,6 +91,7 @@ def save(db: Connection, changes: Iterable[Change]) -> None:
     new: list[dict[str, Any]] = []
     changed: list[dict[str, Any]] = []
     seen: list[dict[str, Any]] = []  # only the fields in _SEEN have changed
+    affect_apps: list[str] = []
     counts = Counter[Bucket]()
     for before, after in changes:
         if before and before[: -len(_SEEN)] == after[: -len(_SEEN)]:
@@ -104,12 +105,21 @@ def save(db: Connection, changes: Iterable[Change]) -> None:
             counts[before.bucket] -= 1
             row["id"] = row.pop("machine_id")
             changed.append(row)
+            if _for_apps(before) != _for_apps(after):
+                affect_apps.append(after.machine_id)
         else:
             new.append(row)
     for statement, rows in ((machine.insert(), new), (_UPDATE, changed), (_UPDATE, seen)):
         if rows:
             db.execute(statement, rows)
     _add_to_counts(db, counts)
+    for part in chunks(affect_apps):
+        apps.refresh(db, part)
+
+
+def _for_apps(stored: Machine) -> tuple[object, ...]:
+    """Return what the rows of a machine's applications depend on."""
+    return stored.alias, stored.trust, stored.missing, bool(stored.health_digest)
 
 
 def update(db: Connection, which: sa.ColumnElement[bool], **values: Any) -> int:
@@ -136,7 +146,10 @@ def _move(
         counts[source] -= number
         counts[source._replace(**moved)] += number
     if old:
+        affect_apps = apps.machines_among(db, which) if moved.keys() & {"trust", "missing"} else []
         db.execute(machine.update().where(which).values(values))
+        for part in chunks(affect_apps):
+            apps.refresh(db, part)
     _add_to_counts(db, counts)
     return sum(old.values())
 
@@ -153,7 +166,8 @@ def approve(db: Connection, groups: Collection[str] | None) -> int:
 
 
 def remove(db: Connection, gone: Machine) -> None:
-    """Delete a machine with its events, its labels and its permission to reboot."""
+    """Delete a machine with its events, labels and applications, and its permission to reboot."""
+    apps.replace(db, {gone.machine_id: ()})
     for table in (machine, reboot):
         db.execute(table.delete().where(table.c.machine_id == gone.machine_id))
     _add_to_counts(db, {gone.bucket: -1})

@@ -97,7 +97,7 @@ def _add_autopilots(_: Operations, db: sa.Connection) -> None:
 
 
 def _add_health(op: Operations, db: sa.Connection) -> None:
-    """Add health, shutdowns and reboot windows, and the index for the history of machines."""
+    """Add health, applications, shutdowns, reboot windows, and the index for machines' history."""
     _complete_tables(op, db)
     present = {column["name"] for column in sa.inspect(db).get_columns("join_token")}
     for name in sorted(set(tables.JOIN_TOKEN_TIMES) - present):

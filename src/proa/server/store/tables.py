@@ -110,6 +110,27 @@ label = Table(
 health_report = Table(
     "health_report", metadata, _text("machine_id", _owner(), key=True), _text("at"), _text("report")
 )
+_APP_BUCKET = ("app", "revision", "health", "warnings")
+app_instance = Table(
+    "app_instance",
+    metadata,
+    _text("machine_id", _owner(), key=True),
+    _text("app", key=True),
+    _number("revision"),
+    *map(_text, ("health", "warnings", "sort_name", "reported_health")),
+    Index("app_instance_by_bucket", *_APP_BUCKET, "sort_name", "machine_id"),
+    sqlite_with_rowid=False,
+)
+# How many rows of ``app_instance`` agree in these columns.
+app_count = Table(
+    "app_count",
+    metadata,
+    _text("app", key=True),
+    _number("revision", key=True),
+    _text("health", key=True),
+    _text("warnings", key=True),
+    _number("machines"),
+)
 event = Table(
     "event",
     metadata,

@@ -32,6 +32,7 @@ _LIMITS: dict[str, dict[str, Schema]] = {
     "set_limit": {"group": {"pattern": "^[a-zA-Z0-9._-]{1,64}$"}},
     "SetLimit": {"limit": {"minimum": 0}},
     "list_machines": {"limit": _between(1, MAX_PAGE)},
+    "list_app_instances": {"limit": _between(1, MAX_PAGE)},
     "list_activity": {"limit": _between(1, MAX_PAGE)},
     "audit_fleet": {"limit": {"minimum": 0}},
     "version_history": {"hours": _between(1, 30 * 24)},

@@ -12,6 +12,7 @@ from dataclasses import replace
 from proa.server.context import RequestContext
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems import (
+    apps,
     autopilots,
     clusters,
     machines,
@@ -25,7 +26,7 @@ from proa.server.monitoring.problems.snapshot import FleetSnapshot
 from proa.server.store import integrity
 from proa.wire.text import printable
 
-_TOPICS = (server, repository, rollouts, machines, versions, tokens, autopilots, clusters)
+_TOPICS = (server, repository, rollouts, machines, apps, versions, tokens, autopilots, clusters)
 _ORDER = {kind: position for position, kind in enumerate(IssueKind)}
 
 

@@ -18,7 +18,7 @@ from proa.server.monitoring import status
 from proa.server.releases import audit, release_list
 from proa.server.store.database import Unavailable
 from proa.server.vulnerabilities import fixes
-from proa.server.web.dashboard import machine_pages, parameters
+from proa.server.web.dashboard import app_pages, machine_pages, parameters
 from proa.server.web.dashboard.parameters import PAGE_SIZE, TemplateValues
 from proa.wire.errors import ErrorKind, UserError
 
@@ -214,6 +214,8 @@ PAGES: dict[str, Page] = {
     "machine": machine_pages.machine,
     "change": machine_pages.change,
     "add": _add,
+    "apps": app_pages.overview,
+    "app": app_pages.app,
     "releases": _releases,
     "vulnerabilities": _vulnerabilities,
     "clusters": _clusters,

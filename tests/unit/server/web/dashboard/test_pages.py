@@ -18,12 +18,13 @@ from proa.server.web import app
 from proa.server.web.dashboard import pages, render
 from proa.server.web.site import Site
 from proa.wire import health_report
+from proa.wire.app_report import AppHealth, AppWarning, ReportedApp, WarningKind
 from proa.wire.health_report import HealthReport, ReportedPart
 from proa.wire.omaha import Event
 from support import fleet
 
 SAME_SITE = {"Sec-Fetch-Site": "same-origin"}
-QUERY = "?channel=alpha&id=m1&action=stop&change=remove"
+QUERY = "?channel=alpha&id=m1&action=stop&change=remove&app=shop"
 
 
 @pytest.fixture
@@ -218,6 +219,22 @@ def report_health(server, name, problem=""):
         health_digest=health_report.digest(report),
     )
     server.ask(check)
+
+
+def test_applications_are_shown_by_name_and_on_their_machine(server):
+    warning = AppWarning(WarningKind.BACKUP_FAILED, "<b>the disk is full")
+    shop = ReportedApp(name="shop", revision=4, health=AppHealth.HEALTHY, urls=("https://a.test",))
+    broken = replace(shop, revision=3, health=AppHealth.UNHEALTHY, problem="<b>web crashes")
+    fleet.report_apps(server, "m1", shop)
+    fleet.report_apps(server, "m2", replace(broken, warnings=(warning,)))
+    client = visit(server, "view")
+    overview = "shop 2 machines 4 on 1 machine , 3 on 1 machine 1 unhealthy 1 healthy backup failed"
+    assert overview in shown(client, "/apps")
+    assert rows(client, "/app?app=shop") == ["m2", "m1"]
+    assert rows(client, "/app?app=shop&revision=4") == ["m1"]
+    row = "shop 3 unhealthy <b>web crashes backup failed <b>the disk is full https://a.test"
+    assert row in shown(client, "/machine?id=m2")
+    assert 'href="./app?app=shop"' in client.get("/").text
 
 
 def test_the_list_has_problems_first_and_keeps_its_order_on_the_next_page(server):

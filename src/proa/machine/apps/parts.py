@@ -1,0 +1,61 @@
+"""Relate the parts of a machine's condition to its applications. This module imports little."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection
+from dataclasses import replace
+
+from proa.machine import apps
+from proa.machine.system import disk
+from proa.machine.system.machine import System
+from proa.wire.findings import Cause, Condition, Finding
+
+
+def last_changes(system: System) -> dict[str, int]:
+    """Return a number for each application that differs after each attempt to change it."""
+    found = {}
+    for directory in disk.listing(system.path(apps.DIRECTORY), "[a-z0-9]*"):
+        with contextlib.suppress(FileNotFoundError, NotADirectoryError):
+            found[directory.name] = (directory / "state.json").stat().st_mtime_ns
+    return found
+
+
+def guard(app: str) -> str:
+    """Return the part that stands for the request through the proxy."""
+    return f"check app-{app}"
+
+
+def of_service(condition: Condition, app: str, service: str) -> Condition:
+    """Return the containers of a service, without those that were removed."""
+    alias = f"container of {app}/{service}"
+    return {
+        part: finding
+        for part, finding in condition.items()
+        if alias in finding.aliases and finding.run
+    }
+
+
+def without(condition: Condition, names: Collection[str]) -> Condition:
+    """Return a condition without the containers and the requests of some applications."""
+    guards = {guard(name) for name in names}
+    return {
+        part: finding
+        for part, finding in condition.items()
+        if part not in guards and not _is_container_of(finding, names)
+    }
+
+
+def without_output(condition: Condition, names: Collection[str]) -> Condition:
+    """Return a condition without what the health checks of some applications have printed."""
+    cleared = {
+        part: replace(finding, detail="")
+        for part, finding in condition.items()
+        if finding.cause is Cause.HEALTH_CHECK and _is_container_of(finding, names)
+    }
+    return {**condition, **cleared}
+
+
+def _is_container_of(finding: Finding, names: Collection[str]) -> bool:
+    prefixes = tuple(f"container of {name}/" for name in names)
+    return any(alias.startswith(prefixes) for alias in finding.aliases)

@@ -1,0 +1,102 @@
+"""Sum up the applications for the update server and for `proactl status`.
+
+Their health comes from the machine's condition, so Docker is not asked again. No sentence has a
+secret, the output of an application, or a number that changes with time.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from dataclasses import replace
+
+from proa.machine.apps import certificates, model, parts, store
+from proa.machine.apps.store import App, Revision
+from proa.machine.system.machine import System
+from proa.wire import findings
+from proa.wire.app_report import AppHealth, AppWarning, ReportedApp, WarningKind
+from proa.wire.errors import UserError
+from proa.wire.findings import Cause, Condition, Finding, State
+
+_UNREADABLE = (OSError, ValueError, KeyError, TypeError, UserError)
+
+
+def gather(system: System, now: Condition, problems: Collection[str]) -> tuple[ReportedApp, ...]:
+    """Return the applications. Other parts than ``problems`` that are down may be starting."""
+    found = []
+    for app in store.all_apps(system):
+        try:
+            summary = _summarize(app, now, problems)
+        except _UNREADABLE:  # a damaged file must not keep the machine from updating
+            problem = "its files on the machine cannot be read"
+            summary = ReportedApp(name=app.name, health=AppHealth.UNKNOWN, problem=problem)
+        if summary is not None:
+            found.append(summary)
+    return tuple(found)
+
+
+def report_soon(system: System) -> None:
+    """Let the update server know about a change within seconds. This does not wait for it."""
+    system.run(["systemctl", "start", "--no-block", "proa-update-soon.service"], 60)
+
+
+def _summarize(app: App, now: Condition, problems: Collection[str]) -> ReportedApp | None:
+    """Return None for an application that was removed."""
+    current = app.current()
+    is_changing = bool(app.state().trial)
+    if current is None:
+        if is_changing:
+            return ReportedApp(name=app.name, health=AppHealth.CHANGING)
+        if not app.revisions():
+            return None
+        return ReportedApp(name=app.name, health=AppHealth.FAILED, problem="no revision was good")
+    health, problem = assess(app.name, current, now, problems)
+    return ReportedApp(
+        name=app.name,
+        revision=current.number,
+        health=AppHealth.CHANGING if is_changing else health,
+        problem="" if is_changing else problem,
+        urls=tuple(route.url for route in current.routes),
+        warnings=tuple(_warnings(app, current)),
+    )
+
+
+def _warnings(app: App, current: Revision) -> Iterator[AppWarning]:
+    if sentence := certificates.problem(app, current):
+        yield AppWarning(WarningKind.CERTIFICATE, sentence)
+
+
+def assess(
+    name: str, revision: Revision, now: Condition, problems: Collection[str]
+) -> tuple[AppHealth, str]:
+    """Return the health of a revision, and its problem."""
+    is_starting = False
+    for service in sorted(revision.services.keys() - model.jobs(revision.model)):
+        containers = parts.of_service(now, name, service)
+        for part, finding in sorted(containers.items()):
+            has_ended = finding.stopped_by_owner or finding.cause is Cause.CRASHED
+            if has_ended or part in problems:
+                return AppHealth.UNHEALTHY, _describe(service, finding)
+        if model.may_finish(revision, service):
+            containers_needed = 0  # it may be a job that has run before this boot
+        else:
+            containers_needed = model.replicas(revision.services[service])
+        started = [finding for finding in containers.values() if finding.state is not State.STOPPED]
+        if len(started) < containers_needed:
+            return AppHealth.UNHEALTHY, f"{service} does not run"
+        is_starting |= any(map(_is_not_ready, containers.values()))
+    request = now.get(parts.guard(name))
+    if request is not None and request.is_down and revision.routes:
+        if parts.guard(name) not in problems:
+            return AppHealth.STARTING, ""
+        # The detail begins with the path of the check.
+        return AppHealth.UNHEALTHY, request.detail.partition(": ")[2]
+    return AppHealth.STARTING if is_starting else AppHealth.HEALTHY, ""
+
+
+def _is_not_ready(container: Finding) -> bool:
+    return container.is_down or container.state in (State.STARTING, State.UNKNOWN)
+
+
+def _describe(service: str, container: Finding) -> str:
+    exit_status = container.detail if container.cause is Cause.CRASHED else ""
+    return findings.describe(service, replace(container, label="", detail=exit_status))

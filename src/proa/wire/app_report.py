@@ -1,0 +1,105 @@
+"""The applications in a health report: their revisions, their health and what needs a person."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from enum import StrEnum
+
+from proa.wire.text import printable
+
+_MAX_URLS = 4
+_MAX_SENTENCE = 200
+_YEAR_3000 = 32_503_680_000
+_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
+_URL = re.compile(r"https?://[a-z0-9.-]{1,253}")
+
+
+class AppHealth(StrEnum):
+    """Whether an application works on a machine. The most urgent value comes first."""
+
+    UNHEALTHY = "unhealthy"
+    FAILED = "failed"  # no revision was good, so nothing runs
+    MISSING = "missing"  # the machine has stopped reporting; only the server uses this
+    UNKNOWN = "unknown"
+    CHANGING = "changing"
+    STARTING = "starting"
+    HEALTHY = "healthy"
+
+
+class WarningKind(StrEnum):
+    """What needs a person, even if the application is healthy."""
+
+    BACKUP_FAILED = "backup-failed"
+    BACKUP_OVERDUE = "backup-overdue"
+    UPDATE_FAILED = "update-failed"
+    CERTIFICATE = "certificate"
+
+
+@dataclass(frozen=True)
+class AppWarning:
+    """Something that needs a person, even if the application is healthy."""
+
+    kind: WarningKind
+    text: str
+
+
+@dataclass(frozen=True, kw_only=True)
+class ReportedApp:
+    """An application on one machine."""
+
+    name: str
+    revision: int = 0
+    """The one that runs, or 0 if none was good."""
+    health: AppHealth
+    problem: str = ""
+    """Why it is not healthy, or ""."""
+    urls: tuple[str, ...] = ()
+    backed_up: int = 0
+    """When its last backup succeeded, in seconds since 1970, or 0."""
+    warnings: tuple[AppWarning, ...] = ()
+
+
+def as_row(app: ReportedApp) -> list[object]:
+    """Return an application in the form that a report has as JSON."""
+    return [
+        app.name,
+        app.revision,
+        app.health,
+        app.problem[:_MAX_SENTENCE],
+        app.urls[:_MAX_URLS],
+        app.backed_up,
+        {warning.kind: warning.text[:_MAX_SENTENCE] for warning in app.warnings},
+    ]
+
+
+def from_row(row: object) -> ReportedApp:
+    """Return the application in an untrusted row, or raise :class:`ValueError`.
+
+    Later releases may add fields, values of the health, and kinds of warnings.
+    """
+    match row:
+        case [
+            str(name),
+            int(revision),
+            str(health),
+            str(problem),
+            list(urls),
+            int(backed_up),
+            dict(warnings),
+            *_,
+        ] if _NAME.fullmatch(name) and 0 <= revision < 1 << 31 and 0 <= backed_up < _YEAR_3000:
+            return ReportedApp(
+                name=name,
+                revision=int(revision),
+                health=AppHealth(health) if health in list(AppHealth) else AppHealth.UNKNOWN,
+                problem=printable(problem),
+                urls=tuple(url for url in urls if isinstance(url, str) and _URL.fullmatch(url)),
+                backed_up=int(backed_up),
+                warnings=tuple(
+                    AppWarning(kind, printable(str(warnings[kind])))
+                    for kind in WarningKind
+                    if kind in warnings
+                ),
+            )
+    raise ValueError("invalid application")

@@ -1,0 +1,155 @@
+"""What an update check and `proactl status` say about applications."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+from cryptography import x509
+from cryptography.hazmat.primitives import serialization
+from cryptography.hazmat.primitives.asymmetric import ed25519
+
+from proa.machine import apps
+from proa.machine.apps import certificates, parts, proxy, summary
+from proa.machine.apps.store import App, Revision, Route
+from proa.machine.commands import status
+from proa.machine.health import observe
+from proa.machine.system.machine import System
+from proa.machine.update import watch
+from proa.machine.update.state import Baseline, UpdaterState
+from proa.wire import findings, health_report
+from proa.wire.findings import Cause, Finding, Role, State
+from support.machine import Machine, make_release
+
+START = datetime(2026, 1, 1, tzinfo=UTC)
+REVISION = Revision(
+    number=4,
+    time=START.timestamp(),
+    verdict="good",
+    model={"services": {"web": {}}},
+    routes=(Route("shop.example.org", True, "web", 80),),
+)
+WEB = "container shop-web-1"
+UP = Finding(State.RUNNING, role=Role.PERMANENT, aliases=("1", "container of shop/web"), run="x")
+SICK = replace(UP, state=State.UNHEALTHY, cause=Cause.HEALTH_CHECK, detail="password=secret")
+STOPPED = replace(UP, state=State.STOPPED, cause=Cause.STOPPED, stopped_by_owner=True)
+REMOVED = replace(UP, state=State.BROKEN, cause=Cause.CRASHED, role=Role.TEMPORARY, run="")
+NO_ANSWER = Finding(State.BROKEN, "/etc/proa/health.d/app-shop: https://a/ does not answer")
+GOOD = {WEB: UP, "check app-shop": Finding(State.HEALTHY)}
+
+
+@pytest.mark.parametrize(
+    ("now", "problems", "expected"),
+    [
+        (GOOD, [], ("healthy", "")),
+        ({**GOOD, "container shop-web-2": REMOVED}, [], ("healthy", "")),
+        ({WEB: SICK}, [], ("starting", "")),
+        ({WEB: SICK}, [WEB], ("unhealthy", "web does not pass its health check")),
+        ({WEB: STOPPED}, [], ("unhealthy", "web does not run")),
+        ({}, [], ("unhealthy", "web does not run")),
+        (
+            {WEB: UP, "check app-shop": NO_ANSWER},
+            ["check app-shop"],
+            ("unhealthy", "https://a/ does not answer"),
+        ),
+    ],
+)
+def test_the_health_follows_from_the_condition(now, problems, expected):
+    assert summary.assess("shop", REVISION, now, problems) == expected
+
+
+def deployed(system: System) -> App:
+    app = App(system, "shop")
+    app.save(REVISION)
+    app.change_state(current=4)
+    return app
+
+
+def change(app: App) -> None:
+    """Leave the trace of a deployment, also within one tick of the kernel's clock."""
+    os.utime(app.directory / "state.json", ns=(0, 1))
+
+
+@pytest.fixture
+def machine(tmp_path: Path, monkeypatch) -> Machine:
+    machine = Machine(tmp_path, "uefi", make_release("1.0.0"))
+    machine.now = START.timestamp()
+    machine.system().sleep(3600)
+    machine.condition = GOOD
+    monkeypatch.setattr(observe, "states", lambda _: machine.condition)
+    monkeypatch.setattr(observe, "for_status", lambda _: machine.condition)
+    return machine
+
+
+def committed(system: System) -> UpdaterState:
+    baseline = Baseline("1.0.0", findings.dump(GOOD), apps=parts.last_changes(system))
+    return UpdaterState(baseline=baseline)
+
+
+def test_only_an_unchanged_application_counts_against_the_release(machine):
+    system = machine.system()
+    app = deployed(system)
+    state = committed(system)
+    machine.condition = {WEB: SICK, "check app-shop": NO_ANSWER}
+    found = watch.look(system, state)
+    assert "shop-web-1 does not pass its health check" in found.worse
+    assert "secret" not in repr(found)
+
+    change(app)
+    found = watch.look(system, state)
+    assert (found.health, found.worse) == ("unhealthy", "")
+    assert health_report.load(found.report).apps[0].health == "unhealthy"
+
+
+def test_a_check_during_a_switch_reports_nothing_new(machine):
+    system = machine.system()
+    app = deployed(system)
+    state = committed(system)
+    before = watch.look(system, state)
+    machine.condition = {WEB: SICK, "check app-shop": NO_ANSWER}
+    expected = replace(before, health="unknown")
+
+    busy = system.path(apps.BUSY)
+    assert watch.look(replace(system, sleep=lambda _: busy.touch()), state) == expected
+    assert watch.look(system, state) == expected
+    busy.unlink()
+    assert watch.look(replace(system, sleep=lambda _: change(app)), state) == expected
+
+
+def test_a_damaged_application_does_not_stop_update_checks(machine):
+    system = machine.system()
+    deployed(system).write("revisions/4.json", "{")
+    found = watch.look(system, committed(system))
+    assert found.health == "healthy"
+    assert health_report.load(found.report).apps[0].health == "unknown"
+
+
+def test_the_status_has_a_line_for_each_application(machine):
+    system = machine.system()
+    deployed(system)
+    line = "App       shop, revision 4 is healthy; https://shop.example.org"
+    assert line in status.as_text(status.gather(system)).splitlines()
+
+
+def test_a_certificate_that_is_missing_or_not_renewed_is_a_problem(tmp_path):
+    def problem(days: float) -> str:
+        system = System(root=tmp_path, now=lambda: (START + timedelta(days=days)).timestamp())
+        return certificates.problem(deployed(system), REVISION)
+
+    assert problem(0.9) == ""
+    assert problem(1.1) == "shop.example.org has no certificate"
+
+    key = ed25519.Ed25519PrivateKey.generate()
+    name = x509.Name.from_rfc4514_string("CN=shop.example.org")
+    builder = x509.CertificateBuilder(name, name, key.public_key(), 1)
+    builder = builder.not_valid_before(START).not_valid_after(START + timedelta(days=90))
+    pattern = proxy.certificates(App(System(), "shop"), "shop.example.org")
+    file = tmp_path / pattern.replace("*", "authority").removeprefix("/")
+    file.parent.mkdir(parents=True)
+    file.write_bytes(builder.sign(key, None).public_bytes(serialization.Encoding.PEM))
+    assert problem(74) == ""
+    assert problem(76).endswith("was not renewed, and expires on 2026-04-01")
+    assert problem(91).endswith("was not renewed, and expired on 2026-04-01")
