@@ -8,6 +8,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import shlex
+import shutil
 import subprocess
 import tarfile
 from collections.abc import Mapping
@@ -85,6 +86,16 @@ fi
 exec "$@" --user=mysql --datadir=/var/lib/mysql --skip-name-resolve
 """
 
+_HELLO = r"""#!/bin/sh
+printf 'Status: %s\r\nContent-Type: text/plain\r\n' "${STATUS:-200 OK}"
+if [ "$REQUEST_METHOD" = POST ]; then
+    printf 'Content-Length: %s\r\n\r\n' "$CONTENT_LENGTH"
+    head -c "$CONTENT_LENGTH"
+else
+    printf 'Content-Length: %s\r\n\r\n%s' "${#VERSION}" "$VERSION"
+fi
+"""
+
 _REGISTRY_SETTINGS = """\
 version: 0.1
 storage: {filesystem: {rootdirectory: /var/lib/registry}}
@@ -126,6 +137,14 @@ class Image:
 
 
 BUSYBOX = Image(Software(packages=(), paths=()), command=("sh",))
+
+HELLO = Image(
+    Software(packages=(), paths=(), scripts={"www/cgi-bin/index.cgi": _HELLO}),
+    command=("httpd", "-f", "-p", "8080", "-h", "/www"),
+    port=8080,
+    stop_signal="SIGKILL",
+)
+"""A web service without state. It answers with $STATUS and $VERSION, and a POST with its body."""
 
 MINIFLUX = Image(
     Software(packages=("miniflux",), paths=("usr/bin/miniflux",)),
@@ -198,14 +217,14 @@ def archive(caches: Path, image: Image, report: Report) -> Path:
         paths=(*image.software.paths, "usr/bin/busybox"),
     )
     root = software.ensure(caches, with_shell, report)
-    target = root.path.with_suffix(".tar")
+    target = root.path.with_suffix(".image.tar")
     with cache.locked(caches / "software.lock"):
         if not target.exists():
             with cache.scratch(caches) as work:
-                _write_skeleton(work / "skeleton", root)
+                _write_skeleton(work / "root", root)
+                shutil.copytree(root.path, work / "root", symlinks=True, dirs_exist_ok=True)
                 with tarfile.open(work / "image.tar", "w") as tar:
-                    tar.add(work / "skeleton", ".", filter=_normalize)
-                    tar.add(root.path, ".", filter=_normalize)
+                    tar.add(work / "root", ".", filter=_normalize)
                 (work / "image.tar").rename(target)
     return cache.used(target)
 

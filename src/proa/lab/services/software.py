@@ -53,6 +53,7 @@ class Root:
 
 PEBBLE = Software(packages=("pebble",), paths=("usr/bin/pebble*",))
 REGISTRY = Software(packages=("docker-registry",), paths=("usr/bin/docker-registry",))
+REST_SERVER = Software(packages=("restic-rest-server",), paths=("usr/bin/restic-rest-server",))
 WRK = Software(packages=("wrk",), paths=("usr/bin/wrk", f"{_LIBRARIES}/libgcc_s.so.1"))
 
 
