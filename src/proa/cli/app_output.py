@@ -100,6 +100,8 @@ def _sentence(result: Result) -> str:
         if not outcome.changes:
             return f"{outcome.name}, revision {outcome.previous} would not change"
         return f"{outcome.name} would get revision {outcome.revision}"
+    if outcome.is_good and result.action is Action.SECRETS and not outcome.has_switched:
+        return f"{outcome.name} has its secrets"
     if outcome.is_good and result.action is Action.REMOVE:
         return f"{outcome.name} is removed"
     if outcome.is_good and result.action is Action.UNDO:

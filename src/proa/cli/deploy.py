@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from proa import paths
 from proa.cli import app_output, machine_options, options, progress
 from proa.wire import app_settings
-from proa.wire.errors import ErrorKind
+from proa.wire.errors import ErrorKind, UserError
 
 if TYPE_CHECKING:
     from proa.remote.deploy import Result
@@ -34,6 +34,8 @@ examples:
   proa deploy compose.yaml web-1 web-2 --domain shop.example.org --beside
   proa deploy compose.yaml web-1 --domain shop.example.org=web:8080 --domain api.example.org=api
   proa deploy compose.yaml --dry-run
+  proa deploy compose.yaml --auto-update
+  proa deploy compose.yaml web-3 --only-secrets     for an entry of proa.apps in a cloud-config
 """
 
 EXITS = {
@@ -43,13 +45,19 @@ EXITS = {
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 
-_SETTINGS = ("domain", "check", "beside", "timeout", "acme_directory")
+_SETTINGS = ("domain", "check", "beside", "timeout", "acme_directory", "auto_update")
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("file", type=Path, metavar="FILE", help="a Compose file, or its directory")
     parser.add_argument("machines", nargs="*", metavar="MACHINE", help="the first one goes first")
-    parser.add_argument("--dry-run", action="store_true", help="only show what would change")
+    only = parser.add_mutually_exclusive_group()
+    only.add_argument("--dry-run", action="store_true", help="only show what would change")
+    only.add_argument(
+        "--only-secrets",
+        action="store_true",
+        help="send files such as .env for an application that the machine's cloud-config declares",
+    )
     options.add(parser, "--json")
     project = parser.add_argument_group("as in docker compose")
     project.add_argument("--name", default="", help="the application's name (default: Compose's)")
@@ -96,10 +104,18 @@ def _add_settings(group: argparse._ArgumentGroup) -> None:
     group.add_argument(
         "--acme-directory", metavar="URL", help="the certificate authority (default: Let's Encrypt)"
     )
+    group.add_argument(
+        "--auto-update",
+        action=argparse.BooleanOptionalAction,
+        help="deploy new images of the tags in the reboot window, and undo bad ones",
+    )
 
 
 def check(args: argparse.Namespace) -> None:
     app_settings.read(_given_settings(args))
+    if args.only_secrets and _given_settings(args):
+        hint = "put the settings into the entry of proa.apps"
+        raise UserError("--only-secrets changes no settings", hint=hint, kind=ErrorKind.USAGE)
 
 
 def _given_settings(args: argparse.Namespace) -> dict[str, Any]:
@@ -113,7 +129,10 @@ def run(args: argparse.Namespace) -> int:
     addresses = machine_options.choose(args, args.machines, found.name)
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
     if inherited := sorted(found.variables.keys() - {"COMPOSE_PROFILES"}):
-        printer.note(f"these variables come from your shell: {', '.join(inherited)}")
+        origin = "of your shell are not sent" if args.only_secrets else "come from your shell"
+        printer.note(f"these variables {origin}: {', '.join(inherited)}")
+    if args.only_secrets:
+        found = deploy.without_bulk(found)
     with tempfile.TemporaryDirectory(prefix="proa-") as directory:
         packed = bundle.pack(found, Path(directory, "files.tar.gz"), printer.note)
         task = deploy.task_for(found, packed, _given_settings(args))
@@ -122,7 +141,8 @@ def run(args: argparse.Namespace) -> int:
                 results = deploy.plan(connected, task, packed, printer)
             else:
                 machine_options.remember(found.name, addresses)
-                results = deploy.deploy(connected, task, packed, printer)
+                send = deploy.send_secrets if args.only_secrets else deploy.deploy
+                results = send(connected, task, packed, printer)
     status = app_output.exit_status(results)
     urls = _check_urls(connected, results) if status == 0 and not args.dry_run else []
     if args.json:

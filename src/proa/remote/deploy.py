@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import getpass
+import os
 import socket
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -50,10 +51,17 @@ def task_for(project: Project, bundle: Bundle, options: Mapping[str, Any]) -> Ta
         name=project.name,
         compose_files=bundle.compose_files,
         file_count=bundle.file_count,
+        named_files=_named_files(project),
         variables=project.variables,
         options=options,
         user=_user(),
     )
+
+
+def _named_files(project: Project) -> tuple[str, ...]:
+    paths = (reference.path for reference in project.references)
+    files = (path for path in paths if path.is_file() and path not in project.files)
+    return tuple(dict.fromkeys(os.path.relpath(file, project.files[0].parent) for file in files))
 
 
 def plan(
@@ -83,6 +91,32 @@ def deploy(
         return perform(machine, same, listener, bundle)
 
     return _in_turn(machines, deploy_to, listener)
+
+
+def without_bulk(project: Project) -> Project:
+    """Return a project without its build contexts and the directories of its data."""
+    references = (
+        reference
+        for reference in project.references
+        if reference.dockerfile is None and not (reference.is_writable and reference.path.is_dir())
+    )
+    return replace(project, references=tuple(references))
+
+
+def send_secrets(
+    machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
+) -> list[Result]:
+    """Give machines the files and keys that their declarations need. If one gets worse, stop."""
+    task = replace(agree(machines, task), action=Action.SECRETS, variables={})
+    results = []
+    for machine in machines:
+        results.append(perform(machine, task, listener, bundle))
+        outcome = results[-1].outcome
+        if not outcome.is_good:
+            break
+        pins = {pin.name: pin for pin in outcome.images.values() if pin.is_in_registry}
+        task = replace(task, keys=outcome.keys, chosen={**pins, **task.chosen})
+    return results
 
 
 def rollback(

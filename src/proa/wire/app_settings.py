@@ -51,6 +51,8 @@ class Settings:
     """Seconds until the services must be ready, or 0 for the default."""
     acme_directory: str = ""
     """The certificate authority, if it is not Let's Encrypt."""
+    auto_update: bool = False
+    """Whether new images of its tags are deployed in the reboot window."""
 
 
 def read(values: Mapping[str, Any]) -> Settings:
@@ -144,4 +146,5 @@ _READERS: Mapping[str, Callable[[object], Any]] = {
     "beside": _flag,
     "timeout": _seconds,
     "acme_directory": _https_url,
+    "auto_update": _flag,
 }

@@ -20,16 +20,18 @@ from proa.wire.text import printable
 MAX_BYTES = 1 << 30
 MAX_FILES = 50_000
 """The limits for the files of a deployment."""
+MAX_SECRET_BYTES = 1 << 20
+"""The limit for a file that a declaration names as a secret."""
 
 TASK_PROGRAM = "/usr/lib/proa/app-task"
 """The machine's program that reads a task and prints its events."""
 
-_NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
+NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
 
 
 def check_name(name: str) -> str:
     """Return the name of an application, or raise :class:`UserError` if it is not valid."""
-    if not _NAME.fullmatch(name):
+    if not NAME.fullmatch(name):
         raise UserError(
             f"{name!r} is not a valid name for an application",
             hint="use up to 50 lowercase letters, digits, - and _",
@@ -47,6 +49,7 @@ class Action(StrEnum):
     UNDO = "undo"  # another machine has got worse, so return to `revision` without a verdict
     ROLLBACK = "rollback"
     REMOVE = "remove"
+    SECRETS = "secrets"  # keep the files and keys that a declaration needs
 
 
 @dataclass(frozen=True)
@@ -84,6 +87,12 @@ class Task:
     """Options of earlier deployments from another machine. They replace this machine's own."""
     images: Mapping[str, Pin] = field(default_factory=dict)
     """The images that the first machine has chosen, by service."""
+    chosen: Mapping[str, Pin] = field(default_factory=dict)
+    """Without ``images``: those to use instead of the newest ones, by their names."""
+    named_files: tuple[str, ...] = ()
+    """The single files that the Compose files use, relative to the project's directory."""
+    declaration: str = ""
+    """Identifies the entry of ``proa.apps`` and the secrets from which the files come."""
     keys: Mapping[str, str] = field(default_factory=dict, repr=False)
     """Secrets that all machines of the application share, by name."""
     user: str = ""
@@ -167,6 +176,7 @@ def load_task(line: bytes) -> Task:
         values = known_fields(Task, json.loads(line))
         values["action"] = Action(values["action"])
         values["images"] = load_pins(values.get("images", {}))
+        values["chosen"] = load_pins(values.get("chosen", {}))
         task = Task(**values)
     except (ValueError, KeyError, TypeError, AttributeError):
         hint = "if your `proa` is newer than this machine's release, update the machine"

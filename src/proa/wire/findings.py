@@ -132,6 +132,8 @@ class Finding:
     started_by_unit: bool = False
     start_period: float = 0
     """How many seconds it may need to start, by its own settings."""
+    has_secrets: bool = False
+    """Whether its output must stay on the machine, like that of a deployed application."""
 
     @property
     def is_up(self) -> bool:

@@ -37,6 +37,7 @@ _PROGRAMS = {
     "usr/bin/proa-install": "proa.machine.commands.proa_install",
     "usr/bin/locksmithctl": "proa.machine.commands.locksmithctl",
     "usr/bin/update_engine_client": "proa.machine.commands.update_engine_client",
+    "usr/lib/proa/app-updates": "proa.machine.reboot.app_updates",
     "usr/lib/proa/apps": "proa.machine.apps.main",
     "usr/lib/proa/cloudinit": "proa.machine.commands.cloudinit",
     "usr/lib/proa/cluster": "proa.machine.cluster.agent",

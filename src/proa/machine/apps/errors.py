@@ -5,7 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass
 
+from proa.machine.system import CommandFailed
+from proa.machine.system.files import FileProblem
 from proa.wire.errors import UserError
+
+FAILURES = (UserError, FileProblem, CommandFailed, OSError)
+"""The errors that end a task."""
 
 _LAST_LINES = 20
 

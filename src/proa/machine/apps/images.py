@@ -7,6 +7,7 @@ import re
 import urllib.parse
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
+from dataclasses import replace
 
 from proa.machine.apps import compose, engine
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
@@ -29,12 +30,15 @@ def describe(system: System, reference: str) -> Model | None:
     return image
 
 
-def pin_all(app: App, project: Model, builds: Model, reporter: Reporter) -> dict[str, Pin]:
-    """Build or pull the newest image of each service."""
+def pin_all(
+    app: App, project: Model, builds: Model, chosen: Mapping[str, Pin], reporter: Reporter
+) -> dict[str, Pin]:
+    """Build or pull the newest image of each service, unless one is ``chosen`` for its name."""
     pins = _build(app, builds, reporter)
     services = {name: entry for name, entry in project["services"].items() if name not in pins}
     # A service may use the image that another one builds, by that one's name.
-    shared = {builds["services"][name].get("image"): pin for name, pin in pins.items()}
+    built = {builds["services"][name].get("image"): pin for name, pin in pins.items()}
+    shared = {**chosen, **built}
     wanted = {entry["image"]: entry for entry in services.values() if entry["image"] not in shared}
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         pulled = pool.map(lambda service: pin_newest(app, service, reporter), wanted.values())
@@ -64,6 +68,24 @@ def pin_newest(app: App, service: Model, reporter: Reporter) -> Pin:
     if digest := _digest(name, local):
         return Pin(name, f"{name.partition('@')[0]}@{digest}", local["Id"])
     return _keep(app, name, local["Id"])
+
+
+def pull_tag(system: System, name: str, platform: str) -> Pin:
+    """Return the image that a registry has for a tag now.
+
+    Docker asks for the digest with a HEAD request, which rate limits do not count, and downloads
+    nothing if it has that image. It also uses root's logins and the machine's mirrors.
+    """
+    _pull(system, name, platform)
+    image = describe(system, name)
+    if image is None or not (digest := _digest(name, image)):
+        raise Unavailable(f"the image {name} was removed right after its download")
+    return Pin(name, f"{name}@{digest}", image["Id"])
+
+
+def identified(pins: Mapping[str, Pin], described: Mapping[str, Model]) -> dict[str, Pin]:
+    """Return the pins of services with this machine's IDs, which depend on its architecture."""
+    return {service: replace(pin, id=described[service]["Id"]) for service, pin in pins.items()}
 
 
 def provide(system: System, pins: Mapping[str, Pin], reporter: Reporter) -> dict[str, Model]:

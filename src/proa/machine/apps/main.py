@@ -2,6 +2,7 @@
 
 * ``task`` reads a task from standard input, and prints events as lines of JSON.
   /usr/lib/proa/app-task runs it in a unit, so that it continues if nobody listens any more.
+* ``declared`` follows the entries of ``proa.apps``.
 * ``recover`` undoes interrupted deployments, and starts the proxy of this release.
 """
 
@@ -14,17 +15,25 @@ import sys
 from dataclasses import asdict
 from typing import IO
 
-from proa.machine.apps import proxy, store, summary, tasks, trial
-from proa.machine.apps.errors import Reporter
+from proa.machine.apps import (
+    declared,
+    declared_state,
+    proxy,
+    secret_files,
+    store,
+    summary,
+    tasks,
+    trial,
+    updates,
+)
+from proa.machine.apps.errors import FAILURES, Reporter
 from proa.machine.apps.store import App
-from proa.machine.system import CommandFailed
-from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import System, system_from_environment
 from proa.wire import apps
 from proa.wire.apps import Action, Outcome, Task
-from proa.wire.errors import UserError
 
-FAILURES = (UserError, FileProblem, CommandFailed, OSError)
+_TRY_AGAIN = 75
+"""Exit status of ``declared`` during an outage. systemd then starts it again."""
 
 
 def main() -> int:
@@ -36,6 +45,8 @@ def main() -> int:
         return 0
     reporter = Reporter(progress=_log, note=_log)
     try:
+        if sys.argv[1:] == ["declared"]:
+            return 0 if _follow_declarations(system) else _TRY_AGAIN
         with store.exclusive(system, _log):
             trial.recover(system, reporter)
             proxy.sync(system)
@@ -43,6 +54,18 @@ def main() -> int:
         _log(str(error))
         return 1
     return 0
+
+
+def _follow_declarations(system: System) -> bool:
+    reporter = Reporter(progress=lambda _: None, note=_log)
+    with store.exclusive(system, _log):
+        trial.recover(system, reporter)
+        before = list(map(declared_state.read, store.all_apps(system)))
+        is_complete = declared.run(system, reporter)
+    if list(map(declared_state.read, store.all_apps(system))) != before:
+        summary.report_soon(system)
+    updates.schedule(system)
+    return is_complete
 
 
 def serve(system: System, stream: IO[bytes], reporter: Reporter) -> Outcome:
@@ -59,6 +82,7 @@ def serve(system: System, stream: IO[bytes], reporter: Reporter) -> Outcome:
         finally:
             if task.action not in (Action.INSPECT, Action.PLAN):
                 summary.report_soon(system)
+                updates.schedule(system)
     except FAILURES as error:
         return trial.failure(outcome, error)
 
@@ -80,6 +104,10 @@ def _perform(app: App, task: Task, stream: IO[bytes], reporter: Reporter) -> Out
         case Action.DEPLOY:
             with tasks.received(app, task, stream) as unpacked:
                 return tasks.deploy(app, task, unpacked, reporter)
+        case Action.SECRETS:
+            with tasks.received(app, task, stream) as unpacked:
+                files = secret_files.in_upload(app, task, unpacked)
+            return declared.receive_secrets(app, task, files, reporter)
         case Action.UNDO:
             return tasks.undo(app, task, reporter)
         case Action.ROLLBACK:

@@ -4,7 +4,16 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from proa.machine.apps import containers, model, proxy, readiness, requests, store
+from proa.machine.apps import (
+    containers,
+    declared_state,
+    model,
+    proxy,
+    readiness,
+    requests,
+    store,
+    updates,
+)
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
 
@@ -17,8 +26,12 @@ class AppView:
     revision: int
     """The one that runs, or 0 if none was good."""
     health: str
-    """healthy, unhealthy, changing, or failed if no revision was good."""
+    """healthy, unhealthy, changing, failed if no revision was good, or waiting to be deployed."""
     problem: str
+    declaration_problem: str
+    """Why its entry of ``proa.apps`` is not what runs."""
+    update_problem: str
+    """Why automatic updates are bad or failing."""
     urls: tuple[str, ...]
     without_certificate: tuple[str, ...]
     """The domains that have no certificate yet."""
@@ -44,15 +57,25 @@ class RevisionView:
 
 def gather(system: System) -> list[AppView]:
     """Return the applications with their health now."""
-    return [_view(app, kept) for app in store.all_apps(system) if (kept := app.revisions())]
+    return [_view(app, app.revisions()) for app in store.all_apps(system) if is_listed(app)]
+
+
+def is_listed(app: App) -> bool:
+    """Return whether an application runs, or is meant to."""
+    if declared_state.problem(app):
+        return True
+    return bool(app.revisions()) and not declared_state.is_stopped(app)
 
 
 def _view(app: App, revisions: list[Revision]) -> AppView:
     current = app.current()
+    declaration_problem = declared_state.problem(app)
+    update_problem = updates.problem(app)
     if app.state().trial:
         health, problem = "changing", ""
     elif current is None:
-        health, problem = "failed", revisions[-1].reason
+        health = "waiting" if declared_state.is_waiting(app) else "failed"
+        problem = declaration_problem or revisions[-1].reason
     else:
         problem = _problem(app, current)
         health = "unhealthy" if problem else "healthy"
@@ -60,15 +83,19 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
     secure = (route.domain for route in routes if route.has_tls)
     waiting = tuple(name for name in secure if not proxy.has_certificate(app, name))
     shown = (route.url + " (no certificate yet)" * (route.domain in waiting) for route in routes)
+    not_deployed = declaration_problem and f"its declaration is not deployed: {declaration_problem}"
+    remarks = (", ".join(shown), not_deployed, update_problem)
     return AppView(
         name=app.name,
         revision=current.number if current else 0,
         health=health,
         problem=problem,
+        declaration_problem=declaration_problem,
+        update_problem=update_problem,
         urls=tuple(route.url for route in routes),
         without_certificate=waiting,
-        detail=problem or ", ".join(shown),
-        deployed=(current or revisions[-1]).time,
+        detail=problem or "; ".join(filter(None, remarks)),
+        deployed=(current or revisions[-1]).time if revisions else 0,
     )
 
 

@@ -51,6 +51,8 @@ class Revision:
     """When it was deployed, in seconds since 1970."""
     user: str = ""
     """Who or what has deployed it."""
+    declaration: str = ""
+    """Identifies the entry of ``proa.apps`` and the secrets from which it comes, if it does."""
     verdict: str = ""
     """A value of ``health.Verdict``, or "" while it is on trial."""
     reason: str = ""
@@ -80,6 +82,10 @@ class Revision:
     def services(self) -> Mapping[str, Model]:
         services: Mapping[str, Model] = self.model["services"]
         return services
+
+    def is_from(self, fingerprint: str) -> bool:
+        """Return whether it comes from the declaration with this fingerprint."""
+        return self.declaration.startswith(f"{fingerprint}/")
 
     def runs_like(self, other: Revision) -> bool:
         """Return whether switching to the other revision would change nothing."""

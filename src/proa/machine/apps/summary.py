@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 from dataclasses import replace
 
-from proa.machine.apps import certificates, model, parts, store
+from proa.machine.apps import certificates, declared_state, model, parts, store
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
 from proa.wire import findings
@@ -46,7 +46,7 @@ def _summarize(app: App, now: Condition, problems: Collection[str]) -> ReportedA
     if current is None:
         if is_changing:
             return ReportedApp(name=app.name, health=AppHealth.CHANGING)
-        if not app.revisions():
+        if not app.revisions() or declared_state.is_stopped(app):
             return None
         return ReportedApp(name=app.name, health=AppHealth.FAILED, problem="no revision was good")
     health, problem = assess(app.name, current, now, problems)

@@ -19,6 +19,7 @@ from proa.machine.apps import (
     proxy,
     review,
     routes,
+    secret_files,
     source,
     store,
     trees,
@@ -33,6 +34,8 @@ from proa.machine.system import firewall
 from proa.wire import app_settings
 from proa.wire.apps import Outcome, Pin, Task
 from proa.wire.health import Verdict
+
+_OUTPUT = "failure.log"
 
 
 def inspect(app: App) -> Outcome:
@@ -89,11 +92,20 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
 
 def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     """Make a revision from the files, and try it."""
+    outcome = _deploy(app, task, unpacked, reporter)
+    if outcome.is_good:
+        secret_files.keep(app, secret_files.in_upload(app, task, unpacked))
+    return outcome
+
+
+def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     with ThreadPoolExecutor(1) as pool:
         before = pool.submit(observe.condition, app.system)
         project = _read(app, task, unpacked, reporter)
         app.create()
-        pins = task.images or images.pin_all(app, project.model, project.builds, reporter)
+        pins = task.images or images.pin_all(
+            app, project.model, project.builds, task.chosen, reporter
+        )
         if pins.keys() != project.model["services"].keys():
             raise AppError("this machine reads other services from the files than the first one")
         described = images.provide(app.system, pins, reporter)
@@ -103,7 +115,13 @@ def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
         acme.account_key(app)
     current = app.current()
     if current is not None and current.runs_like(revision):
-        app.save(replace(current, x_proa=revision.x_proa, remembered=revision.remembered))
+        current = replace(
+            current,
+            x_proa=revision.x_proa,
+            remembered=revision.remembered,
+            declaration=revision.declaration or current.declaration,
+        )
+        app.save(current)
         return _confirm(app, current, described, reporter)
     for name, path in project.trees.items():
         trees.keep(path, app.trees / name)
@@ -111,18 +129,38 @@ def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     return _completed(app, replace(outcome, changes=revision.changes), revision)
 
 
+def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> Outcome:
+    """Try the current revision with other images. ``pins`` has them by name."""
+    current = running(app)
+    chosen = {service: pins.get(pin.name, pin) for service, pin in current.images.items()}
+    described = images.provide(app.system, chosen, reporter)
+    revision = replace(
+        current,
+        number=app.state().highest + 1,
+        time=app.system.now(),
+        user=user,
+        verdict="",
+        images=images.identified(chosen, described),
+    )
+    review.check(revision, _others(app), described)
+    revision = replace(revision, changes=review.changes(revision, current))
+    before = observe.condition(app.system)
+    return trial.attempt(app, revision, described, before, reporter, with_jobs=True)
+
+
 def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     """Return to a revision, or else to the good one before the current one. No job runs."""
-    current = _current(app)
+    current = app.current() if number and app.revisions() else running(app)
+    now = current.number if current else 0
     good = {kept.number: kept for kept in app.revisions() if kept.verdict == Verdict.GOOD}
-    number = number or max((earlier for earlier in good if earlier < current.number), default=0)
+    number = number or max((earlier for earlier in good if earlier < now), default=0)
     if number not in good:
-        what = f"good revision {number}" if number else f"good revision before {current.number}"
+        what = f"good revision {number}" if number else f"good revision before {now}"
         hint = f"its good revisions are {', '.join(map(str, good))}"
         raise AppError(f"{app.name} has no {what} on this machine", hint=hint)
     revision = good[number]
     described = images.provide(app.system, revision.images, reporter)
-    if number == current.number:
+    if current is not None and number == now:
         return _confirm(app, current, described, reporter)
     review.check(revision, _others(app), described)
     before = observe.condition(app.system)
@@ -132,12 +170,13 @@ def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
 
 def undo(app: App, task: Task, reporter: Reporter) -> Outcome:
     """Return to the previous revision, because the current one has failed on another machine."""
-    current = _current(app)
-    app.change_state(current=task.revision, trial=current.number)
+    current = app.current() if task.revision and app.revisions() else running(app)
+    previous = current.number if current else 0
+    app.change_state(current=task.revision, trial=previous or task.revision)
     problem = trial.restore(app, reporter)
-    if task.reason:
+    if task.reason and current is not None:
         app.save(replace(current, verdict=Verdict.INCONCLUSIVE, reason=task.reason))
-    outcome = Outcome(name=app.name, revision=task.revision, previous=current.number)
+    outcome = Outcome(name=app.name, revision=task.revision, previous=previous)
     return replace(outcome, verdict=Verdict.BAD, reason=problem) if problem else outcome
 
 
@@ -145,6 +184,8 @@ def remove(app: App, reporter: Reporter) -> Outcome:
     """Stop an application, and delete its revisions with their secrets. Its data stays."""
     state = app.state()
     revisions = app.revisions()
+    secret_files.forget(app)
+    app.system.files.remove(app.directory / _OUTPUT)
     if not revisions:
         raise _missing(app)
     app.change_state(current=0, trial=revisions[-1].number)
@@ -161,7 +202,20 @@ def remove(app: App, reporter: Reporter) -> Outcome:
     return Outcome(name=app.name, previous=state.current, changes=changes)
 
 
-def _current(app: App) -> Revision:
+def explain(app: App, outcome: Outcome) -> str:
+    """Return why a task that nobody watches has failed. Its output goes to a file for root."""
+    file = app.directory / _OUTPUT
+    parts = [outcome.reason, outcome.hint]
+    if outcome.output:
+        app.write(_OUTPUT, "".join(f"{line}\n" for line in outcome.output))
+        parts.append(f"see {file}")
+    else:
+        app.system.files.remove(file)
+    return "; ".join(filter(None, parts))
+
+
+def running(app: App) -> Revision:
+    """Return the current revision, or raise :class:`AppError`."""
     if (current := app.current()) is None:
         raise _missing(app)
     return current
@@ -227,6 +281,7 @@ def _revision(
         number=max(task.revision, app.state().highest + 1),
         time=app.system.now(),
         user=task.user,
+        declaration=task.declaration,
         model=model,
         x_proa=x_proa,
         remembered=remembered,

@@ -6,7 +6,7 @@ import re
 from collections.abc import Sequence
 from pathlib import Path
 
-from proa.machine import containers, update
+from proa.machine import apps, containers, update
 from proa.machine.cloudconfig.apply import Outcome, added
 from proa.machine.cloudconfig.changes import (
     GROUP_DOCUMENT,
@@ -75,11 +75,17 @@ def _restarting(command: CommandUnit, paths: Sequence[str]) -> CommandUnit:
 def plan_source(machine: Machine, source: Source, document: str = "boot") -> Plan:
     """Return the plan for a source, without regard to what earlier boots did.
 
-    Only the containers, extensions, kernel arguments and firewall of an earlier ``document`` are
-    removed, and the sudo rules and sshd settings of a group.
+    Only the containers, applications, extensions, kernel arguments and firewall of an earlier
+    ``document`` are removed, and the sudo rules and sshd settings of a group.
     """
     earlier = remembered(machine, "").fingerprints
-    own = (containers.DECLARED, update.EXTENSIONS, update.KERNEL_ARGUMENTS, FIREWALL_LISTS)
+    own = (
+        containers.DECLARED,
+        apps.DECLARED,
+        update.EXTENSIONS,
+        update.KERNEL_ARGUMENTS,
+        FIREWALL_LISTS,
+    )
     folders = tuple(f"file:{folder}/" for folder in own)
     removable = {name: "" for name in earlier if name.startswith(folders)}
     if document == GROUP_DOCUMENT:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from proa.machine import apps
 from proa.machine.cloudconfig.apply import Result
 from proa.machine.cloudconfig.changes import Change, CommandUnit, CommandUnits
 from proa.machine.cloudconfig.machine import Machine
@@ -69,3 +70,17 @@ def failures(machine: Machine, changes: Iterable[Change]) -> list[Result]:
     failed = re.findall(r"(?m)^\S+", machine.ask(command, b"")[1])
     names = sorted(units.intersection(failed))
     return [Result(f"unit {name}", "failed", f"see journalctl -u {name}") for name in names]
+
+
+def undeployed_apps(machine: Machine, changes: Iterable[Change]) -> list[Result]:
+    """Return a result for each declared application whose deployment has failed."""
+    if all(command.name != apps.SERVICE for command in commands(changes)):
+        return []
+    from proa.machine.apps import declared_state, store  # few documents have applications
+    from proa.machine.system.machine import System
+
+    return [
+        Result(f"application {app.name}", "failed", problem)
+        for app in store.all_apps(System(machine.root))
+        if (problem := declared_state.problem(app)) and not declared_state.is_waiting(app)
+    ]

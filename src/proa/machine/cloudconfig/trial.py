@@ -26,7 +26,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import PurePosixPath
 from typing import Any
 
-from proa.machine import containers
+from proa.machine import apps, containers
 from proa.machine.cloudconfig import history
 from proa.machine.cloudconfig.apply import Context, certificates
 from proa.machine.cloudconfig.apply.units import RELOADS
@@ -211,6 +211,11 @@ def revert(machine: Machine, *, early: bool = False) -> tuple[str, ...]:
         raise MachineError(Code.UNEXPECTED, "no configuration is on trial")
     failed: list[str] = []
     files.remove(machine.root, APPLIED)  # if interrupted from here on, the next boot continues
+    if any(unit["name"] == apps.SERVICE for unit in manifest["units"]):
+        # An entry that was undone lets the previous revision return. A removed one would stop it.
+        with contextlib.suppress(files.FileProblem, OSError):  # the rest needs no free space
+            started = str(manifest["started"]).encode()
+            files.write(machine.root, apps.UNDONE_TRIAL, started, 0o644, *root_ids())
     added = _added_units(manifest)
     _retire_units(machine, manifest, added, early=early)
     try:
@@ -318,8 +323,8 @@ def _restart_units(
     for name, active in (dict.fromkeys(added, False) | ran | dict.fromkeys(broken, True)).items():
         if name not in manifest.get("failed", ()):
             _succeeds(machine, "systemctl", "reset-failed", "--", _instances(name))
-        # This service stops containers that are no longer declared.
-        if active or name == containers.SERVICE:
+        # These services stop what is no longer declared.
+        if active or name in (containers.SERVICE, apps.SERVICE):
             _try(machine, failed, ("systemctl", "--no-block", "restart", "--", name))
         else:
             _succeeds(machine, "systemctl", "--no-block", "stop", "--", _instances(name))

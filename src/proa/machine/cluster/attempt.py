@@ -20,7 +20,7 @@ from proa.machine.cloudconfig import history, manual, started, trial
 from proa.machine.cloudconfig.apply import Result
 from proa.machine.cloudconfig.changes import Change, RunScript
 from proa.machine.cloudconfig.machine import Machine, run_program
-from proa.machine.cluster import activity, group, joining, members, worker
+from proa.machine.cluster import activity, app_trial, group, joining, members, worker
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.cluster.group import Outcome, Version
 from proa.machine.containers import deploy
@@ -54,7 +54,7 @@ def main() -> int:
             outcome = restore(system, machine)
         else:
             outcome = attempt(system, machine, Version(**json.load(sys.stdin)))
-    except (MachineError, FileProblem, CommandFailed, OSError) as error:
+    except (MachineError, FileProblem, CommandFailed, EtcdError, OSError) as error:
         outcome = Outcome(Verdict.INCONCLUSIVE, str(error))
     print(json.dumps([outcome.verdict.name, outcome.reason]))
     return 0
@@ -97,21 +97,26 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
     begun = system.monotonic()
     before = observe.condition(system)
     failed = _failed_containers(system)
+    declared = app_trial.fingerprints(system)
     work = _Work(system, machine, changes)
     with trial.exclusive(machine):
-        records = (history.STATE, group.DOCUMENT, group.APPLIED)
+        records = (history.STATE, group.DOCUMENT, group.APPLIED, app_trial.IMAGES)
         minutes = _TRIAL_MINUTES + int(settings.read(system).health_timeout / 60)
         trial.begin(machine, changes, minutes, records)
     try:
         with trial.exclusive(machine):
+            app_trial.use_same_images(system, version, changes)
             results = manual.apply(machine, group.DOCUMENT, changes).results
         outcome = outcome_of(results)
         after = None
         if outcome == _GOOD:
             outcome = work.wait(urls)
         if outcome == _GOOD:
+            outcome = app_trial.outcome(system, declared)
+        if outcome == _GOOD:
             outcome, after = _check(system, urls, before, failed, begun)
         if outcome == _GOOD:
+            app_trial.share_images(system, version)
             return _keep(system, machine, version)
         was_full = worker.is_disk_full(system)
         undoing = _Work(system, machine, changes)
@@ -269,6 +274,7 @@ def _undo(system: System, machine: Machine) -> None:
         if not worker.is_on_trial(system):
             return
         trial.revert(machine)
+    app_trial.wait(system)
     _wait_for_containers(system)
 
 

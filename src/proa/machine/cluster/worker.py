@@ -7,6 +7,7 @@ import os
 import sys
 from dataclasses import asdict
 
+from proa.machine import apps
 from proa.machine.cloudconfig import first_boot
 from proa.machine.cluster import group, joining
 from proa.machine.cluster.group import Outcome, Version
@@ -29,6 +30,8 @@ def obstacle(system: System) -> str:
         return DISK_FULL
     if system.path(_MANIFEST).exists():
         return "another configuration is on trial: run `proactl config confirm` or `revert` there"
+    if system.path(apps.BUSY).exists():
+        return "an application is being changed"
     jobs = system.run(["systemctl", "list-jobs", "--no-legend"], 60).output.split()
     if "shutdown.target" in jobs:
         return "it is shutting down"

@@ -266,6 +266,7 @@ def _apply(machine: Machine, options: argparse.Namespace) -> int:
         machine.sleep(1)
     if options.minutes:
         outcome.results += started.failures(machine, changes)
+        outcome.results += started.undeployed_apps(machine, changes)
     words += _lines(outcome.results, **_VERBS)
     if firewall := _firewall(machine, changes):
         words += filter(None, (f"firewall: {firewall.summary}", firewall.warning))

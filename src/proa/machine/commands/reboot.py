@@ -152,6 +152,8 @@ async def _status(
 def _line(kind: str, place: Place, width: int, notices: Sequence[str], now: float) -> str:
     versions = f"{place.running} → {place.next}" if place.next != place.running else place.running
     state = "waiting" if kind == "blocked" else kind
+    if place.app:
+        state = f"updating {place.app}" if kind == "rebooting" else f"waiting to update {place.app}"
     if place.problem and not any(place.problem in notice for notice in notices):
         state += f": {place.problem}"
     details = [f"{max(0, int((now - place.since) / 60))} min"]

@@ -18,6 +18,8 @@ from proa.machine.system.machine import System
 from proa.wire.findings import Cause, Finding, Role, State
 
 _MANAGED = {"PODMAN_SYSTEMD_UNIT", "com.docker.swarm.service.name"}
+_OF_APPLICATION = "proa.definition"
+"""The label of the containers that `proa deploy` creates."""
 _EVENT_SECONDS = 900
 _PROBE_SECONDS = 10
 """If the engine has not probed a starting container for so long, the health check does."""
@@ -168,8 +170,13 @@ def of_container(container: Seen, boot: Survey, now: float, *, quiet: bool = Fal
     command = [config.get("Entrypoint"), config.get("Cmd")]
     ports = inspected["HostConfig"].get("PortBindings")
     created = _seconds(inspected["Created"])
+    finding = _by_state(container, boot, now, quiet=quiet)
+    has_secrets = _OF_APPLICATION in container.labels
+    if has_secrets and finding.cause in (Cause.HEALTH_CHECK, Cause.CANNOT_START):
+        finding = replace(finding, detail="")
     return replace(
-        _by_state(container, boot, now, quiet=quiet),
+        finding,
+        has_secrets=has_secrets,
         role=Role.PERMANENT if is_permanent else Role.TEMPORARY,
         aliases=_aliases(
             inspected["Id"], container.labels, digest(image, command), image, starters

@@ -39,6 +39,8 @@ def hide_secrets(text: str) -> str:
 
 
 def _read(system: System, part: str, after: Condition) -> Completed | None:
+    if part in after and after[part].has_secrets:
+        return None
     users = lingering.users(system)
     if Kind.of(part) is Kind.UNIT:
         name = part.split()[1]

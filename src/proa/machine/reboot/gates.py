@@ -48,6 +48,8 @@ class Reboot:
     group: bool = False
     forced: bool = False
     arguments: bool = False
+    app: str = ""
+    """If set, the machine needs the turn only to update this application."""
 
     @property
     def is_update(self) -> bool:
@@ -157,6 +159,8 @@ def obstacle(system: System, config: Config, reboot: Reboot) -> Wait | None:
         return Wait(first_boot.REASON, 5, from_obstacle=True)
     if reboot.waits_for_trial and system.path(apps.BUSY).exists():
         return Wait("an application is being changed", 5, from_obstacle=True)
+    if system.path(apps.TURN).exists():  # a machine has only one place in the queue
+        return Wait("an application is being updated", 5, from_obstacle=True)
     if reboot.by:
         return None
     if config.reboot_problem:

@@ -108,6 +108,7 @@ class EtcdLock:
             by=reboot.by,
             whole_group=reboot.group,
             forced=reboot.forced,
+            app=reboot.app,
         )
         if self._mine is None or not self._mine.ticket:
             keep = False

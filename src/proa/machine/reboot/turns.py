@@ -63,6 +63,8 @@ class Place:
     forced: bool = False
     ticket: str = ""
     problem: str = ""
+    app: str = ""
+    """If set, the machine does not reboot, but updates this application."""
     key: str = field(default="", compare=False)
     created: int = field(default=0, compare=False)
     changed: int = field(default=0, compare=False)
@@ -90,7 +92,7 @@ def _place(key: str, entry: Entry) -> Place:
     found = entry.document
     words = {
         name: printable(str(found.get(name, "")))[:MAX_TEXT]
-        for name in ("group", "running", "next", "by", "ticket", "problem")
+        for name in ("group", "running", "next", "by", "ticket", "problem", "app")
     }
     since = found.get("since")
     return Place(
@@ -244,6 +246,8 @@ def _occupied(started: Sequence[Place]) -> Obstacle:
     since = min(place.since for place in started)
     if unhealthy := next((place for place in started if place.problem), None):
         return Obstacle(f"{unhealthy.name} is not healthy: {unhealthy.problem}", since=since)
+    if updating := next((place for place in started if place.app), None):
+        return Obstacle(f"{updating.name} is updating {updating.app}", since=since)
     names = [place.name for place in started]
     shown = ", ".join(names[:3]) + (" and others" if len(names) > 3 else "")
     return Obstacle(f"{shown} {'is' if len(names) == 1 else 'are'} rebooting", since=since)

@@ -2,6 +2,8 @@
 
 import pytest
 
+from proa.machine.apps import model
+from proa.machine.health import output
 from proa.wire import health
 from proa.wire.findings import State
 from proa.wire.health import Change
@@ -108,3 +110,13 @@ def test_without_events_the_containers_are_still_compared(host):
     host.failing = ("docker events",)
     assert list(health.problems(host.condition())) == ["events of Docker"]
     assert worse(before, host) == []
+
+
+def test_the_output_of_a_deployed_application_is_in_no_sentence_and_no_log(host):
+    probe = {"ExitCode": 1, "Output": "cannot log in with hunter2"}
+    container = host.container("web", Health={"Status": "unhealthy", "Log": [probe]})
+    assert "hunter2" in health.sentences(host.condition())[WEB]
+    container["Config"]["Labels"] = {model.LABEL: "hash"}
+    condition = host.condition()
+    assert health.sentences(condition)[WEB] == "container web does not pass its health check"
+    assert output.last_lines(host.system, [WEB], {}, condition) == ""

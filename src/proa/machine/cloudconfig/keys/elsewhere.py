@@ -59,7 +59,9 @@ class IgnoredKeys(Section):
     launch_index = Ignored("every machine applies the document that it gets")
     manual_cache_clean = Ignored("a new instance ID is always detected")
     units = update = locksmith = etcd = etcd2 = fleet = flannel = Ignored("indent it under coreos")
-    containers = health_checks = reboot_window = cluster = proxy = Ignored("indent it under proa")
+    apps = containers = health_checks = reboot_window = cluster = proxy = Ignored(
+        "indent it under proa"
+    )
     http_proxy = https_proxy = no_proxy = Ignored("it belongs under proa.proxy")
     path = content = permissions = owner = Ignored("it belongs to an item of write_files")
     sudo = shell = lock_passwd = expiredate = Ignored("it belongs to an item of users")

@@ -27,6 +27,7 @@ from proa.machine.system.record import dataclass, field
 from proa.machine.system.unitfile import Variables
 
 if TYPE_CHECKING:  # most documents declare no containers
+    from proa.machine.apps.declaration import Declaration
     from proa.machine.containers.container import Container
 
 CHECK_SECONDS = 60
@@ -71,6 +72,7 @@ class Service:
 class Proa:
     health_checks: tuple[HealthCheck, ...] = ()
     containers: tuple[Container, ...] = ()
+    apps: tuple[Declaration, ...] = ()
     update: Variables = ()
     """Settings of update.conf."""
     enrol_token: str = field(default="", repr=False)
@@ -293,11 +295,25 @@ def _storage() -> Type[Storage]:
     return STORAGE
 
 
+def _apps() -> Type[tuple[Declaration, ...]]:
+    from proa.machine.cloudconfig.keys.apps import APPS
+
+    return APPS
+
+
 class ProaKeys(Section):
     health_checks = Key(
         _checks, (), "checks that must pass after an update", mistaken=("health", "checks")
     )
     containers = Key(CONTAINERS, (), "containers to run")
+    # Skipping an entry would stop its application.
+    apps = Key(
+        Deferred(_apps),
+        (),
+        "Compose applications to deploy",
+        mistaken=("applications", "compose"),
+        strict=True,
+    )
     extensions = Key(_EXTENSIONS, (), "names of [system extensions](../guides/extensions.md)")
     kernel_arguments = Key(
         table(KernelArgumentKeys, _kernel_arguments),

@@ -104,6 +104,7 @@ def plan_for(given: Given) -> Plan:
         *workload.enrolment(config, applied),
         *workload.cluster(config, applied),
         *workload.declare_containers(config, given.document, applied),
+        *workload.declare_apps(config, given.document, applied),
         *workload.kernel_arguments(config, given.document, applied),
         *(() if login_only else _scripts(assembled.scripts, "final", instance_id)),
         *(_final_changes(system, instance_id) if system else ()),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator
 
-from proa.machine import containers, update
+from proa.machine import apps, containers, update
 from proa.machine.cloudconfig.absent import instead_of_unit, lists
 from proa.machine.cloudconfig.changes import (
     CLUSTER_CONF,
@@ -69,6 +69,20 @@ def declare_containers(config: Config, document: str, applied: Collection[str]) 
     else:
         return
     yield CommandUnit(containers.SERVICE, "start", files=(path,))
+
+
+def declare_apps(config: Config, document: str, applied: Collection[str]) -> Iterator[Change]:
+    """Declare the applications. Their service deploys and stops them."""
+    path = f"{apps.DECLARED}/{document}.json"
+    if config.proa.apps:
+        from proa.machine.apps.declaration import dump
+
+        yield WriteFile(path, dump(config.proa.apps), 0o600)
+    elif f"file:{path}" in applied:
+        yield RemoveFile(path)
+    else:
+        return
+    yield CommandUnit(apps.SERVICE, "start", files=(path,))
 
 
 def extensions(

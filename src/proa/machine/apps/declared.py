@@ -1,0 +1,231 @@
+"""Deploy the applications that cloud-configs declare. The caller has the lock.
+
+It acts only when a declaration has changed. So a boot deploys nothing, and whatever the owner has
+deployed or rolled back since then stays.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import io
+import json
+import tarfile
+from collections.abc import Mapping
+from dataclasses import replace
+
+from proa.machine import apps
+from proa.machine.apps import (
+    acme,
+    declaration,
+    declared_state,
+    proxy,
+    secret_files,
+    store,
+    tasks,
+    trial,
+)
+from proa.machine.apps.declaration import COMPOSE_FILE, Declaration
+from proa.machine.apps.declared_state import Progress, Status, Step
+from proa.machine.apps.errors import FAILURES, Reporter, Unavailable
+from proa.machine.apps.store import App, Revision
+from proa.machine.system.machine import System
+from proa.wire.apps import Action, Outcome, Pin, Task, summary
+from proa.wire.errors import UserError
+from proa.wire.health import Verdict
+
+_USER = "cloud-config"
+_TRIAL = "/var/lib/proa/config-try/manifest.json"
+
+
+def run(system: System, reporter: Reporter) -> bool:
+    """Follow all declarations. Return False if an outage has kept one from being deployed."""
+    declared = declaration.read_all(system)
+    # Those without an entry stop first, because another one may take over their domain or port.
+    gone = [app for app in store.all_apps(system) if app.name not in declared]
+    statuses = [_follow(app, None, {}, reporter) for app in gone]
+    for name, (document, wanted) in declared.items():
+        chosen = declaration.chosen_images(system, document, name)
+        statuses.append(_follow(App(system, name), wanted, chosen, reporter))
+    return Status.INTERRUPTED not in statuses
+
+
+def receive_secrets(
+    app: App, task: Task, files: Mapping[str, bytes], reporter: Reporter
+) -> Outcome:
+    """Keep the secrets and keys of a task, and deploy the declaration with them."""
+    secret_files.keep(app, files)
+    app.add_keys(task.keys)
+    acme.account_key(app)  # the next machines need it, even if this one has no domain yet
+    proxy.sync(app.system)
+    current = app.current()
+    running = app.state().current
+    outcome = Outcome(name=app.name, revision=running, previous=running)
+    progress = declared_state.read(app)
+    entry = declaration.read_all(app.system).get(app.name)
+    if entry is None:
+        reporter.note(f"no cloud-config declares {app.name} yet; the secrets wait for it")
+    elif current and not current.declaration and not declared_state.problem(app):
+        reporter.note("the running revision is from `proa deploy`, and keeps its own secrets")
+    else:
+        document, wanted = entry
+        chosen = {**task.chosen, **declaration.chosen_images(app.system, document, app.name)}
+        if current and progress.status is Status.DONE:  # only the secrets change
+            chosen = registry_pins(current)
+        outcome = _apply(app, wanted, chosen, _begin(app, progress, wanted.fingerprint), reporter)
+        if declared_state.read(app).status is Status.INTERRUPTED:
+            app.system.run(["systemctl", "restart", "--no-block", apps.SERVICE], 60)
+    return replace(outcome, keys=app.keys())
+
+
+def registry_pins(revision: Revision) -> dict[str, Pin]:
+    """Return the images of a revision that other machines can pull, by name."""
+    return {pin.name: pin for pin in revision.images.values() if pin.is_in_registry}
+
+
+def _follow(
+    app: App, wanted: Declaration | None, chosen: Mapping[str, Pin], reporter: Reporter
+) -> Status:
+    progress = declared_state.read(app)
+    fingerprint = wanted.fingerprint if wanted else ""
+    running = app.state().current
+    undone_trial = float(app.system.text(apps.UNDONE_TRIAL) or 0)
+    step = declared_state.next_step(progress, fingerprint, running, undone_trial)
+    if step is Step.NOTHING:
+        return progress.status
+    if step is Step.GIVE_UP:
+        declared_state.save(app, replace(progress, status=Status.DONE, reason=""))
+    elif step is Step.UNDO:
+        _undo(app, progress, reporter)
+        return _follow(app, wanted, chosen, reporter)
+    elif wanted is None:
+        progress = _begin(app, progress, "")
+        _return_to(app, 0, reporter)
+        declared_state.save(app, replace(progress, status=Status.DONE, revision=0))
+        reporter.note(f"{app.name} is no longer declared, and has stopped; its data stays")
+    else:
+        outcome = _apply(app, wanted, chosen, _begin(app, progress, fingerprint), reporter)
+        reporter.note(summary(replace(outcome, reason=declared_state.read(app).reason)))
+    return declared_state.read(app).status
+
+
+def _begin(app: App, last: Progress, fingerprint: str) -> Progress:
+    """Record that work on a declaration begins, so that it continues after an interruption."""
+    running = app.state().current
+    progress = replace(last, status=Status.INTERRUPTED, reason="", revision=running)
+    if fingerprint != last.fingerprint:
+        progress = replace(
+            progress,
+            fingerprint=fingerprint,
+            trial=json.loads(app.system.text(_TRIAL) or "{}").get("started", 0),
+            fingerprint_before=last.fingerprint,
+            revision_before=running,
+            status_before=last.status,
+            reason_before=declared_state.problem(app),
+        )
+    declared_state.save(app, progress)
+    return progress
+
+
+def _undo(app: App, progress: Progress, reporter: Reporter) -> None:
+    """Return to what ran before a configuration on trial. The owner's changes since then stay."""
+    current = app.current()
+    is_untouched = app.state().current == progress.revision
+    # After a power cut, the progress may lack the last step.
+    is_untouched |= current.is_from(progress.fingerprint) if current else not progress.fingerprint
+    is_kept = not progress.revision_before or app.revision(progress.revision_before) is not None
+    if is_untouched and is_kept:
+        _return_to(app, progress.revision_before, reporter)
+    earlier = Progress(
+        fingerprint=progress.fingerprint_before,
+        status=progress.status_before,
+        reason=progress.reason_before,
+        revision=progress.revision_before,
+    )
+    declared_state.save(app, earlier)
+    reporter.note(f"{app.name}: the configuration was undone")
+
+
+def _return_to(app: App, number: int, reporter: Reporter) -> None:
+    """Run a kept revision without a verdict, or with 0, stop the application."""
+    if app.state().current != number:
+        task = Task(action=Action.UNDO, name=app.name, revision=number)
+        if problem := tasks.undo(app, task, reporter).reason:
+            reporter.note(f"{app.name}: {problem}")
+
+
+def _apply(
+    app: App,
+    wanted: Declaration,
+    chosen: Mapping[str, Pin],
+    progress: Progress,
+    reporter: Reporter,
+) -> Outcome:
+    """Deploy a declaration if its secrets are here, and record the result."""
+    outcome = Outcome(name=app.name, previous=progress.revision)
+    kept = secret_files.read(app)
+    if missing := [path for path in wanted.secrets if path not in kept]:
+        status = Status.WAITING
+        reason = (
+            f"it waits for {', '.join(missing)}; run `proa deploy compose.yaml MACHINE"
+            f" --name {app.name} --only-secrets`"
+        )
+        outcome = replace(outcome, verdict=None, reason=reason)
+    else:
+        try:
+            secrets = {path: kept[path] for path in wanted.secrets}
+            outcome = _deploy(app, wanted, secrets, chosen, reporter)
+            status = Status.DONE if outcome.is_good else Status(str(outcome.verdict))
+        except FAILURES as error:
+            outcome = trial.failure(outcome, error)
+            is_refusal = isinstance(error, UserError) and not isinstance(error, Unavailable)
+            status = Status.REFUSED if is_refusal else Status.INTERRUPTED
+    reason = tasks.explain(app, outcome)
+    running = app.state().current
+    declared_state.save(app, replace(progress, status=status, reason=reason, revision=running))
+    return outcome
+
+
+def _deploy(
+    app: App,
+    wanted: Declaration,
+    secrets: Mapping[str, bytes],
+    chosen: Mapping[str, Pin],
+    reporter: Reporter,
+) -> Outcome:
+    """Return to the revision that a declaration has had, or else deploy its files."""
+    origin = f"{wanted.fingerprint}/{hashlib.sha256(repr(secrets).encode()).hexdigest()}"
+    for revision in reversed(app.revisions()):
+        pins = registry_pins(revision)
+        agrees = all(
+            pins[name].reference == chosen[name].reference for name in pins.keys() & chosen
+        )
+        if revision.declaration == origin and revision.verdict == Verdict.GOOD and agrees:
+            return tasks.rollback(app, revision.number, reporter)
+    texts = {**wanted.files, COMPOSE_FILE: wanted.compose}
+    files = {**{path: text.encode() for path, text in texts.items()}, **secrets}
+    task = Task(
+        action=Action.DEPLOY,
+        name=app.name,
+        compose_files=(COMPOSE_FILE,),
+        file_count=len(files),
+        options=wanted.settings,
+        remembered={},
+        chosen=chosen,
+        declaration=origin,
+        user=_USER,
+    )
+    with tasks.received(app, task, _archive(files)) as unpacked:
+        return tasks.deploy(app, task, unpacked, reporter)
+
+
+def _archive(files: Mapping[str, bytes]) -> io.BytesIO:
+    """Return files as a workstation would send them. Scripts are executable."""
+    stream = io.BytesIO()
+    with tarfile.open(fileobj=stream, mode="w") as archive:
+        for path, content in files.items():
+            entry = tarfile.TarInfo(path)
+            entry.size = len(content)
+            entry.mode = 0o755 if content.startswith(b"#!") else 0o644
+            archive.addfile(entry, io.BytesIO(content))
+    stream.seek(0)
+    return stream
