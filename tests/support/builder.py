@@ -20,6 +20,7 @@ from proa.factory.lock_file import LockResult
 from proa.lab.trial import Boot, Image, MachineVerdict
 from proa.server.fleet import channels
 from proa.wire import manifest
+from proa.wire.apps import Outcome, Task
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.health import Verdict
 from support import payload_releases, vulnerabilities
@@ -82,6 +83,12 @@ class FakeBuilder:
     """The exceptions that the next builds raise. None lets one succeed."""
     verdict_faults: list = field(default_factory=list)
     """What the next tests get instead of their verdict: another one, an exception, or None."""
+    deployment_faults: list[dict] = field(default_factory=list)
+    """The fields of the outcomes of the next deployments."""
+    without_apps: set[str] = field(default_factory=set)
+    """The versions that are too old for applications."""
+    deployments: list[tuple[str, Task]] = field(default_factory=list)
+    """Each with the version that the machine ran."""
     builds: list[Lock] = field(default_factory=list)
 
     def lock(self, options, report) -> LockResult:
@@ -143,7 +150,14 @@ class FakeMachine:
         return self._boot
 
     def image(self) -> Image:
-        return Image(has_server=True, knows_variants=True)
+        has_apps = self._boot.version not in self._builder.without_apps
+        return Image(has_server=True, knows_variants=True, has_apps=has_apps)
+
+    def deploy(self, task: Task, bundle) -> Outcome:
+        assert bundle.archive.exists()
+        self._builder.deployments.append((self._boot.version, task))
+        faults = self._builder.deployment_faults
+        return Outcome(name=task.name, revision=1, **(faults.pop(0) if faults else {}))
 
     def problems(self) -> list[str]:
         return []

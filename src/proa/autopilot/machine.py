@@ -14,6 +14,7 @@ from pathlib import Path
 
 import yaml
 
+from proa.autopilot import apps
 from proa.autopilot.settings import MachineSettings
 from proa.factory.progress import Report
 from proa.lab import process, up
@@ -59,6 +60,7 @@ class MachineSpec:
 
 def check(test: MachineSettings) -> None:
     """Raise :class:`UserError` if a machine would reject the test configuration, or must."""
+    apps.check(test.apps)
     if test.files and (test.files / _SETTINGS[1:]).exists():
         raise _replaces_settings(test.files)
     if test.config is None:

@@ -12,6 +12,7 @@ from typing import Annotated, Any, Literal
 import pydantic
 from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, ValidationInfo
 
+from proa.autopilot import apps
 from proa.autopilot.state import UpdateKind
 from proa.factory import digest, recipe, toml
 from proa.server.model import Rules
@@ -36,6 +37,7 @@ tracker = "debian"
 
 [test]
 # The test machine's containers and health checks. What does not run there is not tested.
+# apps = ["shop/compose.yaml"]
 # config = "test.yaml"
 
 [rollout]
@@ -88,6 +90,8 @@ def _channel(name: str) -> str:
 
 def _existing(path: Path, info: ValidationInfo) -> Path:
     found: Path = (info.context or Path()) / path
+    if info.field_name == "file" and found.is_dir():  # a Compose project
+        return found
     is_directory = info.field_name == "files"
     if not (found.is_dir() if is_directory else found.is_file()):
         raise ValueError(f"{found} is not a {'directory' if is_directory else 'file'}")
@@ -99,11 +103,33 @@ def _tracker(source: str, info: ValidationInfo) -> str:
     return str((info.context or Path()) / source) if is_file else source
 
 
+def _as_list(value: object) -> object:
+    return [value] if isinstance(value, str) else value
+
+
+def _as_app(value: object) -> object:
+    return {"file": value} if isinstance(value, str) else value
+
+
 _Existing = Annotated[Path, AfterValidator(_existing)]
 
 
 class _Table(pydantic.BaseModel, frozen=True, extra="forbid"):
     pass
+
+
+class AppSettings(_Table, frozen=True):
+    """An entry of ``test.apps``: the arguments of ``proa deploy``."""
+
+    file: _Existing
+    """A Compose file, or its directory."""
+    overrides: tuple[_Existing, ...] = ()
+    """More Compose files, for example with other passwords."""
+    name: str = ""
+    profiles: tuple[str, ...] = ()
+    domain: Annotated[tuple[str, ...], BeforeValidator(_as_list)] = ()
+    check: str = ""
+    timeout: str = ""
 
 
 class MachineSettings(_Table, frozen=True):
@@ -113,6 +139,8 @@ class MachineSettings(_Table, frozen=True):
     """The cloud-config to apply."""
     files: _Existing | None = None
     """A directory whose files are copied to the machine before that."""
+    apps: tuple[Annotated[AppSettings, BeforeValidator(_as_app)], ...] = ()
+    """The applications to deploy after that."""
     machine: Literal["auto", "qemu"] = "auto"
     memory: int = Field(default=1024, ge=512, le=1 << 20)
     """In MiB."""
@@ -161,6 +189,7 @@ class Settings(_Table, frozen=True):
             parts.append(digest.of_file(self.test.config))
         if self.test.files:
             parts.append(digest.of_tree(self.test.files))
+        parts += map(apps.fingerprint, self.test.apps)
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
 
@@ -188,6 +217,7 @@ _TABLES: dict[str, type[_Table]] = {
     "": Settings,
     "test": MachineSettings,
     "rollout": RolloutSettings,
+    "apps": AppSettings,
 }
 
 
@@ -198,6 +228,8 @@ def _located(error: Any, text: str) -> str:
     table = names[-2] if len(names) > 1 else ""
     is_table = isinstance(error["input"], dict) and error["type"] == "extra_forbidden"
     line = toml.line_of(text, ".".join(names), "") if is_table else toml.line_of(text, table, key)
+    if table == "apps":  # an entry is a table with a header, or in a list
+        line = max(toml.line_of(text, "test.apps", key), toml.line_of(text, "test", "apps"))
     problem = _problem(error, table, key)
     if odd := toml.odd_character(str(error["input"])):
         problem += f"; {odd}"
@@ -208,7 +240,7 @@ def _problem(error: Any, table: str, key: str) -> str:
     match error["type"]:
         case "extra_forbidden":
             for name, model in _TABLES.items():
-                if key in model.model_fields:
+                if key in model.model_fields and "apps" not in (name, table):
                     return f"belongs below [{name}]" if name else "belongs above the first table"
             kind = "table" if isinstance(error["input"], dict) else "key"
             return toml.unknown(kind, key, list(_TABLES[table].model_fields))

@@ -14,12 +14,13 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from proa.autopilot import blame, build
+from proa.autopilot import apps, blame, build
 from proa.autopilot import channel as channels
 from proa.autopilot.channel import ChannelStatus
 from proa.autopilot.context import Autopilot, manifest_of
 from proa.autopilot.errors import StepError, explained
 from proa.autopilot.machine import MachineSpec
+from proa.autopilot.settings import AppSettings
 from proa.autopilot.state import Attempt, Job
 from proa.factory.publish import extensions
 from proa.factory.signing import keys
@@ -115,7 +116,7 @@ def try_case(pilot: Autopilot, job: Job, site: Site, case: UpdateCase) -> TrialR
     try:
         with pilot.step(title) as progress, pilot.builder.machine(spec, progress.report) as machine:
             progress.text += f" in {machine.platform}"
-            result = _try_on(machine, job, site, case)
+            result = _try_on(machine, job, site, case, spec.settings.apps)
             if result.outcome is not Outcome.PASSED:
                 progress.text += f": {result.outcome}"
                 spec.failure_log.write_text(machine.log())
@@ -124,7 +125,14 @@ def try_case(pilot: Autopilot, job: Job, site: Site, case: UpdateCase) -> TrialR
         return TrialResult(Outcome.NO_RESULT, str(error))
 
 
-def _try_on(machine: TrialMachine, job: Job, site: Site, case: UpdateCase) -> TrialResult:
+def _try_on(
+    machine: TrialMachine,
+    job: Job,
+    site: Site,
+    case: UpdateCase,
+    applications: Sequence[AppSettings],
+) -> TrialResult:
+    deployed = apps.deploy_all(machine, applications, case.origin, is_base=case.origin == job.base)
     baseline = observe(machine)
     if baseline.problems and case.origin == job.base:
         problem = baseline.problems[0]
@@ -137,7 +145,8 @@ def _try_on(machine: TrialMachine, job: Job, site: Site, case: UpdateCase) -> Tr
     _offer(site, job.version)
     result = try_update(machine, up.CHANNEL, job.version, return_to=baseline)
     if result.outcome is Outcome.PASSED:
-        return replace(result, reason=_describe_test(case, machine, baseline))
+        notes = [_describe_test(case, machine, baseline), *deployed]
+        return replace(result, reason="; ".join(notes))
     return result
 
 

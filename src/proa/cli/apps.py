@@ -8,17 +8,22 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
+from proa import paths
 from proa.cli import app_output, machine_options, options, progress
+from proa.client import logins
 from proa.wire.apps import Action, Task, check_name
 from proa.wire.errors import ErrorKind, UserError
+from proa.wire.text import printable
 
 if TYPE_CHECKING:
     from proa.remote.machines import Address
 
 EPILOG = """\
-Without --on, Proa asks the machines to which this computer has deployed the application.
+Without --on, --group or --label, Proa uses the machines of the application's last deployment from
+this computer. After `proa login`, the list comes from the update server, and covers the fleet.
 `proactl apps` does the same on a machine.
 
 examples:
@@ -72,16 +77,43 @@ def _add_shared(parser: argparse.ArgumentParser, *, inherited: bool) -> None:
         action="append",
         default=argparse.SUPPRESS if inherited else [],
         metavar="MACHINE",
-        help="an SSH address, or a machine of `proa up`",
+        help="an SSH address, a machine of `proa up`, or a name that the update server knows",
     )
     options.add(parser, "--json", inherited=inherited)
+    machine_options.add_selectors(parser, inherited=inherited)
     machine_options.add_ssh_options(parser, inherited=inherited)
 
 
 def run(args: argparse.Namespace) -> int:
     app = check_name(args.app) if "app" in args else ""
+    names_machines = args.on or args.group or args.label
+    if not (app or names_machines) and (rows := _ask_server()) is not None:
+        return _show_list(args, rows, 0)
     addresses = machine_options.choose(args, args.on, app)
     return _ACTIONS[args.action or "list"](args, addresses)
+
+
+def _ask_server() -> list[dict[str, Any]] | None:
+    """Return the applications of the fleet, or None without a login to a server that answers."""
+    if not (url := logins.choose_server()):
+        return None
+    from proa.remote import fleet, known
+
+    try:
+        with machine_options.connect(url) as server:
+            instances = list(fleet.applications(server))
+    except UserError as error:
+        if not known.names(paths.data_dir()):
+            raise
+        progress.warn(f"warning: {error.message}; asking the machines that this computer knows")
+        return None
+    rows = []
+    for instance in instances:
+        problems = [instance.problem, *(warning.text for warning in instance.warnings)]
+        detail = "; ".join(filter(None, problems)) or ", ".join(instance.urls)
+        shown = {"machine": printable(instance.machine), "detail": printable(detail)}
+        rows.append(asdict(instance) | shown)
+    return rows
 
 
 def _ask(addresses: Sequence[Address], words: Sequence[str]) -> tuple[list[dict[str, Any]], int]:
@@ -105,7 +137,10 @@ def _ask(addresses: Sequence[Address], words: Sequence[str]) -> tuple[list[dict[
 
 
 def _list(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
-    rows, status = _ask(addresses, ["list"])
+    return _show_list(args, *_ask(addresses, ["list"]))
+
+
+def _show_list(args: argparse.Namespace, rows: list[dict[str, Any]], status: int) -> int:
     rows.sort(key=lambda row: row["name"])
     if args.json:
         options.show_json(rows)

@@ -24,8 +24,8 @@ Proa sends the Compose file with the files that it uses, such as .env, over SSH.
 or builds the images, so this computer needs no Docker. Requests wait while a container is replaced.
 Volumes are never deleted, and data does not roll back.
 
-A MACHINE is an SSH address, or the name of a machine of `proa up`. Without one, Proa uses those to
-which this computer has deployed the application before, or else the machine of `proa up`.
+A MACHINE is an SSH address, a machine of `proa up`, or after `proa login`, a name that the update
+server knows. Without one, Proa uses those of the last deployment, or else the machine of `proa up`.
 
 Later deployments keep the settings. Each is also a key of `x-proa` in the Compose file.
 
@@ -33,6 +33,7 @@ examples:
   proa deploy compose.yaml 192.0.2.10 --domain shop.example.org
   proa deploy compose.yaml web-1 web-2 --domain shop.example.org --beside
   proa deploy compose.yaml web-1 --domain shop.example.org=web:8080 --domain api.example.org=api
+  proa deploy compose.yaml --label role=shop
   proa deploy compose.yaml --dry-run
   proa deploy compose.yaml --auto-update
   proa deploy compose.yaml web-3 --only-secrets     for an entry of proa.apps in a cloud-config
@@ -75,6 +76,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--profile", action="append", default=[], help="also run the services of this profile"
     )
     _add_settings(parser.add_argument_group("settings"))
+    machine_options.add_selectors(parser)
     machine_options.add_ssh_options(parser)
 
 

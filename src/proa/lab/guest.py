@@ -6,19 +6,23 @@ import contextlib
 import json
 import re
 import time
-from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from collections.abc import Callable, Iterator, Mapping
+from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any, TypeVar
 
 from proa import paths
 from proa.factory.progress import Report
 from proa.lab import up
+from proa.lab.machines import shell
 from proa.lab.machines.machine import CONTROL, Machine, WaitTimedOut, boot_id
 from proa.lab.machines.qemu import Accelerator
 from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.trial import Boot, Image, MachineFailed, MachineVerdict
 from proa.machine.system.errors import Code
-from proa.wire import variant
+from proa.remote import deploy, machines
+from proa.remote.bundle import Bundle
+from proa.wire import apps, variant
 from proa.wire.errors import UserError
 from proa.wire.health import Verdict
 from proa.wire.text import printable
@@ -29,7 +33,10 @@ _BOOT = f"""\
 cat /proc/sys/kernel/random/boot_id; {READ_VERSION}
 systemctl show -P ActiveState proa-health.service
 """
-_IMAGE = f"cat /usr/share/proa/update.conf && (! test -e {variant.FILE} || echo VARIANTS=yes)"
+_IMAGE = f"""\
+cat /usr/share/proa/update.conf && (! test -e {variant.FILE} || echo VARIANTS=yes) &&
+(! test -e {apps.TASK_PROGRAM} || echo APPS=yes)
+"""
 
 _INSTALL_SECONDS = 3600.0
 _SECONDS_BETWEEN_QUESTIONS = 90.0
@@ -38,6 +45,33 @@ _SECONDS_BETWEEN_QUESTIONS = 90.0
 _FAULTS_OF_THE_RELEASE = (Code.NO_ROOM, Code.WRONG_ARCHITECTURE)
 
 T = TypeVar("T")
+
+
+def ssh_address(machine: Machine, key: Path) -> machines.Address:
+    """Return how `proa deploy` reaches a running test machine."""
+    return machines.Address(
+        name=machine.record.name,
+        destination=f"{shell.USER}@127.0.0.1",
+        options=(*shell.options(machine.directory, key), f"-p{machine.record.ssh_port}"),
+        is_test_machine=True,
+    )
+
+
+@dataclass(frozen=True)
+class _DeploymentProgress:
+    """Passes the progress of a deployment on. It is a ``deploy.Listener``."""
+
+    report: Report
+
+    @contextlib.contextmanager
+    def working(self, machine: str) -> Iterator[Report]:
+        yield self.report
+
+    def note(self, text: str) -> None:
+        self.report(text)
+
+    def done(self, result: deploy.Result) -> None:
+        self.report(apps.summary(result.outcome))
 
 
 @dataclass(frozen=True)
@@ -51,6 +85,8 @@ class Guest:
     """How many seconds to wait for a boot or a verdict."""
     reported_verdict: Callable[[str], MachineVerdict | None] | None = None
     """Asks the update server for the verdict on a version. SSH slows an emulated machine down."""
+    _deployment_output: list[str] = field(default_factory=list)
+    """The last lines of an application that has failed. Its containers are gone."""
 
     @property
     def platform(self) -> str:
@@ -76,8 +112,16 @@ class Guest:
     def image(self) -> Image:
         lines = self._wait(lambda remote: remote.run(_IMAGE), "answer").splitlines()
         return Image(
-            has_server="SERVER=disabled" not in lines, knows_variants="VARIANTS=yes" in lines
+            has_server="SERVER=disabled" not in lines,
+            knows_variants="VARIANTS=yes" in lines,
+            has_apps="APPS=yes" in lines,
         )
+
+    def deploy(self, task: apps.Task, bundle: Bundle) -> apps.Outcome:
+        with machines.connected([ssh_address(self.machine, self.remote.key)]) as connected:
+            (result,) = deploy.deploy(connected, task, bundle, _DeploymentProgress(self.report))
+        self._deployment_output.extend(result.outcome.output)
+        return result.outcome
 
     def problems(self) -> list[str]:
         end = time.monotonic() + (600 if self._is_emulated else 120)
@@ -164,7 +208,8 @@ class Guest:
         journal = ""
         with contextlib.suppress(ShellError):
             journal = self.remote.run("sudo journalctl --no-pager -n 3000", check=False, timeout=60)
-        return f"{CONTROL.sub('', self.machine.serial_since())}\n{journal}\n"
+        console = CONTROL.sub("", self.machine.serial_since())
+        return "\n".join([console, journal, *self._deployment_output, ""])
 
     def _wait(self, probe: Callable[[Shell], T | None], what: str) -> T:
         """Return the first result of ``probe``. Fail early if the machine no longer answers."""

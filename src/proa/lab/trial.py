@@ -11,6 +11,8 @@ from enum import StrEnum
 from typing import Protocol
 
 from proa.lab.machines.shell import ShellError
+from proa.remote.bundle import Bundle
+from proa.wire import apps
 from proa.wire.errors import UserError
 from proa.wire.health import Verdict
 
@@ -35,6 +37,8 @@ class Image:
     """Whether it names an update server."""
     knows_variants: bool
     """Whether it can download another variant than the default one."""
+    has_apps: bool = False
+    """Whether applications can be deployed to it."""
 
 
 @dataclass(frozen=True)
@@ -62,6 +66,9 @@ class TrialMachine(Protocol):
 
     def problems(self) -> list[str]:
         """Return what is unhealthy, after waiting for the workload to start."""
+
+    def deploy(self, task: apps.Task, bundle: Bundle) -> apps.Outcome:
+        """Deploy an application, as `proa deploy` does."""
 
     def install(self, group: str, version: str) -> None:
         """Join a group, install the version that the server offers to it, and start that."""

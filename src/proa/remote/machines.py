@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import ipaddress
 import re
 import shlex
 import shutil
@@ -25,11 +26,27 @@ from proa.wire.text import printable
 _USER = "core"
 # The user's own options come first, and ssh uses the first value that it finds.
 _DEFAULT_OPTIONS = ("-oConnectTimeout=20", "-oServerAliveInterval=15", "-oServerAliveCountMax=8")
+_SHORT_TIMEOUT = "-oConnectTimeout=8"
 _NOT_PROA = 90
 _TOO_OLD = 91
 _COLOUR = re.compile(r"\x1b\[[0-9;]*[mK]")
 
 Report = Callable[[str], None]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Selector:
+    """The machines of an update server that are in a group, and have all of some labels."""
+
+    server: str
+    """Its URL."""
+    group: str = ""
+    labels: tuple[str, ...] = ()
+    """Each is ``KEY=VALUE``."""
+
+    def __str__(self) -> str:
+        group = [f"group {self.group}"] if self.group else []
+        return " and ".join([*group, *(f"label {label}" for label in self.labels)])
 
 
 @dataclass(frozen=True)
@@ -41,6 +58,29 @@ class Address:
     destination: str
     """``HOST`` or ``USER@HOST``."""
     options: tuple[str, ...] = ()
+    is_test_machine: bool = False
+    server: str = ""
+    """The URL of the update server that knows it, or ""."""
+    machine_id: str = ""
+    """Its ID on that server. The machine that answers must have it."""
+    hosts: tuple[str, ...] = ()
+    """Its IP addresses according to that server. They are tried before its name."""
+    selector: Selector | None = None
+    """What has selected it, unless it was named."""
+
+    def is_same_machine(self, other: Address) -> bool:
+        has_same_id = bool(self.machine_id) and self.machine_id == other.machine_id
+        return has_same_id or self.name == other.name
+
+    def needs_lookup(self) -> bool:
+        """Return whether this is a name for which ssh's settings have no address."""
+        if self.is_test_machine:
+            return False
+        name = self.destination.rpartition("@")[2]
+        with contextlib.suppress(ValueError):
+            ipaddress.ip_address(name)
+            return False
+        return _ssh_settings(self.destination, self.options)["hostname"].lower() == name.lower()
 
 
 class Lost(UserError):
@@ -58,15 +98,49 @@ class Machine:
         # Without a user in the destination or in ssh's settings, ssh would use the local name.
         has_user = settings["user"] != _ssh_settings("localhost", ("-Fnone",))["user"]
         user = () if has_user or "@" in address.destination else (f"-oUser={_USER}",)
-        options = (*address.options, *user, *_DEFAULT_OPTIONS)
-        self._remote = Remote(address.destination, options, socket)
+        options = (*address.options, *user)
+        self._address = address
+        self._remote = Remote(address.destination, (*options, *_DEFAULT_OPTIONS), socket)
+        # ssh checks the host key under the name, so a false address leads to no other known host.
+        port = settings["port"]
+        self._key_name = settings.get("hostkeyalias") or (
+            self.host if port == "22" else f"[{self.host}]:{port}"
+        )
+        self._remotes: dict[str, Remote] = {}
+        for host in address.hosts if address.hosts and address.needs_lookup() else ():
+            direct = (f"-oHostName={host}", f"-oHostKeyAlias={self._key_name}", _SHORT_TIMEOUT)
+            all_options = (*options, *direct, *_DEFAULT_OPTIONS)
+            self._remotes[host] = Remote(address.destination, all_options, socket)
+        self._remotes[self.host] = self._remote
 
     def connect(self) -> None:
-        try:
-            self._remote.connect()
-        except Unreachable as error:
-            hint = f"Proa logs in as {_USER}, unless you write USER@HOST; -p and -i go to ssh"
-            raise UserError(error.message, hint=hint, kind=ErrorKind.UNREACHABLE) from None
+        """Log in at the first of the machine's addresses that works."""
+        failures = []
+        for host, remote in self._remotes.items():
+            try:
+                remote.connect()
+            except Unreachable as error:
+                failures.append(
+                    f"{error.message} (at {host})" if self._address.hosts else error.message
+                )
+                continue
+            self.host = host
+            self._remote = remote
+            self._check_identity()
+            return
+        hint = f"Proa logs in as {_USER}, unless you write USER@HOST; -p and -i go to ssh"
+        raise UserError("\n".join(failures), hint=hint, kind=ErrorKind.UNREACHABLE)
+
+    def _check_identity(self) -> None:
+        """Notice a host that merely has the machine's address, as in another private network."""
+        expected = self._address.machine_id
+        if expected and expected not in self._remote.run("cat /etc/machine-id || true").split():
+            raise UserError(
+                f"the host at {self.host} is not {self.name}: it has another machine ID",
+                hint=f"if you have just accepted its key, run `ssh-keygen -R '{self._key_name}'`;"
+                " a Host entry in ~/.ssh/config can give the right address",
+                kind=ErrorKind.UNREACHABLE,
+            )
 
     def close(self) -> None:
         self._remote.close()

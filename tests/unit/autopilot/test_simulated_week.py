@@ -231,6 +231,25 @@ def test_problems_of_proa_and_of_the_host_blame_no_package(week, monkeypatch):
     week.check("1.0.1", openssl)
 
 
+def test_an_application_that_cannot_be_deployed_blames_no_package(week, in_memory):
+    compose = in_memory / "compose.yaml"
+    compose.write_text("name: shop\nservices: {web: {image: shop}}\n")
+    (in_memory / "autopilot.toml").write_text(f'{SETTINGS}[test]\napps = ["compose.yaml"]\n')
+    week.pilot = replace(week.pilot, settings=settings.load(in_memory / "autopilot.toml"))
+    fix = week.upload("openssl", "CVE-2026-1")
+
+    week.builder.deployment_faults = [{"verdict": None, "reason": "the registry is down"}]
+    week.run()
+    assert "shop to the test machine before the update, on 1.0.0: the reg" in week.error.message
+    assert week.held == {}
+
+    compose.write_text("name: shop\nservices: {web: {image: mirror/shop}}\n")
+    week.run(hours=1)
+    assert (week.error, week.builder.builds) == (None, [])
+    assert [version for version, _ in week.builder.deployments] == ["1.0.0", "1.0.0"]
+    week.check("1.0.1", fix)
+
+
 def test_a_test_that_always_fails_blames_no_package_and_is_tried_again_later(week):
     openssl = week.upload("openssl", "CVE-2099-0001")
     week.builder.verdict_faults = [Verdict.BAD] * 3

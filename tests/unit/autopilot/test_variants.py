@@ -92,6 +92,7 @@ def test_a_generic_version_that_knows_no_variants_does_not_fail_the_trial(tmp_pa
 
     def result(base):
         pilot = mock.MagicMock(directory=tmp_path, release=releases.get)
+        pilot.settings.test.apps = ()
         pilot.builder.machine.return_value = contextlib.nullcontext(machine)
         job = SimpleNamespace(version="1.2.0", base=base)
         return trial.try_case(pilot, job, mock.MagicMock(), physical).reason

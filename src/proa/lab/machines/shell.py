@@ -79,6 +79,7 @@ class Shell:
     ) -> None:
         self._prefix, self._user = prefix, user
         self._directory = directory
+        self.key = key
         self._options = options(directory, key)
         self._port = port
         self._network_is_up = network_is_up

@@ -1,0 +1,118 @@
+"""Give the test machine the owner's applications, without the settings that reach production."""
+
+from __future__ import annotations
+
+import dataclasses
+import hashlib
+import tarfile
+import tempfile
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from proa.lab.trial import TrialMachine
+from proa.remote import bundle, deploy, project
+from proa.remote.project import Project
+from proa.wire import app_settings
+from proa.wire.app_settings import Settings
+from proa.wire.apps import Outcome, summary
+from proa.wire.errors import ErrorKind, UserError
+
+if TYPE_CHECKING:
+    from proa.autopilot.settings import AppSettings
+
+NO_AUTHORITY = "https://127.0.0.1:1/directory"
+"""Nothing listens there. Without a certificate, the request through the proxy uses HTTP."""
+
+# All other keys of x-proa are switched off, including those that are added later.
+_HARMLESS_KEYS = ("domain", "check", "beside", "timeout")
+
+
+def check(apps: Sequence[AppSettings]) -> None:
+    """Raise :class:`UserError` if an application cannot be read."""
+    names = []
+    for app in apps:
+        found = _load(app)
+        app_settings.read(options(app, found))
+        if found.name in names:
+            message = f"test.apps has two applications with the name {found.name}"
+            raise UserError(message, hint="Give one of them a name.", kind=ErrorKind.USAGE)
+        names.append(found.name)
+
+
+def options(app: AppSettings, found: Project) -> dict[str, Any]:
+    """Return the settings that override ``x-proa`` on the test machine."""
+    own = {"domain": app.domain, "check": app.check, "timeout": app.timeout}
+    known = {field.name for field in dataclasses.fields(Settings)}
+    # An older release would reject a key that it does not know, so not all are named.
+    present = known.intersection([*found.x_proa, "backup", "auto_update"])
+    switched_off = sorted(present.difference(_HARMLESS_KEYS))
+    return {
+        **{key: value for key, value in own.items() if value},
+        **dict.fromkeys(switched_off, ""),
+        "acme_directory": NO_AUTHORITY,
+    }
+
+
+def fingerprint(app: AppSettings) -> str:
+    """Return a hash of what the test machine gets, without the data in writable mounts."""
+    found = _load(app)
+    fixed = tuple(reference for reference in found.references if not reference.is_writable)
+    digest = hashlib.sha256(repr((found.name, found.variables, options(app, found))).encode())
+    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
+        packed = bundle.pack(replace(found, references=fixed), Path(directory, "files"), _ignore)
+        with tarfile.open(packed.archive) as archive:
+            for entry in archive:  # a new checkout has other times and owners
+                digest.update(repr((entry.name, entry.size, entry.linkname)).encode())
+                content = archive.extractfile(entry) if entry.isfile() else None
+                while content and (chunk := content.read(1 << 20)):
+                    digest.update(chunk)
+    return digest.hexdigest()
+
+
+def deploy_all(
+    machine: TrialMachine, apps: Sequence[AppSettings], version: str, *, is_base: bool
+) -> list[str]:
+    """Deploy the applications before an update. Return a note about what was or was not deployed.
+
+    Raises :class:`UserError` if the test would be worthless. No package is to blame for that.
+    """
+    if not apps:
+        return []
+    if not machine.image().has_apps:
+        if not is_base:
+            return [f"{version} is too old for applications"]
+        raise UserError(
+            f"cannot deploy test.apps: {version} is too old for applications",
+            hint="Remove test.apps until the autopilot has shipped one release.",
+        )
+    notes = []
+    for app in apps:
+        outcome = _deploy(machine, app)
+        if outcome.is_good:
+            notes.append(f"with {outcome.name}")
+        elif outcome.verdict is not None and not is_base:
+            notes.append(f"already broken: {summary(outcome)}")
+        else:
+            raise UserError(
+                f"cannot deploy {outcome.name} to the test machine before the update, "
+                f"on {version}: {outcome.reason}",
+                hint=outcome.hint or "No package is blamed. The next run tries again.",
+            )
+    return notes
+
+
+def _deploy(machine: TrialMachine, app: AppSettings) -> Outcome:
+    found = _load(app)
+    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
+        packed = bundle.pack(found, Path(directory, "files.tar.gz"), _ignore)
+        return machine.deploy(deploy.task_for(found, packed, options(app, found)), packed)
+
+
+def _load(app: AppSettings) -> Project:
+    return project.load([app.file, *app.overrides], name=app.name, profiles=app.profiles)
+
+
+def _ignore(_note: str) -> None:
+    pass

@@ -1,0 +1,95 @@
+"""The applications of the autopilot's test machine."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+
+from proa.autopilot import apps, machine, settings
+from proa.wire import app_settings
+from proa.wire.app_settings import Domain, Settings
+from proa.wire.errors import UserError
+from proa.wire.health import Verdict
+from support.builder import FakeBuilder, FakeMachine
+
+COMPOSE = """\
+name: shop
+services:
+  web: {image: shop, env_file: web.env, volumes: ["./data:/data"]}
+x-proa:
+  check: /health
+  acme_directory: https://ca.example.org/directory
+"""
+
+
+@pytest.fixture
+def load(tmp_path: Path):
+    """Return a function that reads autopilot.toml with a value of ``test.apps``."""
+    (tmp_path / "recipe.toml").write_text('[os]\nextends = "proa"\n')
+    (tmp_path / "shop/data").mkdir(parents=True)
+    (tmp_path / "shop/compose.yaml").write_text(COMPOSE)
+    (tmp_path / "shop/web.env").write_text("A=1\n")
+
+    def load(value: str = '["shop"]') -> settings.Settings:
+        (tmp_path / "autopilot.toml").write_text(f"\n[test]\napps = {value}\n")
+        loaded = settings.load(tmp_path / "autopilot.toml")
+        machine.check(loaded.test)
+        return loaded
+
+    return load
+
+
+def deploy(loaded: settings.Settings, builder: FakeBuilder, *, is_base: bool) -> list[str]:
+    test_machine = FakeMachine(builder, SimpleNamespace(version="1.0.0"))
+    return apps.deploy_all(test_machine, loaded.test.apps, "1.0.0", is_base=is_base)
+
+
+def test_no_setting_reaches_production(load):
+    builder = FakeBuilder(None)
+    loaded = load('[{file = "shop/compose.yaml", domain = "shop.example.org"}]')
+    assert deploy(loaded, builder, is_base=True) == ["with shop"]
+    ((_, task),) = builder.deployments
+    assert app_settings.read({"check": "/health", **task.options}) == Settings(
+        domain=(Domain("shop.example.org"),), check="/health", acme_directory=apps.NO_AUTHORITY
+    )
+
+
+def test_only_the_channels_version_must_run_the_application(load):
+    too_old = FakeBuilder(None, without_apps={"1.0.0"})
+    assert deploy(load(), too_old, is_base=False) == ["1.0.0 is too old for applications"]
+    with pytest.raises(UserError, match="too old for applications"):
+        deploy(load(), too_old, is_base=True)
+
+    bad = {"verdict": Verdict.BAD, "reason": "web keeps restarting"}
+    builder = FakeBuilder(None, deployment_faults=[bad, bad, {"verdict": None}])
+    assert "already broken: shop" in deploy(load(), builder, is_base=False)[0]
+    with pytest.raises(UserError, match="web keeps restarting"):
+        deploy(load(), builder, is_base=True)
+    with pytest.raises(UserError, match="cannot deploy shop"):  # such as without its registry
+        deploy(load(), builder, is_base=False)
+
+
+def test_results_are_valid_until_a_deployed_file_changes(load, tmp_path):
+    before = load().fingerprint()
+    os.utime(tmp_path / "shop/web.env", (0, 0))
+    (tmp_path / "shop/data/database").write_text("rows")
+    assert load().fingerprint() == before
+    (tmp_path / "shop/web.env").write_text("A=2\n")
+    assert load().fingerprint() != before
+
+
+@pytest.mark.parametrize(
+    ("value", "message"),
+    [
+        ('["other.yaml"]', r"line 3: test\.apps\.file: .*other\.yaml is not a file"),
+        ('[{file = "shop", domian = "a.example"}]', "did you mean 'domain'"),
+        ('[{file = "shop", check = "health"}]', "is not a path"),
+        ('["shop", "shop/compose.yaml"]', "two applications with the name shop"),
+    ],
+)
+def test_mistakes_are_found_before_anything_is_built(load, value, message):
+    with pytest.raises(UserError, match=message):
+        load(value)
