@@ -120,9 +120,8 @@ class Machine:
             try:
                 remote.connect()
             except Unreachable as error:
-                failures.append(
-                    f"{error.message} (at {host})" if self._address.hosts else error.message
-                )
+                reason = error.message.replace("\r", "")
+                failures.append(f"{reason} (at {host})" if self._address.hosts else reason)
                 continue
             self.host = host
             self._remote = remote
