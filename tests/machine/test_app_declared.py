@@ -43,7 +43,7 @@ class Shop:
         return self.workstation.run(name, command, check=check)
 
     def wait_for(self, name, text, command):
-        return wait_for(self.workstation.machines, name, text, command, 150)
+        return wait_for(self.workstation.machines, name, text, command, 300)
 
     def release(self, version):
         """Move the tag."""

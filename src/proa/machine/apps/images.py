@@ -59,6 +59,12 @@ def pin_newest(app: App, service: Model, reporter: Reporter) -> Pin:
         try:
             _pull(app.system, name, service.get("platform", ""))
         except AppError as error:
+            # The machine's tag may be older than the image that runs, or have been rejected.
+            current = app.current()
+            for pin in current.images.values() if current else ():
+                if pin.name == name:
+                    reporter.note(f"{error.message}; keeping the image that runs")
+                    return pin
             if local is None:
                 raise
             reporter.note(f"{error.message}; using the copy on this machine")

@@ -77,6 +77,8 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
         pin = current.images.get(name) if current else None
         if pin is not None and pin.name == service.get("image", ""):
             digest = images.newest_digest(app.system, pin.name) if pin.is_in_registry else ""
+            if pin.is_in_registry and not digest:
+                reporter.note(f"cannot tell whether {pin.name} has a new image")
             pins[name] = pin if pin.reference.endswith(digest) else Pin(pin.name, digest, digest)
         known = service.get("image") or (pin and pin.reference)
         if known and (image := images.describe(app.system, known)):
