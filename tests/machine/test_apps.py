@@ -69,6 +69,21 @@ def test_no_request_fails_with_a_good_or_a_broken_revision(shop, switch):
         assert result["slowest"] < 3
 
 
+def test_an_endless_response_does_not_delay_the_switch(shop):
+    stream = f"curl -skN -H 'Accept: text/event-stream' https://{DOMAIN}/events"
+    shop.run(WEB, f"{stream} >events 2>&1 </dev/null & until [ -s events ]; do sleep 0.1; done")
+    write(shop, "after the stream")
+    with shop.visitors(WEB, DOMAIN) as result:
+        shop.deploy("--no-beside", WEB)
+    assert result["failures"] == []
+    assert result["slowest"] < 20
+
+
+def test_a_page_that_has_worked_must_not_disappear(shop):
+    write(shop, "empty", fault="404")
+    assert "answers with status 404" in shop.deploy(status=4)
+
+
 def test_a_revision_that_crashes_after_its_start_is_undone(shop):
     old = shop.get(WEB, DOMAIN)
     write(shop, "late", fault="late")
@@ -103,9 +118,9 @@ def test_a_killed_deployment_is_undone_and_no_request_fails(shop):
 def test_a_rollback_returns_to_the_last_good_revision(shop):
     good = [row["revision"] for row in history(shop) if row["verdict"] == "good"]
     assert f"revision {good[1]} is good" in shop.proa("apps", "rollback", "shop")
-    assert shop.get(WEB, DOMAIN) == "--beside"
+    assert shop.get(WEB, DOMAIN) == "after the stream"
     assert "has no good revision 2" in shop.proa("apps", "rollback", "shop", "--to=2", status=1)
-    assert "version --beside starts" in shop.proa("apps", "logs", "shop", "web")
+    assert "version after the stream starts" in shop.proa("apps", "logs", "shop", "web")
 
 
 @pytest.mark.parametrize(
@@ -114,6 +129,7 @@ def test_a_rollback_returns_to_the_last_good_revision(shop):
         ({"post_start": [{"command": "true"}]}, [], "would ignore services.web.post_start"),
         ({"ports": ["80:8080"]}, [], "port 80 belongs to Proa's proxy, which serves shop"),
         ({"ports": ["8080"]}, ["--domain", DOMAIN], "belongs to the application shop"),
+        ({"container_name": "proa-proxy"}, [], "already has a container named proa-proxy"),
         ({"no_such_key": 1}, [], "Additional property no_such_key is not allowed"),
         ({"env_file": "missing.env"}, [], "missing.env"),
         ({}, ["--domain", "other.localhost"], "--domain other.localhost=web:8080"),
@@ -151,19 +167,19 @@ def test_files_follow_the_workstation_but_data_is_never_overwritten(shop, other)
 
     other.directory.mkdir()
     deploy("one")
-    script = "echo order > /data/new; echo kept > /anonymous/file"
+    script = "echo order > /data/file; echo kept > /anonymous/file"
     other.proa("apps", "exec", "other", "web", "sh", "-c", script)
-    assert "./data has data of the application" in deploy("two")
-    paths = ("/config/file", "/settings/file", "/run/secrets/token", "/data/file", "/data/new")
-    assert read(*paths, "/anonymous/file") == ["two", "two", "$two", "one", "order", "kept"]
+    assert "data counts as data" in deploy("two")
+    paths = ("/config/file", "/settings/file", "/run/secrets/token", "/data/file")
+    assert read(*paths, "/anonymous/file") == ["two", "two", "$two", "order", "kept"]
     other.proa("apps", "rollback", "other")
-    assert read(*paths, "/anonymous/file") == ["one", "one", "$one", "one", "order", "kept"]
+    assert read(*paths, "/anonymous/file") == ["one", "one", "$one", "order", "kept"]
     policy = "{{.HostConfig.RestartPolicy.Name}}"
     policies = f"sudo docker inspect --format '{policy}' other-once-1 other-beside-1"
     assert other.run(WEB, policies).split() == ["on-failure", "unless-stopped"]
     refused = deploy("three", driver_opts={"type": "tmpfs", "device": "tmpfs"})
     assert "cannot change driver_opts of the volume named" in refused
-    assert shop.get(WEB, DOMAIN) == "--beside"
+    assert shop.get(WEB, DOMAIN) == "after the stream"
     other.proa("apps", "remove", "other")
 
 

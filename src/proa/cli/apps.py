@@ -85,6 +85,8 @@ def _add_shared(parser: argparse.ArgumentParser, *, inherited: bool) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
+    if args.json and args.action in ("logs", "exec"):
+        args.parser.error(f"{args.action} has no --json")
     app = check_name(args.app) if "app" in args else ""
     names_machines = args.on or args.group or args.label
     if not (app or names_machines) and (rows := _ask_server()) is not None:

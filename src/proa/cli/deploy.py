@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 import tempfile
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -50,7 +50,7 @@ _SETTINGS = ("domain", "check", "beside", "timeout", "acme_directory", "auto_upd
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("file", type=Path, metavar="FILE", help="a Compose file, or its directory")
+    parser.add_argument("file", nargs="?", metavar="FILE", help="a Compose file, or its directory")
     parser.add_argument("machines", nargs="*", metavar="MACHINE", help="the first one goes first")
     only = parser.add_mutually_exclusive_group()
     only.add_argument("--dry-run", action="store_true", help="only show what would change")
@@ -75,6 +75,15 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     project.add_argument(
         "--profile", action="append", default=[], help="also run the services of this profile"
     )
+    project.add_argument(
+        "--env-file", action="append", default=[], type=Path, metavar="FILE", help="replaces .env"
+    )
+    project.add_argument(
+        "--drop-options",
+        action="store_true",
+        help="deploy although a -f, --profile or --env-file of the running revision is missing",
+    )
+    parser.set_defaults(trailing_names="machines")
     _add_settings(parser.add_argument_group("settings"))
     machine_options.add_selectors(parser)
     machine_options.add_ssh_options(parser)
@@ -114,6 +123,12 @@ def _add_settings(group: argparse._ArgumentGroup) -> None:
 
 
 def check(args: argparse.Namespace) -> None:
+    if args.more_files and not (args.file and Path(args.file).exists()):
+        # As in `docker compose -f FILE`, so the first argument is a machine.
+        args.machines = [*filter(None, [args.file]), *args.machines]
+        args.file = args.more_files.pop(0)
+    if args.file is None:
+        args.parser.error("the following arguments are required: FILE")
     app_settings.read(_given_settings(args))
     if args.only_secrets and _given_settings(args):
         hint = "put the settings into the entry of proa.apps"
@@ -127,7 +142,12 @@ def _given_settings(args: argparse.Namespace) -> dict[str, Any]:
 def run(args: argparse.Namespace) -> int:
     from proa.remote import bundle, deploy, machines, project
 
-    found = project.load([args.file, *args.more_files], name=args.name, profiles=args.profile)
+    found = project.load(
+        [Path(args.file), *args.more_files],
+        name=args.name,
+        profiles=args.profile,
+        env_files=args.env_file,
+    )
     addresses = machine_options.choose(args, args.machines, found.name)
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
     if inherited := sorted(found.variables.keys() - {"COMPOSE_PROFILES"}):
@@ -138,6 +158,7 @@ def run(args: argparse.Namespace) -> int:
     with tempfile.TemporaryDirectory(prefix="proa-") as directory:
         packed = bundle.pack(found, Path(directory, "files.tar.gz"), printer.note)
         task = deploy.task_for(found, packed, _given_settings(args))
+        task = replace(task, drops_options=args.drop_options)
         with machines.connected(addresses) as connected:
             if args.dry_run:
                 results = deploy.plan(connected, task, packed, printer)

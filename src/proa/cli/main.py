@@ -137,7 +137,10 @@ def _run(args: argparse.Namespace) -> int:
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Return the checked arguments. Exit after ``--help``, ``--version`` or a usage error."""
     args, unknown = _parser(arguments).parse_known_args(arguments)
-    if unknown:
+    # argparse takes a list of names only from one place between the options.
+    if "trailing_names" in args and not any(word.startswith("-") for word in unknown):
+        getattr(args, args.trailing_names).extend(unknown)
+    elif unknown:
         message = f"unrecognized arguments: {' '.join(unknown)}"
         if args.parser.get_default("name") and not unknown[0].startswith("-"):
             message += f"; to choose a machine, use --name {unknown[0]}"

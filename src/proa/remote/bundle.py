@@ -25,6 +25,7 @@ class Bundle:
     file_count: int
     compose_files: tuple[str, ...]
     """Their paths in the archive."""
+    env_files: tuple[str, ...] = ()
 
 
 def pack(project: Project, archive: Path, note: Callable[[str], None]) -> Bundle:
@@ -46,8 +47,12 @@ def pack(project: Project, archive: Path, note: Callable[[str], None]) -> Bundle
     with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
         for path, status in sorted(entries.items()):
             _add(tar, path, status, path.relative_to(root).as_posix())
-    names = tuple(file.relative_to(root).as_posix() for file in project.files)
-    return Bundle(archive, len(entries), names)
+    return Bundle(
+        archive=archive,
+        file_count=len(entries),
+        compose_files=tuple(file.relative_to(root).as_posix() for file in project.files),
+        env_files=tuple(file.relative_to(root).as_posix() for file in project.env_files),
+    )
 
 
 def _entries(

@@ -50,6 +50,8 @@ def task_for(project: Project, bundle: Bundle, options: Mapping[str, Any]) -> Ta
         action=Action.DEPLOY,
         name=project.name,
         compose_files=bundle.compose_files,
+        env_files=bundle.env_files,
+        selection=project.selection,
         file_count=bundle.file_count,
         named_files=_named_files(project),
         variables=project.variables,

@@ -19,7 +19,7 @@ from proa.wire.text import decode
 _DEFAULT_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
 _MAX_FILE = 4 << 20
 # These describe this computer, and would mislead the programs of the machine.
-_NOT_SENT = re.compile(r"PATH|HOME|PWD|(DOCKER|LD|XDG)_.*")
+_NOT_SENT = re.compile(r"PATH|HOME|PWD|(LD|XDG)_.*|DOCKER_(HOST|CONTEXT|CONFIG|CERT_PATH|TLS.*)")
 
 
 @dataclass(frozen=True)
@@ -44,6 +44,19 @@ class Project:
     variables: Mapping[str, str] = field(repr=False)
     """Those of the environment that the files use."""
     x_proa: Mapping[str, Any]
+    env_files: tuple[Path, ...] = ()
+    """The files that replace ``.env``."""
+
+    @property
+    def selection(self) -> tuple[str, ...]:
+        """The options that add something to the first file."""
+        directory = self.files[0].parent
+        profiles = filter(None, self.variables.get("COMPOSE_PROFILES", "").split(","))
+        return (
+            *(f"-f {os.path.relpath(file, directory)}" for file in self.files[1:]),
+            *(f"--env-file {os.path.relpath(file, directory)}" for file in self.env_files),
+            *(f"--profile {profile}" for profile in profiles),
+        )
 
 
 def load(
@@ -51,17 +64,22 @@ def load(
     *,
     name: str = "",
     profiles: Sequence[str] = (),
+    env_files: Sequence[Path] = (),
     environment: Mapping[str, str] = os.environ,
 ) -> Project:
     """Return the project in Compose files, or in a directory as `docker compose` finds it."""
-    first = Path(os.path.abspath(given[0]))  # noqa: PTH100 (Compose does not follow links either)
+    first = _join(Path.cwd(), str(given[0]))
     directory = first if first.is_dir() else first.parent
     allowed = {key: value for key, value in environment.items() if not _NOT_SENT.fullmatch(key)}
     if profiles:
         allowed["COMPOSE_PROFILES"] = ",".join(profiles)
-    reader = _Reader(directory, allowed)
+    env_files = [_join(Path.cwd(), str(path)) for path in env_files]
+    for file in env_files:
+        if not file.is_file():
+            raise UserError(f"there is no file {file}", kind=ErrorKind.USAGE)
+    reader = _Reader(env_files or [directory / ".env"], allowed)
     files = _default_files(directory, reader.values) if first.is_dir() else [first]
-    files += [Path(os.path.abspath(path)) for path in given[1:]]  # noqa: PTH100
+    files += [_join(Path.cwd(), str(path)) for path in given[1:]]
     documents = [reader.read(file, files[0].parent) for file in files]
     names = [reader.text(document.get("name")) for document in reversed(documents)]
     from_directory = re.sub(r"[^a-z0-9_-]", "", files[0].parent.name.lower()).lstrip("_-")
@@ -75,6 +93,7 @@ def load(
         references=tuple(dict.fromkeys(reader.references)),
         variables={key: allowed[key] for key in sorted(reader.used & allowed.keys())},
         x_proa=x_proa,
+        env_files=tuple(env_files),
     )
 
 
@@ -105,12 +124,13 @@ _Loader.add_multi_constructor("", _Loader.untagged)
 class _Reader:
     """Collects the paths and the variables of Compose files."""
 
-    def __init__(self, directory: Path, environment: Mapping[str, str]) -> None:
+    def __init__(self, env_files: Sequence[Path], environment: Mapping[str, str]) -> None:
         self.references: list[Reference] = []
         self.used = {"COMPOSE_PROFILES"}
         self.values = {**environment, "PWD": "."}
         self._seen: set[tuple[Path, str]] = set()
-        self._read_env_file(directory / ".env")
+        for file in reversed(env_files):  # the last one wins
+            self._read_env_file(file)
 
     def text(self, value: object) -> str:
         return "" if value is None else variables.substitute(str(value), self.values)
@@ -229,6 +249,7 @@ def _is_relative(text: str) -> bool:
 
 
 def _join(base: Path, relative: str) -> Path:
+    """Return a path without ``..``. Like Compose, this follows no links."""
     return Path(os.path.normpath(base / relative))
 
 

@@ -77,6 +77,12 @@ class Task:
     """The number that a new revision should get, or the revision to return to."""
     compose_files: tuple[str, ...] = ()
     """Their paths in the archive. The first one is in the project's directory."""
+    env_files: tuple[str, ...] = ()
+    """The paths in the archive of the files that replace ``.env``."""
+    selection: tuple[str, ...] = ()
+    """The options that have added files and profiles, such as ``--profile debug``."""
+    drops_options: bool = False
+    """Whether the selection may lack an option of the current revision."""
     file_count: int = 0
     """The number of entries in the archive, so that a lost connection shows."""
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)

@@ -4,7 +4,7 @@ It answers with $VERSION, and a POST with its body. $FAULT makes it broken:
 
     crash    it exits before it listens
     late     it exits four seconds after it has started
-    500      it answers with this status
+    500      it answers with this status, or with any other
 
 The file /flags/$VERSION does the same on one machine.
 """
@@ -26,7 +26,10 @@ class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
 
     def do_GET(self):
-        if self.path.startswith("/file/"):
+        if self.path == "/events":
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\n\r\ndata:\n\n")
+            time.sleep(3600)
+        elif self.path.startswith("/file/"):
             self.answer(Path(self.path.removeprefix("/file")).read_bytes())
         else:
             self.answer(VERSION.encode())
@@ -36,7 +39,7 @@ class Handler(BaseHTTPRequestHandler):
 
     def answer(self, body):
         time.sleep(0.05)
-        self.send_response(500 if FAULT == "500" else 200)
+        self.send_response(int(FAULT) if FAULT.isdigit() else 200)
         self.send_header("Content-Length", str(len(body)))
         self.end_headers()
         self.wfile.write(body)

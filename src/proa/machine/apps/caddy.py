@@ -20,6 +20,8 @@ REFRESH_SECONDS = 0.1
 """How long Caddy may still use an address after it has changed."""
 WAIT_SECONDS = 120
 """How long a request waits for its service."""
+STREAM_PROBES = "8h"
+"""The interval of TCP's keep-alive probes by which a switch recognises an endless response."""
 CHECK_HEADER = "Proa-Check"
 """With this header, a request from the machine itself is not redirected to HTTPS."""
 DEFAULT_AUTHORITY = "https://acme-v02.api.letsencrypt.org/directory"
@@ -57,7 +59,7 @@ def configuration(sites: Sequence[Site]) -> Json:
     for site in sites:
         for route in site.routes:
             host = {"host": [route.domain]}
-            proxy = _reverse_proxy(site.app, route)
+            proxy = _proxy(site.app, route)
             if route.has_tls:
                 is_check = {"header": {CHECK_HEADER: []}, "remote_ip": {"ranges": _LOCAL_ADDRESSES}}
                 secure.append(_route(host, proxy))
@@ -101,7 +103,20 @@ def _route(match: Json, handler: Json) -> Json:
     return {"match": [match], "handle": [handler], "terminal": True}
 
 
-def _reverse_proxy(app: str, route: Route) -> Json:
+def _proxy(app: str, route: Route) -> Json:
+    is_stream = [
+        {"header": {"Upgrade": []}},
+        {"header": {"Accept": ["text/event-stream"]}},
+        {"method": ["CONNECT"]},
+    ]
+    streams = {"match": is_stream, "handle": [_reverse_proxy(app, route, STREAM_PROBES)]}
+    return {
+        "handler": "subroute",
+        "routes": [streams, {"handle": [_reverse_proxy(app, route, "30s")]}],
+    }
+
+
+def _reverse_proxy(app: str, route: Route, probes: str) -> Json:
     return {
         "handler": "reverse_proxy",
         "dynamic_upstreams": {
@@ -118,7 +133,10 @@ def _reverse_proxy(app: str, route: Route) -> Json:
             "retry_match": [{"method": ["NONE"]}],
         },
         # Idle connections end soon, so the remaining ones show which requests are in progress.
-        "transport": {"protocol": "http", "keep_alive": {"idle_timeout": "200ms"}},
+        "transport": {
+            "protocol": "http",
+            "keep_alive": {"idle_timeout": "200ms", "probe_interval": probes},
+        },
         "stream_close_delay": "24h",  # otherwise, a new domain would close all WebSockets
     }
 

@@ -21,13 +21,14 @@ _UNSET = re.compile(r'The "(\w+)" variable is not set')
 
 
 def normalise(
-    app: App, files: Sequence[Path], variables: Mapping[str, str]
+    app: App, files: Sequence[Path], variables: Mapping[str, str], env_files: Sequence[Path] = ()
 ) -> tuple[dict[str, Any], list[str]]:
     """Return the project in Compose files, and the variables that it uses but that are not set."""
     directory = files[0].parent
     result = directory / ".proa-model.json"
     command = [str(app.system.path(PROGRAM)), "--project-name", app.name]
     command += [f"--file={file}" for file in files]
+    command += [f"--env-file={file}" for file in env_files]
     command += ["config", "--format=json", f"--output={result}"]
     # As arguments, the values would show in the list of processes.
     environment = {**variables, **programs.ENVIRONMENT, "HOME": "/root", "PWD": str(directory)}

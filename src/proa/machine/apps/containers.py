@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -35,6 +36,8 @@ class Container:
     """Seconds since it last started."""
     address: str = ""
     """In the proxy's network."""
+    anonymous_volumes: tuple[str, ...] = ()
+    """Each with the path at which it is mounted."""
 
     @property
     def is_up(self) -> bool:
@@ -51,6 +54,14 @@ def find(app: App) -> list[Container]:
     listed = engine.inspect(app.system, "containers/json", all="1", filters=filters)
     inspected = (engine.inspect(app.system, f"containers/{entry['Id']}/json") for entry in listed)
     return [_container(app, description) for description in inspected if description]
+
+
+def is_foreign(app: App, name: str) -> bool:
+    """Return whether a container with this name exists outside of the application."""
+    inspected = engine.inspect(app.system, f"containers/{name}/json")
+    if inspected is None or inspected["Name"] != f"/{name}":  # Docker also matches short IDs
+        return False
+    return bool((inspected["Config"]["Labels"] or {}).get(_PROJECT) != app.name)
 
 
 def _container(app: App, inspected: Model) -> Container:
@@ -71,6 +82,11 @@ def _container(app: App, inspected: Model) -> Container:
         restarts=inspected["RestartCount"],
         age=0 if started is None else app.system.now() - started,
         address=(edge.get("IPAMConfig") or {}).get("IPv4Address", ""),
+        anonymous_volumes=tuple(
+            f"{mount['Name']} ({mount['Destination']})"
+            for mount in inspected["Mounts"]
+            if re.fullmatch("[0-9a-f]{64}", mount.get("Name", ""))
+        ),
     )
 
 

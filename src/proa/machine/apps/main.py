@@ -48,6 +48,7 @@ def main() -> int:
         if sys.argv[1:] == ["declared"]:
             return 0 if _follow_declarations(system) else _TRY_AGAIN
         with store.exclusive(system, _log):
+            trial.complete(system, reporter)
             trial.recover(system, reporter)
             proxy.sync(system)
     except FAILURES as error:

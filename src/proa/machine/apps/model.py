@@ -18,6 +18,8 @@ EDGE = "proa-edge"
 """The project's name for the network between the proxy and the application."""
 
 _START_INTERVAL = "500ms"
+_FIRST_INTERVAL = "5s"
+"""A new database often sets itself up with a temporary server, which an early check would pass."""
 _UNITS = {"h": 3600, "m": 60, "s": 1, "ms": 1e-3, "us": 1e-6, "µs": 1e-6, "ns": 1e-9}
 
 
@@ -110,15 +112,37 @@ def behind_proxy(revision: Revision) -> set[str]:
     return {name for name in owners if revision.services[name].get("network_mode") != "host"}
 
 
+def needed_by_requests(revision: Revision, images: Mapping[str, Model]) -> set[str]:
+    """Return the services for which requests must wait while they are replaced.
+
+    Many files do not declare what depends on what, so any service with a port counts, unless it
+    is a worker: it has the image of a service with a domain, or depends on one.
+    """
+    served = {route.service for route in revision.routes}
+    own_images = {revision.images[name].id for name in served}
+    found = served | dependencies(revision.model, served)
+    for name, service in revision.services.items():
+        of_image = images.get(name, {}).get("Config", {}).get("ExposedPorts")
+        is_worker = revision.images[name].id in own_images
+        is_dependent = bool(served & dependencies(revision.model, [name]))
+        has_port = service.get("ports") or service.get("expose") or (of_image and not is_worker)
+        if has_port and not is_dependent:
+            found.add(name)
+    return found
+
+
 def restart_policy(revision: Revision, name: str) -> str:
     """Return when Docker restarts a service.
 
-    One without a policy may be a job. It becomes permanent when it has kept running.
+    One without a policy may be a job, and becomes permanent when it has kept running. A server
+    with ``on-failure`` would stay down after a reboot, because it exits with 0 at the shutdown.
     """
-    if own := own_restart_policy(revision.services[name]):
-        return own
-    has_domain = any(route.service == name for route in revision.routes)
-    return "unless-stopped" if has_domain or name in revision.permanent else "on-failure"
+    service = revision.services[name]
+    own = own_restart_policy(service)
+    is_server = bool(service.get("ports")) or any(r.service == name for r in revision.routes)
+    if is_server and (not own or own.startswith("on-failure")):
+        return "unless-stopped"
+    return own or ("unless-stopped" if name in revision.permanent else "on-failure")
 
 
 def own_restart_policy(service: Model) -> str:
@@ -162,12 +186,17 @@ def seconds(duration: str) -> float:
 
 
 def complete(
-    revision: Revision, images: Mapping[str, Model], network: str, addresses: Mapping[str, str]
+    revision: Revision,
+    images: Mapping[str, Model],
+    network: str,
+    addresses: Mapping[str, str],
+    new: Collection[str] = (),
 ) -> Model:
     """Return the project that Compose runs.
 
     ``images`` has Docker's description of each service's image. ``network`` is Docker's name for
-    the proxy's network, and ``addresses`` has the services' addresses in it.
+    the proxy's network, and ``addresses`` has the services' addresses in it. ``new`` services
+    have never run.
     """
     model: dict[str, Any] = copy.deepcopy(dict(revision.model))
     hashes = definitions(revision)
@@ -175,12 +204,13 @@ def complete(
         service["image"] = revision.images[name].reference
         service["pull_policy"] = "never"
         service.setdefault("labels", {})[LABEL] = hashes[name]
-        if not own_restart_policy(service):
-            service["restart"] = restart_policy(revision, name)
+        if (policy := restart_policy(revision, name)) != own_restart_policy(service):
+            service["restart"] = policy
+            service.get("deploy", {}).pop("restart_policy", None)
         if patience := health_seconds(service, images[name]):
             # Otherwise, Docker's first check comes only after the whole interval.
             check = service.setdefault("healthcheck", {})
-            check.setdefault("start_interval", _START_INTERVAL)
+            check.setdefault("start_interval", _FIRST_INTERVAL if name in new else _START_INTERVAL)
             check.setdefault("start_period", f"{patience:.0f}s")
         if name in addresses:
             service.setdefault("networks", {})[EDGE] = {"ipv4_address": addresses[name]}

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import socket
 from collections.abc import Mapping, Sequence
 
@@ -25,6 +26,8 @@ _NEXT = "proa-proxy-next"
 _HOSTS = f"{DIRECTORY}/hosts"
 _CONFIGURATION = f"{DIRECTORY}/config/caddy.json"
 _AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
+_STREAM = re.compile(r"timer:\(keepalive,[0-9]+min")
+"""How `ss` shows a connection with :data:`caddy.STREAM_PROBES`."""
 _START_SECONDS = 120
 _STOP_SECONDS = 30
 """How long the requests of a replaced Caddy may take."""
@@ -142,11 +145,15 @@ def _write_hosts(system: System, addresses: Mapping[str, str]) -> None:
 
 
 def drain(system: System, targets: Sequence[tuple[str, int]], seconds: float) -> None:
-    """Wait until the requests to these addresses and ports have been answered."""
+    """Wait until the requests to these addresses and ports have been answered.
+
+    WebSockets and event streams do not count, because they never end.
+    """
     wanted = " or ".join(f"dst {address}:{port}" for address, port in targets)
     deadline = system.monotonic() + seconds
     while targets and system.monotonic() < deadline:
-        if not system.output("ss", "-Htn", "state", "established", f"( {wanted} )").strip():
+        listed = system.output("ss", "-Htno", "state", "established", f"( {wanted} )")
+        if all(_STREAM.search(line) for line in listed.splitlines()):
             return
         system.sleep(0.05)
 

@@ -27,6 +27,7 @@ ask() {{
     status=$(curl --silent --globoff --noproxy '*' --max-time {seconds} --connect-to ::127.0.0.1: \\
         --output /dev/null --write-out '%{{http_code}}' "$@")
     [ "$status" != 000 ] || {{ echo "$url does not answer" && exit 1; }}
+    [ "$status" != 401 ] || return 0
     [ "$status" -lt "$lowest_error" ] || {{ echo "$url answers with status $status" && exit 1; }}
 }}
 {requests}
@@ -41,7 +42,9 @@ def target(revision: Revision, route: Route) -> tuple[str, int]:
     first = revision.routes[0]
     is_first_service = (route.service, route.port) == (first.service, first.port)
     check = revision.settings.check
-    return (check, 400) if check and is_first_service else ("/", 500)
+    if check and is_first_service:
+        return check, 400
+    return "/", 400 if route.domain in revision.successful else 500
 
 
 def status(address: str, route: Route, path: str) -> int | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 
 from proa.machine.apps import model, routes
 from proa.machine.apps.errors import AppError
@@ -114,6 +114,15 @@ def _runs_once(revision: Revision, name: str, images: Mapping[str, Model]) -> st
     if "network_mode" in service or any("ipv4_address" in (entry or {}) for entry in networks):
         return "has a fixed address"
     return ""
+
+
+def check_selection(selection: Collection[str], current: Revision) -> None:
+    """Reject a deployment that lacks a file or profile: it could start without its volumes."""
+    if lacking := [option for option in current.selection if option not in selection]:
+        raise AppError(
+            f"revision {current.number} was deployed with {' '.join(lacking)}",
+            hint="repeat that, or add --drop-options to deploy without it",
+        )
 
 
 def check_existing(kind: str, key: str, wanted: Model, existing: Model) -> None:

@@ -13,6 +13,7 @@ from proa.wire.app_settings import Domain
 
 WEB_PORTS = (80, 443)
 
+_USUAL_NAMES = ("web", "app", "server", "frontend")
 # SSH, mail, DNS, LDAP, TLS, and the usual databases, caches and queues.
 _NOT_HTTP = {22, 25, 53, 110, 143, 389, 443, 465, 587, 636, 993, 995, 1433, 1883, 2222, 3306}
 _NOT_HTTP |= {5432, 5672, 6379, 8443, 11211, 27017, 33060}
@@ -38,13 +39,16 @@ def _route(project: Model, domain: Domain, images: Mapping[str, Model]) -> Route
         candidates = [(name, port) for name, port in candidates if port == domain.port]
     if len(candidates) == 1:
         return Route(domain.name, domain.has_tls, *candidates[0])
+    candidates.sort(key=lambda candidate: candidate[0] not in _USUAL_NAMES)
     choices = [f"{name}:{port}" for name, port in candidates]
-    example = choices[0] if choices else f"{domain.service or names[0]}:8080"
-    found = f"; it could be {' or '.join(choices)}" if choices else ""
-    raise AppError(
-        f"cannot tell which service and port answer {domain.name}{found}",
-        hint=f"name them, such as --domain {domain.name}={example}",
-    )
+    message = f"cannot tell which service and port answer {domain.name}"
+    if choices:
+        message += f"; it could be {' or '.join(choices)}"
+    elif services.keys() - images.keys():
+        message += ", because a dry run does not pull the images"
+    usual = [name for name in names if name in _USUAL_NAMES]
+    example = choices[0] if choices else f"{domain.service or (usual or names)[0]}:8080"
+    raise AppError(message, hint=f"name one, such as --domain {domain.name}={example}")
 
 
 def _candidates(
@@ -75,17 +79,15 @@ def _tcp_ports(service: Model) -> list[Model]:
     return [port for port in service.get("ports", ()) if port.get("protocol", "tcp") == "tcp"]
 
 
-def without_proxied_ports(project: Model, routes: Sequence[Route]) -> tuple[Model, list[str]]:
-    """Return a project that does not publish what the proxy serves, and those ports."""
+def without_proxied_ports(project: Model, routes: Sequence[Route]) -> Model:
+    """Return a project that does not publish what the proxy serves."""
     result: dict[str, Any] = copy.deepcopy(dict(project))
-    removed = []
     for route in routes:
         service = result["services"][model.network_owner(project, route.service)]
         for port in _tcp_ports(service):
             if port["target"] == route.port:
                 service["ports"].remove(port)
-                removed.append(port.get("published") or str(route.port))
-    return result, removed
+    return result
 
 
 def web_publishers(project: Model) -> dict[int, str]:

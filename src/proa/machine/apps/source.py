@@ -17,6 +17,8 @@ from proa.wire.apps import Task
 
 _PARENT = "_parent"
 """Stands for ``..`` in the paths below ``data``."""
+_TIME_ZONE = ("/etc/timezone", "/etc/localtime")
+"""Many files mount these, but Debian 13 has only one of them, and only if a time zone is set."""
 
 
 @dataclass(frozen=True)
@@ -30,6 +32,8 @@ class Source:
     x_proa: Mapping[str, Any]
     unset: tuple[str, ...]
     """Variables that the files use, and that have no value."""
+    missing: tuple[str, ...]
+    """Read-only mounts whose source does not exist, so that Docker creates an empty directory."""
     trees: Mapping[str, Path]
     """The unpacked files that must be kept, by the names of their trees."""
     seeds: Mapping[str, str]
@@ -39,7 +43,7 @@ class Source:
 def read(app: App, task: Task, unpacked: Path) -> Source:
     """Return the project whose files are in the directory ``unpacked``."""
     files = [unpacked / name for name in task.compose_files]
-    model, unset = compose.normalise(app, files, task.variables)
+    model, unset = compose.normalise(app, files, task.variables, _env_files(task, unpacked))
     x_proa = model.get("x-proa") or {}
     if not isinstance(x_proa, dict):
         raise AppError("x-proa must have entries like `domain: shop.example.org`")
@@ -48,12 +52,17 @@ def read(app: App, task: Task, unpacked: Path) -> Source:
         raise AppError(f"{files[0].name} has no services")
     for service in model["services"].values():
         service.pop("profiles", None)  # Compose has left out the inactive ones
-    _variables_to_files(app, task, model, files)
+    _variables_to_files(app, task, model, unpacked)
     builds = _take_builds(model)
+    missing = _missing_mounts(model, files[0].parent, unpacked)
     mover = _Mover(app, unpacked, files[0].parent)
     mover.move_mounts(model)
     mover.move_secrets(model)
-    return Source(model, builds, x_proa, tuple(unset), mover.trees, mover.seeds)
+    return Source(model, builds, x_proa, tuple(unset), missing, mover.trees, mover.seeds)
+
+
+def _env_files(task: Task, unpacked: Path) -> list[Path]:
+    return [unpacked / name for name in task.env_files]
 
 
 def _take_builds(model: dict[str, Any]) -> Model:
@@ -75,21 +84,45 @@ def _is_pulled(service: Model, build: Model) -> bool:
     return "image" in service and (service.get("pull_policy") == "always" or not has_source)
 
 
+def _missing_mounts(model: Model, project: Path, unpacked: Path) -> tuple[str, ...]:
+    """Return the read-only mounts without a source, and remove those for the time zone."""
+    mounts = [
+        (service, mount)
+        for service in model["services"].values()
+        for mount in service.get("volumes", ())
+        if mount["type"] == "bind"
+    ]
+    written = [Path(mount["source"]) for _, mount in mounts if not mount.get("read_only")]
+    missing = []
+    for service, mount in mounts:
+        source = Path(mount["source"])
+        if source.exists():
+            continue
+        if mount["source"] in _TIME_ZONE:
+            service["volumes"].remove(mount)
+        elif not any(_overlap(source, other) for other in written):
+            is_sent = source.is_relative_to(unpacked)
+            missing.append(f"./{os.path.relpath(source, project)}" if is_sent else str(source))
+    return tuple(dict.fromkeys(missing))
+
+
 def _declarations(model: Model) -> Iterator[tuple[str, dict[str, Any]]]:
     for section in ("secrets", "configs"):
         yield from model.get(section, {}).items()
 
 
-def _variables_to_files(app: App, task: Task, model: Model, files: list[Path]) -> None:
+def _variables_to_files(app: App, task: Task, model: Model, unpacked: Path) -> None:
     """Store the secrets that come from variables, because a rollback lacks the variables."""
     entries = [entry for _, entry in _declarations(model) if "environment" in entry]
     if not entries:
         return
+    files = [unpacked / name for name in task.compose_files]
     directory = files[0].parent
     names = [entry["environment"] for entry in entries]
     question = directory / ".proa-variables.json"
     question.write_text(json.dumps({"x-values": {name: f"${{{name}?}}" for name in names}}))
-    values = compose.normalise(app, [*files, question], task.variables)[0]["x-values"]
+    env_files = _env_files(task, unpacked)
+    values = compose.normalise(app, [*files, question], task.variables, env_files)[0]["x-values"]
     question.unlink()
     for number, entry in enumerate(entries):
         file = directory / f".proa-secret-{number}"

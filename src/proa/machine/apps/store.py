@@ -65,6 +65,8 @@ class Revision:
     """Its settings, from the file and from the command line."""
     remembered: Mapping[str, Any] = field(default_factory=dict)
     """The settings that came from a command line. The next deployment keeps them."""
+    selection: tuple[str, ...] = ()
+    """As in its task."""
     images: Mapping[str, Pin] = field(default_factory=dict)
     routes: tuple[Route, ...] = ()
     trees: tuple[str, ...] = ()
@@ -73,6 +75,8 @@ class Revision:
     """For each writable mount that came with files: its path below ``data``, and their tree."""
     permanent: tuple[str, ...] = ()
     """The services without a restart policy that have kept running."""
+    successful: tuple[str, ...] = ()
+    """The domains whose ``/`` has answered with a status below 400, and so must keep doing that."""
 
     @property
     def settings(self) -> Settings:
@@ -101,6 +105,8 @@ class State:
     """The revision that was last judged good, or 0 if the application does not run."""
     trial: int = 0
     """The revision that is being switched to. After an interruption, ``current`` runs again."""
+    is_incomplete: bool = False
+    """Whether the return to ``current`` has failed, so that the next boot tries it again."""
     highest: int = 0
     """No number is used twice, even after the application was removed."""
     subnet: str = ""

@@ -19,7 +19,7 @@ from proa.machine.apps import (
     proxy,
     readiness,
     requests,
-    trees,
+    seeds,
 )
 from proa.machine.apps.containers import Container
 from proa.machine.apps.errors import AppError, Reporter
@@ -47,7 +47,9 @@ class Switch:
         self._images = images
         self._reporter = reporter
         self._definitions = model.definitions(revision)
+        self._needed = model.needed_by_requests(revision, images)
         self._found = containers.find(app)
+        self._new = revision.services.keys() - {container.service for container in self._found}
         self._was_stopped = not any(container.is_up for container in self._found)
         self._started: dict[str, float] = {}
         """When this switch has started each service."""
@@ -57,7 +59,7 @@ class Switch:
 
     def start(self, *, with_jobs: bool) -> None:
         """Start the services that have changed, and send requests to them when they are ready."""
-        self._follow_seeds()
+        seeds.follow(self._app, self._revision, self._reporter)
         if model.behind_proxy(self._revision):
             network.ensure(self._app)
         jobs = model.jobs(self._revision.model)
@@ -68,8 +70,9 @@ class Switch:
                 self._start_services(names)
                 self._wait(self._awaited(names))
         self._stop_removed()
-        self._wait(self._started, with_requests=True)
+        self._wait(self._needed.intersection(self._started), with_requests=True)
         self.open()
+        self._wait(self._started)
 
     def open(self) -> None:
         """Send requests to the containers of this revision."""
@@ -99,6 +102,20 @@ class Switch:
             ids = (container.id for container in running)
             docker.docker(self._system, "update", "--restart=unless-stopped", *ids)
         return tuple(sorted({container.service for container in running}))
+
+    def successful(self) -> tuple[str, ...]:
+        """Return the domains whose ``/`` is known to work, and warn about the others."""
+        found = set(self._revision.successful)
+        for route, (status, _) in self._answers.items():
+            if status is None or requests.target(self._revision, route)[0] != "/":
+                continue
+            if status < 400:
+                found.add(route.domain)
+            elif status != readiness.UNAUTHORIZED:
+                self._reporter.note(
+                    f"{route.url}/ answers with status {status}; name a working path with --check"
+                )
+        return tuple(sorted(found & {route.domain for route in self._revision.routes}))
 
     def remove_others(self) -> None:
         """Remove the containers of other revisions."""
@@ -142,22 +159,6 @@ class Switch:
 
     # --- Changes --------------------------------------------------------------------------------
 
-    def _follow_seeds(self) -> None:
-        """Update the writable mounts in which the application has changed nothing."""
-        app = self._app
-        revisions = app.revisions()
-        current = app.current()
-        is_new = not self._revision.verdict
-        for path, tree in self._revision.seeds.items():
-            deployed = {app.trees / kept.seeds[path] for kept in revisions if path in kept.seeds}
-            if not trees.has_own_data(app.data / path, deployed):
-                trees.follow(app.trees / tree, app.data / path, app.directory)
-            elif is_new and (current is None or current.seeds.get(path) != tree):
-                self._reporter.note(
-                    f"./{path} has data of the application, so your files were not copied there;"
-                    " mount files that you edit with :ro"
-                )
-
     def _run_job(self, name: str) -> None:
         self._reporter.progress(f"running {name}")
         container = f"{self._app.name}-{name}-{secrets.token_hex(3)}"
@@ -171,7 +172,7 @@ class Switch:
         beside = [name for name in names if self._starts_beside(name)]
         in_place = [name for name in names if name not in beside]
         old = [c for c in self._found if c.service in in_place and not c.is_job]
-        if any(container.is_up and self._is_needed(container.service) for container in old):
+        if any(container.is_up and container.service in self._needed for container in old):
             self._hold()
         self._stop_removed()
         if in_place:
@@ -194,7 +195,8 @@ class Switch:
             raise AppError(f"cannot start {', '.join(names)}", output=done.output)
 
     def _model(self, addresses: dict[str, str]) -> Model:
-        return model.complete(self._revision, self._images, network.name(self._app), addresses)
+        edge = network.name(self._app)
+        return model.complete(self._revision, self._images, edge, addresses, self._new)
 
     def _addresses(self, names: Sequence[str], *, keep: bool) -> dict[str, str]:
         """Return the addresses for new containers. With ``keep``, those of the old ones."""
@@ -214,13 +216,6 @@ class Switch:
         is_allowed = self._revision.settings.beside and name in model.behind_proxy(self._revision)
         serves = len(old) == 1 and old[0].status == "running" and old[0].address != ""
         return is_allowed and serves and not self._own(name)
-
-    def _is_needed(self, name: str) -> bool:
-        """Return whether requests must wait while a service is replaced."""
-        if not self._revision.settings.beside:
-            return True  # many files do not declare what depends on what
-        served = {route.service for route in self._revision.routes}
-        return name in served | model.dependencies(self._revision.model, served)
 
     def _stop_removed(self) -> None:
         """Stop the services that this revision lacks: a renamed one would share their volumes.
@@ -275,7 +270,7 @@ class Switch:
             for container, problem in problems:
                 if problem.is_final:
                     output = containers.last_lines(self._app, container)
-                    raise AppError(problem.sentence, output=output)
+                    raise AppError(problem.sentence, hint=problem.hint or None, output=output)
             running = (c for name in names for c in self._own(name) if c.is_up)
             if not problems and all(container.age >= age for container in running):
                 return
@@ -325,9 +320,11 @@ class Switch:
         # It may need a database that has just started. A worker with the same image is no reason.
         images = {revision.images[other].id for other in self._started}
         has_company = self._was_stopped or len(images) > 1
+        own_seconds = model.health_seconds(revision.services[name], self._images[name])
         return Expectation(
             may_finish=model.may_finish(revision, name),
             grace=readiness.GRACE_SECONDS if has_company else 0,
-            health_seconds=model.health_seconds(revision.services[name], self._images[name]),
+            # No request waits for a first start, which often has more to do.
+            health_seconds=max(own_seconds, readiness.TIMEOUT * self._was_stopped),
             timeout=revision.settings.timeout,
         )

@@ -121,6 +121,7 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
             current,
             x_proa=revision.x_proa,
             remembered=revision.remembered,
+            selection=revision.selection,
             declaration=revision.declaration or current.declaration,
         )
         app.save(current)
@@ -190,6 +191,11 @@ def remove(app: App, reporter: Reporter) -> Outcome:
     app.system.files.remove(app.directory / _OUTPUT)
     if not revisions:
         raise _missing(app)
+    anonymous = [
+        f"the unnamed volume {volume} of {found.service} stays, but no deployment uses it again"
+        for found in containers.find(app)
+        for volume in found.anonymous_volumes
+    ]
     app.change_state(current=0, trial=revisions[-1].number)
     if problem := trial.restore(app, reporter):
         raise AppError(problem)
@@ -200,7 +206,7 @@ def remove(app: App, reporter: Reporter) -> Outcome:
     only_own = f"--filter=label=com.docker.compose.project={app.name}"
     volumes = app.system.output("docker", "volume", "ls", "--quiet", only_own).split()
     kept = [f"the volume {name}" for name in volumes] + [str(app.data)] * app.data.exists()
-    changes = tuple(f"{what} stays" for what in kept)
+    changes = (*(f"{what} stays" for what in kept), *anonymous)
     return Outcome(name=app.name, previous=state.current, changes=changes)
 
 
@@ -242,6 +248,14 @@ def _read(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Source:
         reporter.note(f"Compose ignores {', '.join(harmless)}")
     if project.unset:
         reporter.note(f"these variables are not set, so they are empty: {', '.join(project.unset)}")
+    if project.missing:
+        reporter.note(f"these mounts do not exist, so they are empty: {', '.join(project.missing)}")
+    if (current := app.current()) and not task.declaration and not task.drops_options:
+        review.check_selection(task.selection, current)
+    for service in project.model["services"].values():
+        if (name := service.get("container_name")) and containers.is_foreign(app, name):
+            hint = "remove container_name from the Compose file, or remove that container"
+            raise AppError(f"this machine already has a container named {name}", hint=hint)
     if not app.state().current and any(not found.definition for found in containers.find(app)):
         raise AppError(
             f"a Compose project named {app.name} was started by hand on this machine",
@@ -277,7 +291,7 @@ def _revision(
     """Return the next revision, or raise :class:`AppError` if it cannot run here."""
     x_proa, remembered = _settings(app, task, project)
     chosen = routes.choose(project.model, app_settings.read(x_proa).domain, described)
-    model, unpublished = routes.without_proxied_ports(project.model, chosen)
+    model = routes.without_proxied_ports(project.model, chosen)
     current = app.current()
     revision = Revision(
         number=max(task.revision, app.state().highest + 1),
@@ -287,15 +301,15 @@ def _revision(
         model=model,
         x_proa=x_proa,
         remembered=remembered,
+        selection=task.selection,
         images=pins,
         routes=chosen,
         trees=tuple(project.trees),
         seeds=project.seeds,
         permanent=current.permanent if current else (),
+        successful=current.successful if current else (),
     )
     review.check(revision, _others(app), described)
-    if unpublished and (current is None or current.routes != chosen):
-        reporter.note(f"port {', '.join(unpublished)} is not published: the domain replaces it")
     if chosen:
         ports = routes.WEB_PORTS if any(route.has_tls for route in chosen) else (80,)
         if closed := [str(port) for port in ports if firewall.is_closed(app.system, port)]:

@@ -2,7 +2,7 @@
 
 Each file or directory that a service mounts is kept as a *tree*, under the hash of its content. A
 read-only mount uses the tree itself, so it changes and rolls back with its container. A writable
-mount uses a copy below ``data``, which follows the tree only until the application changes it.
+mount uses a copy below ``data``, which follows the tree until the application changes its files.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import shutil
 import stat
 import tarfile
 import zlib
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterator
 from pathlib import Path, PurePosixPath
 from typing import IO
 
@@ -101,28 +101,53 @@ def remove_unused(trees: Path, needed: Collection[str]) -> None:
             remove(tree)
 
 
-def has_own_data(copy: Path, deployed: Iterable[Path]) -> bool:
-    """Return whether a writable mount has anything that is in none of the ``deployed`` trees."""
-    trees = list(deployed)
-    for relative, path in _walk(copy):
-        if not relative and path.is_dir():
+def conflict(copy: Path, tree: Path, deployed: Collection[Path]) -> str | None:
+    """Return a file of a writable mount that the application has changed, if a deployment has it.
+
+    Then the mount may be a database, and copying any other file into it could damage it.
+    ``deployed`` are the trees of all revisions, and ``tree`` is the one to follow.
+    """
+    for relative in sorted({name for other in deployed for name, _ in _walk(other)}):
+        path = copy / relative
+        if not os.path.lexists(path):
             continue
-        originals = [tree / relative for tree in trees if os.path.lexists(tree / relative)]
-        if not originals or _content(path) not in map(_content, originals):
-            return True
-    return False
+        content = _content(path)
+        if content == _DIRECTORY:
+            is_in_the_way = _content_at(tree, relative) not in (None, _DIRECTORY)
+            if is_in_the_way and disk.listing(path):
+                return relative
+        elif content not in (_content_at(other, relative) for other in deployed):
+            return relative
+    return None
 
 
-def follow(tree: Path, copy: Path, root: Path) -> None:
-    """Make a writable mount below ``root`` equal to a tree. It must have no data of its own."""
-    wanted = {name: _content(path) for name, path in _walk(tree)}
-    for name, path in reversed(list(_walk(copy))):
-        if name not in wanted or (wanted[name] == _DIRECTORY) != (_content(path) == _DIRECTORY):
-            # Unlike rmtree, these fail if the application has just added a file.
-            (path.rmdir if _content(path) == _DIRECTORY else path.unlink)()
-    for name, path in _walk(tree):
-        if not os.path.lexists(copy / name) or _content(copy / name) != wanted[name]:
-            _copy(path, root, f"/{(copy / name).relative_to(root)}")
+def follow(copy: Path, tree: Path, root: Path, *, earlier: Collection[Path] = ()) -> None:
+    """Copy a tree into a writable mount below ``root``. There must be no :func:`conflict`.
+
+    Nothing is deleted. If all ``earlier`` trees have a file that is missing, the application has
+    deleted it, and it does not return.
+    """
+    is_new = not os.path.lexists(copy)
+    for relative, source in _walk(tree):
+        wanted = _content(source)
+        found = _content_at(copy, relative)
+        had_it = bool(earlier) and all(_content_at(old, relative) == wanted for old in earlier)
+        if found == wanted or (found is None and had_it and not is_new):
+            continue
+        if found == _DIRECTORY:
+            (copy / relative).rmdir()  # Docker creates one for a missing file
+        elif found is not None and wanted == _DIRECTORY:
+            (copy / relative).unlink()
+        _copy(source, root, f"/{(copy / relative).relative_to(root)}")
+
+
+def take_back(copy: Path, undone: Path, tree: Path) -> None:
+    """Remove the files that only an ``undone`` tree has. There must be no :func:`conflict`."""
+    for relative, source in _walk(undone):
+        content = _content(source)
+        is_added = content != _DIRECTORY and _content_at(tree, relative) is None
+        if is_added and _content_at(copy, relative) == content:
+            (copy / relative).unlink()
 
 
 def _copy(source: Path, root: Path, target: str) -> None:
@@ -149,6 +174,11 @@ def _walk(path: Path, relative: str = "") -> Iterator[tuple[str, Path]]:
     if not path.is_symlink() and path.is_dir():
         for child in disk.listing(path):
             yield from _walk(child, f"{relative}/{child.name}".removeprefix("/"))
+
+
+def _content_at(top: Path, relative: str) -> str | None:
+    path = top / relative
+    return _content(path) if os.path.lexists(path) else None
 
 
 def _content(path: Path) -> str:

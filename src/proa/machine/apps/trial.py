@@ -53,7 +53,8 @@ def attempt(
         after = _settle(app, before, reporter)
         judgement = health.judge(before, after, change=Change.CONFIGURATION)
         if judgement.verdict is Verdict.GOOD:
-            _commit(app, replace(revision, permanent=switch.permanent()))
+            learnt = replace(revision, permanent=switch.permanent(), successful=switch.successful())
+            _commit(app, learnt)
         else:
             outcome = replace(outcome, verdict=Verdict.BAD, reason=health.listed(judgement.worse))
             outcome = replace(outcome, output=_last_lines(app, revision))
@@ -103,7 +104,7 @@ def restore(app: App, reporter: Reporter) -> str:
             switch = _switch(app, current, described, reporter, with_jobs=False)
     except _FAILURES as error:
         problem = str(error)
-    app.change_state(trial=0)
+    app.change_state(trial=0, is_incomplete=bool(problem))
     if current is not None and switch is None:  # requests must not wait forever if it recovers
         with contextlib.suppress(*_FAILURES):
             Switch(app, current, {}, reporter).open()
@@ -130,6 +131,14 @@ def recover(system: System, reporter: Reporter) -> None:
             reason = "the deployment was interrupted"
             app.save(replace(interrupted, verdict=Verdict.INCONCLUSIVE, reason=reason))
         if problem := restore(app, reporter):
+            reporter.note(f"{app.name}: revision {state.current} does not work: {problem}")
+
+
+def complete(system: System, reporter: Reporter) -> None:
+    """Try again to run the revisions to which a return has failed."""
+    for app in store.all_apps(system):
+        state = app.state()
+        if state.is_incomplete and state.current and (problem := restore(app, reporter)):
             reporter.note(f"{app.name}: revision {state.current} does not work: {problem}")
 
 
@@ -192,7 +201,8 @@ def _last_lines(app: App, revision: Revision) -> tuple[str, ...]:
 def _commit(app: App, revision: Revision) -> None:
     app.system.output("sync")  # Docker does not flush images
     app.save(replace(revision, verdict=Verdict.GOOD, reason=""))
-    app.change_state(current=revision.number)
+    requests.write_guard(app, revision)
+    app.change_state(current=revision.number, is_incomplete=False)
 
 
 def _finish(app: App, switch: Switch) -> None:

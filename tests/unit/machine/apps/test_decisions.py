@@ -49,6 +49,35 @@ def test_a_service_restarts_with_those_that_it_needs(changed, restarted):
     assert {name for name in old if old[name] != new[name]} == restarted
 
 
+def test_requests_wait_for_what_they_may_need_and_not_for_workers():
+    services = {**SHOP, "worker": {}, "undeclared": {}, "ui": {"depends_on": {"web": STARTED}}}
+    shop = revision(services, routes=(ROUTE,))
+    shop = replace(shop, images={**shop.images, "worker": shop.images["web"]})
+    has_port = {"Config": {"ExposedPorts": {"1/tcp": {}}}}
+    images = dict.fromkeys(("web", "worker", "undeclared", "ui"), has_port)
+    assert model.needed_by_requests(shop, images) == {"web", "migrate", "db", "undeclared"}
+
+
+@pytest.mark.parametrize(
+    ("service", "policy"),
+    [
+        ({}, "on-failure"),
+        ({"restart": "on-failure:5", "ports": [port(1, 1)]}, "unless-stopped"),
+        ({"restart": "no", "ports": [port(1, 1)]}, "no"),
+        ({"deploy": {"restart_policy": {"condition": "any"}}}, "always"),
+    ],
+)
+def test_a_server_returns_after_a_reboot(service, policy):
+    assert model.restart_policy(revision({"web": service}), "web") == policy
+
+
+def test_a_deployment_must_not_forget_a_file_or_profile():
+    current = revision({}, number=3, selection=("-f prod.yaml", "--profile backup"))
+    review.check_selection(("--profile backup", "--profile more", "-f prod.yaml"), current)
+    with pytest.raises(AppError, match="revision 3 was deployed with -f prod"):
+        review.check_selection(("--profile backup",), current)
+
+
 def test_the_list_of_changes_has_no_values():
     old = revision(SHOP)
     new = revision({**SHOP, "db": {"image": "db", "environment": {"PASSWORD": "horse"}}})
@@ -89,7 +118,7 @@ def test_a_domain_leads_to_the_obvious_service(services, domain, chosen):
 
 def test_proa_does_not_guess_between_two_services():
     services = {"web": {"ports": [port(1, 1)]}, "admin": {"ports": [port(2, 2)]}}
-    with pytest.raises(AppError, match="it could be admin:2 or web:1"):
+    with pytest.raises(AppError, match="it could be web:1 or admin:2"):
         routes.choose({"services": services}, app_settings.read({"domain": "a.org"}).domain, {})
 
 

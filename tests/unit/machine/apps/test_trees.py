@@ -3,13 +3,16 @@
 import tempfile
 from pathlib import Path
 
-from hypothesis import given, settings
+import pytest
+from hypothesis import given
 from hypothesis import strategies as st
 
-from proa.machine.apps import trees
+from proa.machine.apps import seeds, trees
+from proa.machine.apps.errors import Reporter
+from proa.machine.apps.store import App, Revision
+from proa.machine.system.machine import System
 
-NAMES = st.sampled_from("abc")
-CONTENT = st.recursive(st.sampled_from(["1", "2"]), lambda inner: st.dictionaries(NAMES, inner))
+FILES = st.dictionaries(st.sampled_from("abc"), st.sampled_from("12"))
 
 
 def write(path, content):
@@ -25,23 +28,66 @@ def read(path):
     return path.read_text() if path.is_file() else {p.name: read(p) for p in path.iterdir()}
 
 
-@settings(max_examples=30)
-@given(CONTENT, CONTENT)
-def test_an_untouched_mount_follows_each_deployment(first, second):
-    with tempfile.TemporaryDirectory(dir="/dev/shm") as name:
-        root = Path(name)
-        deployed = []
-        for number, content in enumerate((first, second, first)):
-            write(root / str(number), content)
-            deployed.append(root / "files" / trees.digest(root / str(number)))
-            trees.keep(root / str(number), deployed[-1])
-            assert not trees.has_own_data(root / "data/mount", deployed)
-            trees.follow(deployed[-1], root / "data/mount", root)
-            assert read(root / "data/mount") == content
+def deploy(app, number, content, *, current):
+    """Follow a revision during the trial of ``number``, and return it."""
+    source = app.system.root / f"source-{number}"
+    write(source, content)
+    name = trees.digest(source)
+    app.create()
+    trees.keep(source, app.trees / name)
+    revision = Revision(number=number, model={}, seeds={"mount": name})
+    app.save(revision)
+    app.change_state(current=current, trial=number)
+    follow(app, revision)
+    return revision
 
 
-def test_a_changed_or_added_file_makes_a_mount_data(tmp_path):
-    write(tmp_path / "tree", {"a": "1", "b": {}})
-    for number, content in enumerate(({"a": "2"}, {"a": "1", "b": {"c": "1"}}, {"c": {}})):
-        write(tmp_path / str(number), content)
-        assert trees.has_own_data(tmp_path / str(number), [tmp_path / "tree"])
+def follow(app, revision):
+    seeds.follow(app, revision, Reporter(print, print))
+
+
+@pytest.fixture
+def app(tmp_path):
+    return App(System(tmp_path), "shop")
+
+
+@given(FILES, FILES)
+def test_an_untouched_mount_follows_a_deployment_and_its_rollback(first, second):
+    with tempfile.TemporaryDirectory(dir="/dev/shm") as root:
+        app = App(System(Path(root)), "shop")
+        good = deploy(app, 1, first, current=0)
+        deploy(app, 2, second, current=1)
+        assert read(app.data / "mount") == first | second
+        follow(app, good)
+        assert read(app.data / "mount") == first
+
+
+def test_a_log_file_does_not_keep_a_broken_setting(app):
+    good = deploy(app, 1, {"settings": "good"}, current=0)
+    deploy(app, 2, {"settings": "typo"}, current=1)
+    (app.data / "mount/error.log").write_text("typo")
+    follow(app, good)
+    assert read(app.data / "mount") == {"settings": "good", "error.log": "typo"}
+
+
+@pytest.mark.parametrize("seed", [{}, {"control": "old", "table": "old"}])
+def test_no_file_of_a_local_database_gets_into_the_machines(app, seed, capsys):
+    deploy(app, 1, seed, current=0)
+    (app.data / "mount/control").write_text("machine")
+    before = read(app.data / "mount")
+    deploy(app, 2, {"control": "local", "table": "local", "log": "local"}, current=1)
+    assert read(app.data / "mount") == before
+    assert "has changed mount/control, so mount counts as data" in capsys.readouterr().out
+
+
+def test_a_file_that_the_application_has_deleted_does_not_return(app):
+    deploy(app, 1, {"letter": "1"}, current=0)
+    (app.data / "mount/letter").unlink()
+    deploy(app, 2, {"letter": "1", "bill": "2"}, current=1)
+    assert read(app.data / "mount") == {"bill": "2"}
+
+
+def test_a_file_replaces_the_directory_that_docker_has_created_for_it(app):
+    (app.data / "mount").mkdir(parents=True)
+    deploy(app, 1, "settings", current=0)
+    assert read(app.data / "mount") == "settings"
