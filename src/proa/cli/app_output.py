@@ -18,6 +18,9 @@ if TYPE_CHECKING:
 UNDONE = 4
 """The exit status if a revision was tried, and was not good."""
 
+_JUDGED = (Action.DEPLOY, Action.ROLLBACK)
+_ABOUT_BACKUPS = (Action.OPEN_BACKUPS, Action.LIST_BACKUPS, Action.BACKUP, Action.RESTORE)
+
 
 class Printer:
     """Prints each machine's result as a line. With ``as_json``, it prints only to stderr."""
@@ -42,6 +45,8 @@ class Printer:
 
     def done(self, result: Result) -> None:
         outcome = result.outcome
+        if outcome.question or (outcome.is_good and result.action is Action.LIST_BACKUPS):
+            return  # the command shows these
         mark = progress.DONE if outcome.is_good else progress.FAILED
         if result.action is Action.UNDO and outcome.is_good:
             mark = "↩"
@@ -49,13 +54,17 @@ class Printer:
         if result.action in (Action.PLAN, Action.REMOVE):
             lines += [f"    {change}" for change in outcome.changes]
         lines += [f"    │ {line.expandtabs(4)}" for line in outcome.output]
-        if outcome.hint:
-            lines.append(f"    {outcome.hint}")
-        is_undone = outcome.verdict not in (None, Verdict.GOOD) and result.action is not Action.UNDO
+        lines += [f"    {line}" for line in outcome.hint.splitlines()]
+        is_undone = outcome.verdict not in (None, Verdict.GOOD) and result.action in _JUDGED
         if is_undone and outcome.revision != outcome.previous:
             lines.append(
                 f"↩ {result.machine:<{self._width}}  {_returned(outcome.name, outcome.previous)}"
             )
+        if outcome.snapshot and result.action in (*_JUDGED, Action.UNDO):
+            lines.append(f"    {_offer(result)}")
+        self.show(*lines)
+
+    def show(self, *lines: str) -> None:
         text = "\n".join(map(printable, lines))
         if self._as_json:
             progress.warn(text)
@@ -75,6 +84,7 @@ class Printer:
                 "changes": result.outcome.changes,
                 "images": {name: pin.reference for name, pin in result.outcome.images.items()},
                 "output": result.outcome.output,
+                "snapshot": result.outcome.snapshot,
             }
             for result in results
         ]
@@ -94,8 +104,16 @@ def exit_status(results: Sequence[Result]) -> int:
     return 0
 
 
+def _offer(result: Result) -> str:
+    outcome = result.outcome
+    command = f"proa apps restore {outcome.name} --on {result.machine}"
+    return f"to get its earlier data back: {command} --snapshot {outcome.snapshot}"
+
+
 def _sentence(result: Result) -> str:
     outcome = result.outcome
+    if result.action in _ABOUT_BACKUPS:
+        return apps.backup_summary(result.action, outcome)
     if outcome.is_good and result.action is Action.PLAN:
         if not outcome.changes:
             return f"{outcome.name}, revision {outcome.previous} would not change"

@@ -1,4 +1,4 @@
-"""List the applications of machines, show their logs and history, and roll back or remove them."""
+"""List the applications of machines, show their logs, and roll back, restore or remove them."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
 from proa import paths
-from proa.cli import app_output, machine_options, options, progress
+from proa.cli import app_backups, app_output, machine_options, options, progress
 from proa.client import logins
 from proa.wire.apps import Action, Task, check_name
 from proa.wire.errors import ErrorKind, UserError
@@ -33,13 +33,16 @@ examples:
   proa apps exec shop db psql -U postgres
   proa apps history shop
   proa apps rollback shop                  return to the previous revision; data stays as it is
+  proa apps backup shop                    make a backup now, and list the backups
+  proa apps restore shop --on web-3        bring it back with its data, also to an empty machine
   proa apps remove shop                    stop it; its volumes stay
 """
 
 EXITS = {
     0: "success; for exec, the status is that of the command",
     ErrorKind.FAILED: "it has failed; the message says why",
-    app_output.UNDONE: "the earlier revision does not work, so the rollback was undone",
+    app_output.UNDONE: "the earlier revision does not work; a rollback is then undone",
+    ErrorKind.WOULD_LOSE_DATA: "a restore would replace data, and was not confirmed",
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 
@@ -68,6 +71,10 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     add("history", "show the revisions, with their verdicts and changes")
     rollback = add("rollback", "return to the previous revision; data does not roll back")
     rollback.add_argument("--to", type=int, default=0, metavar="REVISION", help="another good one")
+    app_backups.add_backup_arguments(add("backup", "make a backup now, and list the backups"))
+    app_backups.add_restore_arguments(
+        add("restore", "bring back the data and revision of a backup")
+    )
     add("remove", "stop an application and delete its revisions; its volumes stay")
 
 
@@ -236,5 +243,7 @@ _ACTIONS: Mapping[str, Callable[[argparse.Namespace, Sequence[Address]], int]] =
     "exec": _exec,
     "history": _history,
     "rollback": _rollback,
+    "backup": app_backups.backup,
+    "restore": app_backups.restore,
     "remove": _remove,
 }

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from proa import paths
-from proa.cli import app_output, machine_options, options, progress
+from proa.cli import app_backups, app_output, machine_options, options, progress
 from proa.wire import app_settings
 from proa.wire.errors import ErrorKind, UserError
 
@@ -34,6 +34,7 @@ examples:
   proa deploy compose.yaml web-1 web-2 --domain shop.example.org --beside
   proa deploy compose.yaml web-1 --domain shop.example.org=web:8080 --domain api.example.org=api
   proa deploy compose.yaml --label role=shop
+  proa deploy compose.yaml --backup sftp:backup@192.0.2.20:/srv/restic
   proa deploy compose.yaml --dry-run
   proa deploy compose.yaml --auto-update
   proa deploy compose.yaml web-3 --only-secrets     for an entry of proa.apps in a cloud-config
@@ -46,7 +47,7 @@ EXITS = {
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 
-_SETTINGS = ("domain", "check", "beside", "timeout", "acme_directory", "auto_update")
+_SETTINGS = ("domain", "check", "beside", "timeout", "acme_directory", "auto_update", "backup")
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -58,6 +59,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--only-secrets",
         action="store_true",
         help="send files such as .env for an application that the machine's cloud-config declares",
+    )
+    parser.add_argument(
+        "--skip-backup", action="store_true", help="make no backup before this deployment"
     )
     options.add(parser, "--json")
     project = parser.add_argument_group("as in docker compose")
@@ -120,6 +124,14 @@ def _add_settings(group: argparse._ArgumentGroup) -> None:
         action=argparse.BooleanOptionalAction,
         help="deploy new images of the tags in the reboot window, and undo bad ones",
     )
+    group.add_argument(
+        "--backup",
+        metavar="REPOSITORY",
+        help="back up every night and before each deployment, to a restic repository",
+    )
+    group.add_argument(
+        "--no-backup", dest="backup", action="store_const", const="", help="turn backups off"
+    )
 
 
 def check(args: argparse.Namespace) -> None:
@@ -136,7 +148,10 @@ def check(args: argparse.Namespace) -> None:
 
 
 def _given_settings(args: argparse.Namespace) -> dict[str, Any]:
-    return {key: getattr(args, key) for key in _SETTINGS if getattr(args, key) is not None}
+    given = {key: getattr(args, key) for key in _SETTINGS if getattr(args, key) is not None}
+    if "backup" in given:  # a login in the URL travels with the secrets
+        given["backup"] = app_settings.read(given).backup
+    return given
 
 
 def run(args: argparse.Namespace) -> int:
@@ -159,13 +174,16 @@ def run(args: argparse.Namespace) -> int:
         packed = bundle.pack(found, Path(directory, "files.tar.gz"), printer.note)
         task = deploy.task_for(found, packed, _given_settings(args))
         task = replace(task, drops_options=args.drop_options)
+        task = replace(task, skip_backup=args.skip_backup)
+        backup = found.x_proa.get("backup") if args.backup is None else args.backup
         with machines.connected(addresses) as connected:
             if args.dry_run:
                 results = deploy.plan(connected, task, packed, printer)
             else:
                 machine_options.remember(found.name, addresses)
+                results = app_backups.before_deployment(connected, task.name, backup, args, printer)
                 send = deploy.send_secrets if args.only_secrets else deploy.deploy
-                results = send(connected, task, packed, printer)
+                results = results or send(connected, task, packed, printer)
     status = app_output.exit_status(results)
     urls = _check_urls(connected, results) if status == 0 and not args.dry_run else []
     if args.json:

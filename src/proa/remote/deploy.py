@@ -56,7 +56,7 @@ def task_for(project: Project, bundle: Bundle, options: Mapping[str, Any]) -> Ta
         named_files=_named_files(project),
         variables=project.variables,
         options=options,
-        user=_user(),
+        user=user(),
     )
 
 
@@ -221,8 +221,9 @@ def _ignore(_text: str) -> None:
     pass
 
 
-def _user() -> str:
-    user = "unknown"
+def user() -> str:
+    """Return who runs this command, for the history."""
+    name = "unknown"
     with contextlib.suppress(KeyError, OSError):  # a container may have no name for its user
-        user = getpass.getuser()
-    return f"{user}@{socket.gethostname()}"
+        name = getpass.getuser()
+    return f"{name}@{socket.gethostname()}"

@@ -87,6 +87,8 @@ def load(
     x_proa: dict[str, Any] = {}
     for document in documents:
         x_proa |= _mapping(document.get("x-proa"))
+    if isinstance(x_proa.get("backup"), str):  # its credentials come from this computer
+        x_proa["backup"] = reader.text(x_proa["backup"])
     return Project(
         name=check_name(chosen or from_directory),
         files=tuple(files),

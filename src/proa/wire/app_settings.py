@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from proa.wire import app_backups
 from proa.wire.errors import ErrorKind, UserError
 
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
@@ -53,6 +54,8 @@ class Settings:
     """The certificate authority, if it is not Let's Encrypt."""
     auto_update: bool = False
     """Whether new images of its tags are deployed in the reboot window."""
+    backup: str = ""
+    """The URL of a restic repository, without its login."""
 
 
 def read(values: Mapping[str, Any]) -> Settings:
@@ -147,4 +150,5 @@ _READERS: Mapping[str, Callable[[object], Any]] = {
     "timeout": _seconds,
     "acme_directory": _https_url,
     "auto_update": _flag,
+    "backup": lambda value: app_backups.split(value)[0],
 }

@@ -13,6 +13,7 @@ from dataclasses import asdict, dataclass, field, fields
 from enum import StrEnum
 from typing import Any
 
+from proa.wire.app_backups import Snapshot
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.health import Verdict
 from proa.wire.text import printable
@@ -50,6 +51,10 @@ class Action(StrEnum):
     ROLLBACK = "rollback"
     REMOVE = "remove"
     SECRETS = "secrets"  # keep the files and keys that a declaration needs
+    OPEN_BACKUPS = "open-backups"  # open or create `repository`, and keep its credentials
+    LIST_BACKUPS = "list-backups"
+    BACKUP = "backup"
+    RESTORE = "restore"
 
 
 @dataclass(frozen=True)
@@ -105,6 +110,18 @@ class Task:
     """Who has asked, for the history."""
     reason: str = ""
     """Why a revision is undone."""
+    skip_backup: bool = False
+    """Whether a deployment goes without its backup."""
+    repository: str = ""
+    """Where the backups are, without a login. By default, where the machine has them."""
+    credentials: Mapping[str, str] = field(default_factory=dict, repr=False)
+    """Restic's variables from the owner's shell."""
+    new_password: str = field(default="", repr=False)
+    """For a new repository, if the application has no password yet."""
+    snapshot: str = ""
+    """The backup to restore. By default, the newest one."""
+    confirmed: bool = False
+    """Whether a restore may replace data, or the owner has named the repository to open."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -130,6 +147,14 @@ class Outcome:
     images: Mapping[str, Pin] = field(default_factory=dict)
     remembered: Mapping[str, Any] = field(default_factory=dict)
     keys: Mapping[str, str] = field(default_factory=dict, repr=False)
+    repository: str = ""
+    """Where the backups are."""
+    snapshot: str = ""
+    """The backup that the task has made. After a return to a revision, the last one of it."""
+    snapshots: tuple[Snapshot, ...] = ()
+    """The backups in a list, or the one to restore."""
+    question: str = ""
+    """What the owner must confirm before the task is done."""
 
     @property
     def is_good(self) -> bool:
@@ -151,6 +176,24 @@ def summary(outcome: Outcome) -> str:
     if outcome.revision == outcome.previous:
         return f"{subject} is unchanged, and does not work: {outcome.reason}"
     return f"{subject} is {outcome.verdict}: {outcome.reason}"
+
+
+def backup_summary(action: Action, outcome: Outcome) -> str:
+    """Say in a sentence what a task about backups has done."""
+    name = outcome.name
+    if action is not Action.RESTORE:
+        if outcome.is_good:
+            return f"{name} is backed up as {outcome.snapshot}"
+        return f"{name}, backups: {outcome.reason}"
+    if outcome.verdict is None:
+        return f"{name} was not restored: {outcome.reason}"
+    snapshot, when, machine, *_ = outcome.snapshots[0].cells()
+    sentence = f"{name} is restored from the backup {snapshot} of {when} on {machine}"
+    if not outcome.is_good:
+        sentence += f", but does not work: {outcome.reason}"
+    if outcome.snapshot:
+        sentence += f"; what it replaced is in the backup {outcome.snapshot}"
+    return sentence
 
 
 def follow(
@@ -195,6 +238,8 @@ def _load_outcome(document: Mapping[str, Any]) -> Outcome:
     values = known_fields(Outcome, document)
     values["verdict"] = Verdict(values["verdict"]) if values["verdict"] else None
     values["images"] = load_pins(values["images"])
+    snapshots = values.get("snapshots", ())
+    values["snapshots"] = tuple(Snapshot(**known_fields(Snapshot, entry)) for entry in snapshots)
     return Outcome(**values)
 
 

@@ -12,12 +12,19 @@ from typing import Any
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model
 from proa.machine.system import programs
-from proa.machine.system.machine import Completed
+from proa.machine.system.machine import Completed, System
 
 PROGRAM = "/usr/libexec/docker/cli-plugins/docker-compose"
 
 _WARNING = re.compile(r'^time="[^"]*" level=warning msg=(".*")$', re.MULTILINE)
 _UNSET = re.compile(r'The "(\w+)" variable is not set')
+
+
+def require(system: System) -> None:
+    """Raise :class:`AppError` if this release has no Compose."""
+    if not system.path(PROGRAM).exists():
+        hint = "run `sudo proactl extension enable compose`, or add docker-compose to the recipe"
+        raise AppError("this release has no Docker Compose", hint=hint)
 
 
 def normalise(

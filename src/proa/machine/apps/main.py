@@ -4,6 +4,7 @@
   /usr/lib/proa/app-task runs it in a unit, so that it continues if nobody listens any more.
 * ``declared`` follows the entries of ``proa.apps``.
 * ``recover`` undoes interrupted deployments, and starts the proxy of this release.
+* ``backup`` makes the backups that are due.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import contextlib
 import json
 import os
 import sys
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import IO
 
 from proa.machine.apps import (
@@ -26,12 +27,15 @@ from proa.machine.apps import (
     trial,
     updates,
 )
+from proa.machine.apps.backup import nightly, record
+from proa.machine.apps.backup import tasks as backup_tasks
 from proa.machine.apps.errors import FAILURES, Reporter
 from proa.machine.apps.store import App
 from proa.machine.system.machine import System, system_from_environment
 from proa.wire import apps
 from proa.wire.apps import Action, Outcome, Task
 
+_CHANGE_NOTHING = (Action.INSPECT, Action.PLAN, Action.OPEN_BACKUPS, Action.LIST_BACKUPS)
 _TRY_AGAIN = 75
 """Exit status of ``declared`` during an outage. systemd then starts it again."""
 
@@ -42,6 +46,10 @@ def main() -> int:
     if sys.argv[1:] == ["task"]:
         outcome = serve(system, sys.stdin.buffer, _Events().reporter)
         _send({"outcome": asdict(outcome)})
+        return 0
+    if sys.argv[1:] == ["backup"]:
+        if nightly.run(system, Reporter(progress=lambda _: None, note=_log)):
+            summary.report_soon(system)
         return 0
     reporter = Reporter(progress=_log, note=_log)
     try:
@@ -81,7 +89,7 @@ def serve(system: System, stream: IO[bytes], reporter: Reporter) -> Outcome:
                 trial.recover(system, reporter)
                 return _perform(App(system, task.name), task, stream, reporter)
         finally:
-            if task.action not in (Action.INSPECT, Action.PLAN):
+            if task.action not in _CHANGE_NOTHING:
                 summary.report_soon(system)
                 updates.schedule(system)
     except FAILURES as error:
@@ -104,17 +112,25 @@ def _perform(app: App, task: Task, stream: IO[bytes], reporter: Reporter) -> Out
                 return tasks.plan(app, task, unpacked, reporter)
         case Action.DEPLOY:
             with tasks.received(app, task, stream) as unpacked:
-                return tasks.deploy(app, task, unpacked, reporter)
+                outcome = tasks.deploy(app, task, unpacked, reporter)
+            return outcome if outcome.is_good else _with_last_backup(app, outcome)
         case Action.SECRETS:
             with tasks.received(app, task, stream) as unpacked:
                 files = secret_files.in_upload(app, task, unpacked)
             return declared.receive_secrets(app, task, files, reporter)
         case Action.UNDO:
-            return tasks.undo(app, task, reporter)
+            return _with_last_backup(app, tasks.undo(app, task, reporter))
         case Action.ROLLBACK:
-            return tasks.rollback(app, task.revision, reporter)
+            return _with_last_backup(app, tasks.rollback(app, task.revision, reporter))
         case Action.REMOVE:
             return tasks.remove(app, reporter)
+        case Action.OPEN_BACKUPS | Action.LIST_BACKUPS | Action.BACKUP | Action.RESTORE:
+            return backup_tasks.perform(app, task, reporter)
+
+
+def _with_last_backup(app: App, outcome: Outcome) -> Outcome:
+    """Name the backup with the data of the revision that runs again."""
+    return replace(outcome, snapshot=record.last_snapshot(app, app.state().current))
 
 
 class _Events:

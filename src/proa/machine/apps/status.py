@@ -14,6 +14,7 @@ from proa.machine.apps import (
     store,
     updates,
 )
+from proa.machine.apps.backup import record
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
 
@@ -37,6 +38,10 @@ class AppView:
     """The domains that have no certificate yet."""
     deployed: float
     """When, in seconds since 1970."""
+    backed_up: float | None
+    """When the last backup succeeded: 0 if none has, and None if backups are off."""
+    backup_problem: str
+    """Why backups are failing or overdue."""
     detail: str
     """The problem, or else the URLs, for people."""
 
@@ -83,8 +88,10 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
     secure = (route.domain for route in routes if route.has_tls)
     waiting = tuple(name for name in secure if not proxy.has_certificate(app, name))
     shown = (route.url + " (no certificate yet)" * (route.domain in waiting) for route in routes)
+    backups = record.status(app)
+    backup_problem = backups.problem if backups else ""
     not_deployed = declaration_problem and f"its declaration is not deployed: {declaration_problem}"
-    remarks = (", ".join(shown), not_deployed, update_problem)
+    remarks = (", ".join(shown), not_deployed, update_problem, backup_problem)
     return AppView(
         name=app.name,
         revision=current.number if current else 0,
@@ -94,6 +101,8 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
         update_problem=update_problem,
         urls=tuple(route.url for route in routes),
         without_certificate=waiting,
+        backed_up=backups.last_success if backups else None,
+        backup_problem=backup_problem,
         detail=problem or "; ".join(filter(None, remarks)),
         deployed=(current or revisions[-1]).time if revisions else 0,
     )

@@ -143,12 +143,7 @@ class App:
     def revision(self, number: int) -> Revision | None:
         """Return a revision, or None if it is not kept."""
         document = self._read(f"revisions/{number}.json")
-        if document is None:
-            return None
-        values = known_fields(Revision, document)
-        values["images"] = load_pins(values["images"])
-        values["routes"] = tuple(Route(**known_fields(Route, route)) for route in values["routes"])
-        return Revision(**values)
+        return None if document is None else load_revision(document)
 
     def current(self) -> Revision | None:
         return self.revision(self.state().current)
@@ -190,6 +185,14 @@ class App:
         return None if content is None else dict(json.loads(content))
 
 
+def load_revision(document: Mapping[str, Any]) -> Revision:
+    """Return a revision from JSON."""
+    values = known_fields(Revision, document)
+    values["images"] = load_pins(values["images"])
+    values["routes"] = tuple(Route(**known_fields(Route, route)) for route in values["routes"])
+    return Revision(**values)
+
+
 def all_apps(system: System) -> list[App]:
     """Return the applications that have been deployed here, including removed ones."""
     directories = disk.listing(system.path(apps.DIRECTORY), "[a-z0-9]*")
@@ -197,17 +200,23 @@ def all_apps(system: System) -> list[App]:
 
 
 @contextlib.contextmanager
-def exclusive(system: System, progress: Callable[[str], None]) -> Iterator[None]:
-    """Wait until no other application is being changed: a verdict is about the whole machine."""
+def exclusive(
+    system: System, progress: Callable[[str], None], *, is_change: bool = True
+) -> Iterator[None]:
+    """Wait until no other application is being changed: a verdict is about the whole machine.
+
+    Without ``is_change``, reboots and health checks do not wait for the holder of the lock.
+    """
     system.run_dir.mkdir(parents=True, exist_ok=True)
     lock = os.open(system.path(_LOCK), os.O_WRONLY | os.O_CREAT, 0o600)
     try:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            progress("waiting for another change of an application")
+            progress("waiting for another change or backup of an application")
             fcntl.flock(lock, fcntl.LOCK_EX)
-        system.path(apps.BUSY).touch()
+        if is_change:
+            system.path(apps.BUSY).touch()
         try:
             yield
         finally:

@@ -205,7 +205,7 @@ class Switch:
         addresses: dict[str, str] = {}
         for name in sorted(model.behind_proxy(self._revision).intersection(names)):
             old = self._own(name) or [c for c in self._found if c.service == name and c.address]
-            if keep and old:
+            if keep and old and old[0].address:  # one that has never started has none
                 addresses[name] = old[0].address
             else:
                 addresses[name] = network.free_address(subnet, {*used, *addresses.values()})

@@ -25,6 +25,8 @@ from proa.machine.apps import (
     trees,
     trial,
 )
+from proa.machine.apps.backup import changes as backups
+from proa.machine.apps.backup import record
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.source import Source
 from proa.machine.apps.store import App, Model, Revision
@@ -46,6 +48,7 @@ def inspect(app: App) -> Outcome:
         revision=state.highest,
         previous=state.current,
         remembered=_remembered(app),
+        repository=record.read(app).repository,
         keys=app.keys(),
     )
 
@@ -53,9 +56,7 @@ def inspect(app: App) -> Outcome:
 @contextlib.contextmanager
 def received(app: App, task: Task, stream: IO[bytes]) -> Iterator[Path]:
     """Yield a directory with the files in an archive."""
-    if not app.system.path(compose.PROGRAM).exists():
-        hint = "run `sudo proactl extension enable compose`, or add docker-compose to the recipe"
-        raise AppError("this release has no Docker Compose", hint=hint)
+    compose.require(app.system)
     directory = app.system.path(f"{apps.DIRECTORY}/.received")
     trees.remove(directory)
     directory.parent.mkdir(parents=True, exist_ok=True)
@@ -115,6 +116,7 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
     app.add_keys(task.keys)
     if revision.routes:
         acme.account_key(app)
+    backups.follow_setting(app, revision, reporter)
     current = app.current()
     if current is not None and current.runs_like(revision):
         current = replace(
@@ -128,7 +130,15 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
         return _confirm(app, current, described, reporter)
     for name, path in project.trees.items():
         trees.keep(path, app.trees / name)
-    outcome = trial.attempt(app, revision, described, before.result(), reporter, with_jobs=True)
+    outcome = trial.attempt(
+        app,
+        revision,
+        described,
+        before.result(),
+        reporter,
+        with_jobs=True,
+        skip_backup=task.skip_backup,
+    )
     return _completed(app, replace(outcome, changes=revision.changes), revision)
 
 
@@ -173,6 +183,7 @@ def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
 
 def undo(app: App, task: Task, reporter: Reporter) -> Outcome:
     """Return to the previous revision, because the current one has failed on another machine."""
+    backups.check_not_restoring(app)
     current = app.current() if task.revision and app.revisions() else running(app)
     previous = current.number if current else 0
     app.change_state(current=task.revision, trial=previous or task.revision)
@@ -201,6 +212,7 @@ def remove(app: App, reporter: Reporter) -> Outcome:
         raise AppError(problem)
     for revision in revisions:
         app.forget(revision)
+    record.change(app, restoring=None, problem="")
     trees.remove(app.trees)
     images.release(app, ())
     only_own = f"--filter=label=com.docker.compose.project={app.name}"
@@ -290,6 +302,9 @@ def _revision(
 ) -> Revision:
     """Return the next revision, or raise :class:`AppError` if it cannot run here."""
     x_proa, remembered = _settings(app, task, project)
+    for settings in (x_proa, remembered):
+        if "backup" in settings:  # its URL may have a password
+            settings["backup"] = app_settings.read(settings).backup
     chosen = routes.choose(project.model, app_settings.read(x_proa).domain, described)
     model = routes.without_proxied_ports(project.model, chosen)
     current = app.current()

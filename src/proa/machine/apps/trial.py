@@ -10,6 +10,7 @@ import contextlib
 from dataclasses import replace
 
 from proa.machine.apps import containers, images, network, proxy, requests, routes, store, trees
+from proa.machine.apps.backup import changes as backups
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
@@ -37,11 +38,14 @@ def attempt(
     reporter: Reporter,
     *,
     with_jobs: bool,
+    skip_backup: bool = False,
 ) -> Outcome:
     """Switch to a revision and judge it by the condition ``before``. Undo it unless it is good.
 
-    ``described`` has Docker's description of each service's image.
+    ``described`` has Docker's description of each service's image. If the backup before a new
+    revision fails, this raises ``Unavailable``, and nothing has changed.
     """
+    backups.before_change(app, revision, reporter, skip=skip_backup)
     previous = app.state().current
     outcome = Outcome(name=app.name, revision=revision.number, previous=previous)
     app.save(revision)
@@ -98,7 +102,7 @@ def restore(app: App, reporter: Reporter) -> str:
     switch = None
     try:
         if current is None:
-            _stop(app)
+            stop(app)
         else:
             described = images.provide(app.system, current.images, reporter)
             switch = _switch(app, current, described, reporter, with_jobs=False)
@@ -142,7 +146,7 @@ def complete(system: System, reporter: Reporter) -> None:
             reporter.note(f"{app.name}: revision {state.current} does not work: {problem}")
 
 
-def _stop(app: App) -> None:
+def stop(app: App) -> None:
     """Remove the containers and networks of an application that has no current revision."""
     system = app.system
     containers.remove(app, containers.find(app))

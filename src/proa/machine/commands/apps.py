@@ -11,13 +11,14 @@ from collections.abc import Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, NoReturn
 
+from proa.machine.commands import app_backups
 from proa.machine.commands.progress import log
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
 if TYPE_CHECKING:
     from proa.machine.apps.store import App
-    from proa.wire.apps import Task
+    from proa.wire.apps import Outcome, Task
 
 EPILOG = """\
 examples:
@@ -26,6 +27,8 @@ examples:
   sudo proactl apps exec shop db psql -U postgres
   proactl apps history shop
   sudo proactl apps rollback shop      return to the previous revision; data stays as it is
+  sudo proactl apps backup shop        make a backup now, and list the backups
+  sudo proactl apps restore shop --snapshot 4f1c09be
   sudo proactl apps remove shop        stop it; its volumes stay
 """
 
@@ -64,6 +67,8 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     add_action("history", "show the revisions, with their verdicts and changes")
     rollback = add_action("rollback", "return to the previous revision; data does not roll back")
     rollback.add_argument("--to", type=int, default=0, metavar="REVISION", help="another good one")
+    app_backups.add_backup_arguments(add_action("backup", "make a backup now, and list them"))
+    app_backups.add_restore_arguments(add_action("restore", "bring back the data of a backup"))
     add_action("remove", "stop an application and delete its revisions; its volumes stay")
 
 
@@ -73,6 +78,8 @@ def run(system: System, options: argparse.Namespace) -> int:
 
     if options.action in (None, "list"):
         return _list(system, options)
+    if options.action in ("backup", "restore"):
+        return app_backups.show(app_backups.run(options, _in_unit), options, _print_table)
     app = _existing(system, options.app)
     match options.action:
         case "history":
@@ -162,12 +169,11 @@ def _print_table(rows: Sequence[Sequence[str]]) -> None:
         print(printable("  ".join(cells).rstrip()))
 
 
-def _perform(task: Task, options: argparse.Namespace) -> int:
+def _in_unit(task: Task) -> Outcome:
     """Let a unit do a task, so that Ctrl-C does not leave it half done."""
     import subprocess
 
     from proa.wire import apps
-    from proa.wire.text import printable
 
     with subprocess.Popen(
         [apps.TASK_PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE
@@ -179,16 +185,36 @@ def _perform(task: Task, options: argparse.Namespace) -> int:
             outcome = apps.follow(unit.stdout, log, log)
         except KeyboardInterrupt:
             log("proactl: the change goes on; `proactl apps` shows the result")
-            return 130
+            raise SystemExit(130) from None
     if outcome is None:
         raise MachineError(Code.UNEXPECTED, "the change was interrupted", "see `proactl apps`")
+    return outcome
+
+
+def _perform(task: Task, options: argparse.Namespace) -> int:
+    from proa.wire import apps
+    from proa.wire.text import printable
+
+    outcome = _in_unit(task)
     if options.json:
-        shown = ("name", "revision", "previous", "verdict", "reason", "changes", "output")
+        shown = (
+            "name",
+            "revision",
+            "previous",
+            "verdict",
+            "reason",
+            "changes",
+            "output",
+            "snapshot",
+        )
         print(json.dumps({name: getattr(outcome, name) for name in shown}, indent=1))
     elif outcome.is_good and task.action is apps.Action.REMOVE:
         print(f"{task.name} is removed", *outcome.changes, sep="\n  ")
     elif outcome.is_good:
         print(f"{apps.summary(outcome)}; its data was not rolled back")
+        if outcome.snapshot:
+            command = f"proactl apps restore {task.name} --snapshot {outcome.snapshot}"
+            print(f"to get its earlier data back: sudo {command}")
     else:
         lines = (apps.summary(outcome), *outcome.output, outcome.hint)
         log("\n  ".join(map(printable, filter(None, lines))))

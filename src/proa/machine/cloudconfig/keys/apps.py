@@ -23,7 +23,7 @@ from proa.machine.cloudconfig.document.types import (
     words_of,
 )
 from proa.machine.cloudconfig.keys import compose_file
-from proa.wire import app_settings
+from proa.wire import app_backups, app_settings
 from proa.wire.apps import NAME
 from proa.wire.errors import UserError
 
@@ -47,6 +47,19 @@ def _secret(value: Value) -> str | None:
         value.reject("only names files, such as .env; their content arrives over SSH")
         return None
     return _relative.read(value)
+
+
+@accepts(TEXT)
+def _repository(value: Value) -> str | None:
+    try:
+        has_login = bool(app_backups.split(value.word)[1])
+    except ValueError as error:
+        value.reject(f"is not valid: {error}")
+        return None
+    if has_login:  # not repeated in the message
+        value.reject("must have no login; `proa apps backup` sends credentials over SSH")
+        return None
+    return TEXT.read(value)
 
 
 def _compose(value: Value) -> str | None:
@@ -101,6 +114,7 @@ class AppKeys(Section):
     timeout = Key(_setting("timeout", TEXT), None, "how long a start may take, such as `10m`")
     acme_directory = Key(_setting("acme_directory", TEXT), None, "another certificate authority")
     auto_update = Key(FLAG, None, "deploy new images of its tags in the reboot window")
+    backup = Key(_repository, None, "a restic repository, without a password")
     env = environment = env_file = Ignored("put .env into files, or list it in secrets")
 
 

@@ -1,0 +1,167 @@
+"""What ``proa deploy`` and ``proa apps`` do and print about backups."""
+
+from __future__ import annotations
+
+import argparse
+import sys
+from collections.abc import Sequence
+from dataclasses import asdict, replace
+from typing import TYPE_CHECKING
+
+from proa import paths
+from proa.cli import app_output, machine_options, options, progress
+from proa.wire import app_backups
+from proa.wire.apps import Action, Outcome, Task
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.text import printable
+
+if TYPE_CHECKING:
+    from proa.remote.backups import Vault
+    from proa.remote.deploy import Result
+    from proa.remote.machines import Address, Machine
+
+_FROM = "restic's URL of the backups (default: the one that the machine or this computer knows)"
+
+
+def add_backup_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--list", action="store_true", help="only list the backups")
+    parser.add_argument(
+        "--from", dest="repository", metavar="REPOSITORY", help=f"with --list: {_FROM}"
+    )
+
+
+def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--from", dest="repository", metavar="REPOSITORY", help=_FROM)
+    parser.add_argument("--snapshot", default="", metavar="ID", help="default: the newest backup")
+    parser.add_argument("--yes", action="store_true", help="replace existing data without asking")
+
+
+def before_deployment(
+    machines: Sequence[Machine],
+    app: str,
+    given: object,
+    args: argparse.Namespace,
+    printer: app_output.Printer,
+) -> list[Result]:
+    """Open the repository that the option or the file has ``given``. Return the failure, if any."""
+    from proa.remote import backups
+
+    vault = _vault(app)
+    task = backups.task_for(Action.OPEN_BACKUPS, vault, given) if given else None
+    if task is None or not task.repository:
+        return []
+    task = replace(task, confirmed=bool(args.backup), skip_backup=args.skip_backup)
+    return _open(machines, backups.inspect(machines, app), task, printer)
+
+
+def _vault(app: str) -> Vault:
+    from proa.remote.backups import Vault
+
+    return Vault(paths.data_dir(), app)
+
+
+def _open(
+    machines: Sequence[Machine], answers: Sequence[Outcome], task: Task, printer: app_output.Printer
+) -> list[Result]:
+    from proa.remote import backups
+
+    vault = _vault(task.name)
+    opened = backups.open_repository(machines, answers, task, vault, printer)
+    if not isinstance(opened, backups.Opened):
+        return [opened]
+    if opened.new_password:
+        printer.show(
+            f"The password of the backups of {task.name} is: {opened.new_password}",
+            f"It is saved in {vault.password_file}.",
+            "Keep a copy elsewhere: without it, nobody can restore them.",
+        )
+    elif opened.is_newly_kept:  # not shown again, because this may be the log of a CI job
+        printer.show(f"The password of the backups is saved in {vault.password_file}.")
+    return []
+
+
+def backup(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    """Run ``proa apps backup``."""
+    from proa.remote import backups, deploy, machines
+
+    if args.repository and not args.list:
+        hint = "`proa deploy --backup REPOSITORY` changes where backups go"
+        raise UserError("--from needs --list", hint=hint, kind=ErrorKind.USAGE)
+    printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
+    results: list[Result] = []
+    listed: list[Result] = []
+    with machines.connected(addresses) as connected:
+        answers = backups.inspect(connected, args.app)
+        pairs = list(zip(connected, answers, strict=True))
+        for machine, answer in () if args.list else pairs:
+            failed = []
+            if answer.repository:
+                task = backups.task_for(Action.OPEN_BACKUPS, _vault(args.app), answer.repository)
+                failed = _open([machine], [answer], task, printer)
+            task = Task(action=Action.BACKUP, name=args.app)
+            results += failed or [deploy.perform(machine, task, printer)]
+        for machine, answer in pairs if app_output.exit_status(results) == 0 else ():
+            task = _task(Action.LIST_BACKUPS, args, answer)
+            listed.append(deploy.perform(machine, task, printer))
+    found = {snapshot for result in listed for snapshot in result.outcome.snapshots}
+    snapshots = sorted(found, key=lambda snapshot: snapshot.time, reverse=True)
+    status = app_output.exit_status([*results, *listed])
+    if args.json:
+        document = printer.as_document([*results, *listed])
+        options.show_json({**document, "snapshots": list(map(asdict, snapshots))})
+    elif snapshots:
+        rows = (list(map(printable, snapshot.cells())) for snapshot in snapshots)
+        print(options.table(app_backups.HEADINGS, rows))
+    elif status == 0:
+        print(f"There are no backups of {args.app} yet.")
+    return status
+
+
+def _task(action: Action, args: argparse.Namespace, answer: Outcome) -> Task:
+    """Return a task for the named repository, or the machine's, or the last one used here."""
+    from proa.remote import backups
+
+    vault = _vault(args.app)
+    repository = args.repository or answer.repository or vault.last_repository()
+    return backups.task_for(action, vault, repository)
+
+
+def restore(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    """Run ``proa apps restore``."""
+    from proa.remote import backups, deploy, machines
+
+    if len(addresses) != 1:
+        hint = f"name one, such as --on {addresses[0].name}"
+        raise UserError("each machine is restored by itself", hint=hint, kind=ErrorKind.USAGE)
+    printer = app_output.Printer([addresses[0].name], as_json=args.json)
+    with machines.connected(addresses) as connected:
+        (answer,) = backups.inspect(connected, args.app)
+        task = _task(Action.RESTORE, args, answer)
+        task = replace(task, snapshot=args.snapshot, confirmed=args.yes)
+        result = deploy.perform(connected[0], task, printer)
+        if result.outcome.question:
+            _confirm(result, args)
+            task = replace(task, snapshot=result.outcome.snapshots[0].id, confirmed=True)
+            result = deploy.perform(connected[0], task, printer)
+    outcome = result.outcome
+    if outcome.repository:
+        credentials = app_backups.in_keys(outcome.keys)[outcome.repository]
+        _vault(args.app).keep(outcome.repository, credentials)
+        if not answer.previous:
+            machine_options.remember(args.app, addresses)
+    if args.json:
+        snapshots = list(map(asdict, outcome.snapshots))
+        options.show_json({**printer.as_document([result]), "snapshots": snapshots})
+    elif outcome.is_good and outcome.urls and not answer.previous:
+        print(f"It serves {', '.join(outcome.urls)}. Let DNS point to {result.machine}.")
+    return app_output.exit_status([result])
+
+
+def _confirm(result: Result, args: argparse.Namespace) -> None:
+    progress.warn(printable(f"{result.machine}: {result.outcome.question}"))
+    if not args.json and sys.stdin.isatty():
+        print("Restore it? [y/N] ", end="", file=sys.stderr, flush=True)
+        if sys.stdin.readline().strip().lower() in ("y", "yes"):
+            return
+    hint = f"to restore it, add --snapshot {result.outcome.snapshots[0].id} --yes"
+    raise UserError("nothing was changed", hint=hint, kind=ErrorKind.WOULD_LOSE_DATA)

@@ -1,0 +1,168 @@
+"""Find the directories and files in which an application keeps its data."""
+
+from __future__ import annotations
+
+import os
+import stat
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from pathlib import Path, PurePosixPath
+
+from proa.machine.apps import containers, engine
+from proa.machine.apps.store import App, Model, Revision
+
+# These belong to the machine. Restoring them elsewhere would break it, or lock its owner out.
+_SYSTEM_TREES = (
+    *("/proc", "/sys", "/dev", "/run", "/tmp", "/var/tmp", "/boot", "/usr", "/oem", "/.etc"),  # noqa: S108
+    *("/var/lib/docker", "/var/lib/containerd", "/var/lib/containers", "/var/lib/machines"),
+    *("/var/lib/proa", "/var/lib/systemd", "/var/lib/dbus", "/var/lib/etcd", "/var/lib/kubelet"),
+    *("/var/cache", "/var/log/journal", "/etc/proa", "/etc/docker", "/etc/ssh", "/etc/systemd"),
+)
+_SYSTEM_DIRECTORIES = ("/home", "/root", "/home/core", "/mnt", "/media")
+_RELEASE_DEFAULTS = "/usr/share/proa/etc"
+
+
+class Kind(StrEnum):
+    """How a place is found on a machine."""
+
+    DATA = "data"  # all writable mounts with relative paths
+    PATH = "path"
+    VOLUME = "volume"
+    ANONYMOUS = "anonymous"
+
+
+@dataclass(frozen=True, kw_only=True)
+class Place:
+    """A directory or file with data."""
+
+    kind: str
+    """A value of :class:`Kind`."""
+    name: str
+    """The same on every machine: a path, a volume's name, or CONTAINER:TARGET."""
+    path: str
+    """Where it is on the machine that has found it."""
+    is_file: bool = False
+    uid: int = 0
+    gid: int = 0
+    mode: int = 0o755
+
+    @property
+    def title(self) -> str:
+        if self.kind == Kind.DATA:
+            return "the writable relative mounts"
+        return self.name if self.kind == Kind.PATH else f"the volume {self.name}"
+
+    def has_data(self) -> bool:
+        return self.is_file or any(Path(self.path).iterdir())
+
+
+def is_plain_data(path: PurePosixPath, system_trees: Iterable[str] = ()) -> bool:
+    """Return whether a path without links can belong to an application, and not to the machine."""
+    trees = [PurePosixPath(tree) for tree in (*_SYSTEM_TREES, *system_trees)]
+    if any(path.is_relative_to(tree) or tree.is_relative_to(path) for tree in trees):
+        return False
+    if path.parent == PurePosixPath("/home") or ".ssh" in path.parts:
+        return False
+    return str(path) not in _SYSTEM_DIRECTORIES
+
+
+def inspect(app: App) -> list[Model]:
+    """Return Docker's description of the containers of an application's services."""
+    ids = [container.id for container in containers.find(app) if not container.is_job]
+    found = (engine.inspect(app.system, f"containers/{container}/json") for container in ids)
+    return list(filter(None, found))
+
+
+def numbered(found: Sequence[Model]) -> dict[str, Model]:
+    """Return containers by names that they also get on another machine."""
+    named: dict[str, Model] = {}
+    counts: dict[str, int] = {}
+    for container in sorted(found, key=lambda container: container["Name"]):
+        service = container["Config"]["Labels"]["com.docker.compose.service"]
+        counts[service] = counts.get(service, 0) + 1
+        named[f"{service}-{counts[service]}"] = container
+    return named
+
+
+def find(app: App, revision: Revision, found: Sequence[Model]) -> tuple[list[Place], list[str]]:
+    """Return the places that exist, and the writable mounts that backups leave out.
+
+    ``found`` is the result of :func:`inspect`.
+    """
+    places = [describe(Kind.DATA, "", app.data)]
+    skipped = []
+    paths = {
+        Path(mount["source"]).resolve()
+        for service in revision.services.values()
+        for mount in service.get("volumes", ())
+        if mount["type"] == "bind" and not mount.get("read_only")
+        if not Path(mount["source"]).is_relative_to(app.directory)
+    }
+    names = {entry["name"] for entry in revision.model.get("volumes", {}).values()}
+    for volume in _volumes(app, names):
+        options = volume["Options"] or {}
+        if volume["Driver"] == "local" and "bind" in options.get("o", ""):
+            paths.add(Path(options["device"]).resolve())
+        elif volume["Driver"] == "local" and "device" not in options:
+            places.append(describe(Kind.VOLUME, volume["Name"], Path(volume["Mountpoint"])))
+        else:  # it is mounted only while a container runs
+            skipped.append(f"the volume {volume['Name']}")
+    for name, container in numbered(found).items():
+        for mount in container["Mounts"]:
+            if mount["Type"] == "volume" and mount["Name"] not in names:
+                title = f"{name}:{mount['Destination']}"
+                places.append(describe(Kind.ANONYMOUS, title, Path(mount["Source"])))
+    defaults = app.system.path(_RELEASE_DEFAULTS).glob("*")
+    system_trees = [f"/etc/{default.name}" for default in defaults]
+    for path in sorted(paths):
+        is_system_file = path.parent == Path("/etc") and path.is_file()
+        if is_plain_data(PurePosixPath(path), system_trees) and not is_system_file:
+            places.append(describe(Kind.PATH, str(path), path))
+        elif path.is_dir():
+            skipped.append(str(path))
+    return outermost(filter(None, places)), skipped
+
+
+def outermost(places: Iterable[Place]) -> list[Place]:
+    """Return the places that no other one contains, each once."""
+    distinct = {Path(place.path): place for place in places}
+    return [place for path, place in distinct.items() if distinct.keys().isdisjoint(path.parents)]
+
+
+def locate(app: App, place: Place, found: Sequence[Model]) -> Path | None:
+    """Return where a place of a backup is on this machine, or None if its volume is missing."""
+    if place.kind == Kind.DATA:
+        return app.data
+    if place.kind == Kind.PATH:
+        return Path(place.name).resolve()
+    if place.kind == Kind.VOLUME:
+        return next((Path(volume["Mountpoint"]) for volume in _volumes(app, {place.name})), None)
+    name, _, target = place.name.partition(":")
+    mounts = numbered(found).get(name, {}).get("Mounts", ())
+    return next((Path(mount["Source"]) for mount in mounts if mount["Destination"] == target), None)
+
+
+def describe(kind: str, name: str, path: Path) -> Place | None:
+    """Return a place, or None if there is no directory or regular file."""
+    try:
+        status = path.stat()
+    except FileNotFoundError:
+        return None
+    if not stat.S_ISDIR(status.st_mode) and not stat.S_ISREG(status.st_mode):
+        return None
+    return Place(
+        kind=kind,
+        name=name,
+        path=os.path.realpath(path),
+        is_file=stat.S_ISREG(status.st_mode),
+        uid=status.st_uid,
+        gid=status.st_gid,
+        mode=stat.S_IMODE(status.st_mode),
+    )
+
+
+def _volumes(app: App, names: set[str]) -> list[Model]:
+    """Return Docker's description of those volumes that exist."""
+    found = (engine.inspect(app.system, f"volumes/{name}") for name in sorted(names))
+    return list(filter(None, found))

@@ -1,0 +1,206 @@
+"""Call restic. Secrets reach it as variables, which only root can read."""
+
+from __future__ import annotations
+
+import contextlib
+import hashlib
+import json
+import os
+import re
+import subprocess
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from enum import IntEnum
+from typing import IO, cast
+
+from proa.machine.apps.errors import AppError
+from proa.machine.apps.store import App
+from proa.machine.system import disk
+from proa.machine.system.machine import System
+from proa.wire.app_backups import SSH_KEY, Credentials
+
+PROGRAM = "/usr/bin/restic"
+LONGEST_SECONDS = 20 * 3600
+
+_CACHE = "/var/cache/proa/restic"
+_ANSWER_SECONDS = 40  # restic itself retries for a quarter of an hour
+_LOCK_WAIT = "15m"
+
+
+class Status(IntEnum):
+    """Restic's exit statuses."""
+
+    INCOMPLETE = 3
+    MISSING = 10
+    LOCKED = 11
+    WRONG_PASSWORD = 12
+    TIMED_OUT = 124
+
+
+_REASONS: Mapping[int, str] = {
+    Status.INCOMPLETE: "some files cannot be read",
+    Status.MISSING: "the repository does not exist",
+    Status.LOCKED: "the repository stays locked",
+    Status.WRONG_PASSWORD: "the password does not open the repository",
+    Status.TIMED_OUT: "the repository does not answer in time",
+}
+
+
+class ResticError(AppError):
+    """Restic has ended with this ``status``. ``printed`` is its standard output."""
+
+    def __init__(self, message: str, status: int, errors: str, printed: str = "") -> None:
+        super().__init__(_REASONS.get(status, message), output=errors)
+        self.status = status
+        self.printed = printed
+
+
+def machine_id(system: System) -> str:
+    """Return what distinguishes this machine in a repository. Hostnames can be the same."""
+    return hashlib.sha256(f"backup {system.text('/etc/machine-id')}".encode()).hexdigest()[:12]
+
+
+def literal(path: object) -> str:
+    """Return a pattern that matches only this path."""
+    return re.sub(r"[\\*?\[]", r"\\\g<0>", str(path))
+
+
+def snapshot_id(printed: str) -> str:
+    """Return the ID in the output of ``backup --json``, or ""."""
+    messages = (json.loads(line) for line in printed.splitlines() if line.startswith("{"))
+    return next((str(entry["snapshot_id"]) for entry in messages if "snapshot_id" in entry), "")
+
+
+@dataclass(frozen=True)
+class Repository:
+    """A repository, as one application uses it."""
+
+    app: App
+    url: str
+    credentials: Credentials = field(repr=False)
+
+    def check(self, *, writable: bool = False) -> None:
+        """Raise :class:`ResticError` unless the credentials open the repository."""
+        options = () if writable else ("--no-lock",)  # taking a lock writes a file
+        try:
+            self._run(("cat", "config", *options), "the repository cannot be used", _ANSWER_SECONDS)
+        except ResticError as error:
+            if error.status != Status.LOCKED:
+                raise
+
+    def create(self) -> None:
+        self._run(("init",), "the repository cannot be created", 3 * _ANSWER_SECONDS)
+
+    def read(self, *arguments: str, failure: str = "the repository cannot be read") -> str:
+        """Return the output of a command that changes nothing. It also works on a full disk."""
+        return self._run(("--no-lock", *arguments), failure, LONGEST_SECONDS)
+
+    def write(
+        self, *arguments: str, failure: str, variables: Mapping[str, str] | None = None
+    ) -> str:
+        """Return the output of a command that needs a lock. ``failure`` is its error message."""
+        try:
+            return self._run(arguments, failure, LONGEST_SECONDS, variables)
+        except ResticError as error:
+            if error.status != Status.LOCKED:
+                raise
+        self._run(("unlock",), failure, 600)  # only the locks of programs that have died
+        patient = (f"--retry-lock={_LOCK_WAIT}", *arguments)
+        return self._run(patient, failure, LONGEST_SECONDS, variables)
+
+    @contextlib.contextmanager
+    def stream(self, snapshot: str, path: str) -> Iterator[IO[bytes]]:
+        """Yield the content of a file. Raise :class:`ResticError` if it ends too early."""
+        command = self._command(("--no-lock", "dump", snapshot, path))
+        with (
+            tempfile.TemporaryFile() as errors,
+            subprocess.Popen(
+                command,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.PIPE,
+                stderr=errors,
+                env=self._environment(),
+            ) as restic,
+        ):
+            try:
+                yield cast(IO[bytes], restic.stdout)
+            except BaseException:
+                restic.kill()
+                raise
+            if status := restic.wait():
+                errors.seek(0)
+                raise ResticError(f"{path} cannot be read", status, self._hidden(errors.read()))
+
+    def _run(
+        self,
+        arguments: Sequence[str],
+        failure: str,
+        seconds: float,
+        variables: Mapping[str, str] | None = None,
+    ) -> str:
+        # With pipes, a child of restic could keep this call waiting.
+        with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+            try:
+                status = subprocess.run(
+                    self._command(arguments),
+                    stdin=subprocess.DEVNULL,
+                    stdout=output,
+                    stderr=errors,
+                    env={**self._environment(), **(variables or {})},
+                    timeout=seconds,
+                    check=False,
+                ).returncode
+            except subprocess.TimeoutExpired:
+                status = Status.TIMED_OUT
+            output.seek(0)
+            errors.seek(0)
+            printed = output.read().decode(errors="replace")
+            if status != 0:
+                raise ResticError(failure, status, self._hidden(errors.read()), printed)
+        return printed
+
+    def _command(self, arguments: Sequence[str]) -> list[str]:
+        system = self.app.system
+        if not system.path(PROGRAM).exists():
+            raise AppError("this release has no restic", hint="add restic to the recipe's packages")
+        # Restic takes a lock for stale if it has this hostname, and its process is not here.
+        rename = ("unshare", "--uts", "sh", "-c", 'hostname "$0" && exec "$@"')
+        options = ("--quiet", f"--cache-dir={system.path(_CACHE)}", "--cleanup-cache")
+        restic = (PROGRAM, *options, *self._ssh_options(), *arguments)
+        return [*rename, f"proa-{machine_id(system)}", *restic]
+
+    def _ssh_options(self) -> tuple[str, ...]:
+        key = self.credentials.get(SSH_KEY)
+        if key is None:
+            return ()
+        file = self.app.directory / "backup-ssh-key"
+        if disk.read(file) != key.encode():
+            self.app.write(file.name, key)
+        options = (
+            f"-i {file} -oBatchMode=yes -oConnectTimeout=20 -oServerAliveInterval=30",
+            "-oStrictHostKeyChecking=accept-new",
+        )
+        return (f"--option=sftp.args={' '.join(options)}",)
+
+    def _environment(self) -> dict[str, str]:
+        variables = {name: value for name, value in self.credentials.items() if name != SSH_KEY}
+        return {**os.environ, **variables, "RESTIC_REPOSITORY": self.url}
+
+    def _hidden(self, errors: bytes) -> str:
+        """Return restic's messages without secrets and without repetitions."""
+        text = errors.decode(errors="replace")
+        for name, value in self.credentials.items():
+            if value and re.search("PASSWORD|SECRET|KEY$|TOKEN|SAS", name):
+                text = text.replace(value, "***")
+        lines = (re.sub(r", retrying after \S+:", ":", line) for line in text.splitlines())
+        return "\n".join(dict.fromkeys(map(_plain, lines)))
+
+
+def _plain(line: str) -> str:
+    """Return the text of a message that ``--json`` has wrapped."""
+    try:
+        message = json.loads(line)
+        return str(message.get("message") or message["error"]["message"])
+    except (ValueError, KeyError, TypeError, AttributeError):
+        return line
