@@ -30,6 +30,7 @@ from proa.server.fleet.pace import Load
 from proa.server.model import stamp
 from proa.server.store import tables
 from proa.wire import omaha
+from proa.wire.app_report import AppHealth, AppWarning, ReportedApp, WarningKind
 from proa.wire.omaha import Event
 from support import browser, fleet
 from support.hosts import Host
@@ -294,6 +295,29 @@ def test_the_release_is_taken_back_by_keyboard(world):
 @pytest.mark.parametrize("name", ["releases", "clusters", "activity"])
 def test_the_other_pages_are_accessible(world, name):
     look(world, name, f"/{name}")
+
+
+@pytest.mark.skipif(not EVERY_LOOK, reason="only with --all or PROA_SCREENSHOTS")
+def test_an_application_leads_to_its_machines(world):
+    shop = ReportedApp(name="shop", revision=4, health=AppHealth.HEALTHY, urls=("https://a.test",))
+    shop = replace(shop, backed_up=int(time.time()) - 7200)
+    warning = AppWarning(WarningKind.BACKUP_FAILED, "the repository is full")
+    broken = replace(shop, revision=3, health=AppHealth.UNHEALTHY, problem=HTML)
+    broken = replace(broken, warnings=(warning,))
+    reports = {"app-1": (shop, replace(shop, name="wiki")), "app-2": (broken,)}
+    with fleet.opened(world.host.home / "server.db", world.host.repository) as server:
+        server.skew = datetime.now(UTC) - fleet.START
+        for name, apps in reports.items():
+            server.ask(fleet.app(name, track="stable"))
+            machines.approve_machines(server.context, [name])
+            fleet.report_apps(server, name, *apps, track="stable")
+        look(world, "apps", "/apps")
+        world.page.goto("/apps")
+        world.page.get_by_role("link", name="shop").click()
+        expect(world.page.get_by_role("row", name="app-2")).to_contain_text("repository is full")
+        look(world, "app", "/app?app=shop")
+        look(world, "machine-with-apps", "/machine?id=app-1")
+        machines.remove_machines(server.context, list(reports))
 
 
 @pytest.mark.skipif(not EVERY_LOOK, reason="only with --all or PROA_SCREENSHOTS")

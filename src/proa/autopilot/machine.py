@@ -25,6 +25,7 @@ from proa.lab.machines.machine import Record
 from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.machines.shell import ShellError
 from proa.lab.site import Site
+from proa.machine.apps import DECLARED
 from proa.machine.cloudconfig import examine
 from proa.wire import pe
 from proa.wire.errors import ErrorKind, UserError
@@ -77,8 +78,15 @@ def check(test: MachineSettings) -> None:
             hint="Remove proa.cluster, coreos.etcd and coreos.etcd2 from it.",
             kind=ErrorKind.USAGE,
         )
-    if _SETTINGS in examine.written_files(data):
+    written = examine.written_files(data)
+    if _SETTINGS in written:
         raise _replaces_settings(test.config)
+    if any(path.startswith(f"{DECLARED}/") for path in written):
+        raise UserError(
+            f"{test.config} has proa.apps, so the test machine could ask for real certificates",
+            hint="Name the Compose files in test.apps instead.",
+            kind=ErrorKind.USAGE,
+        )
 
 
 def _replaces_settings(source: Path) -> UserError:

@@ -22,6 +22,7 @@ class AppHealth(StrEnum):
     FAILED = "failed"  # no revision was good, so nothing runs
     MISSING = "missing"  # the machine has stopped reporting; only the server uses this
     UNKNOWN = "unknown"
+    WAITING = "waiting"  # it is declared, and lacks its secrets or its images
     CHANGING = "changing"
     STARTING = "starting"
     HEALTHY = "healthy"
@@ -32,6 +33,7 @@ class WarningKind(StrEnum):
 
     BACKUP_FAILED = "backup-failed"
     BACKUP_OVERDUE = "backup-overdue"
+    NOT_DEPLOYED = "not-deployed"  # its entry of proa.apps is not what runs
     UPDATE_FAILED = "update-failed"
     CERTIFICATE = "certificate"
 

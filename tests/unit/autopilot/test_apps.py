@@ -7,6 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+import yaml
 
 from proa.autopilot import apps, machine, settings
 from proa.wire import app_settings
@@ -21,6 +22,7 @@ services:
   web: {image: shop, env_file: web.env, volumes: ["./data:/data"]}
 x-proa:
   check: /health
+  auto_update: true
   acme_directory: https://ca.example.org/directory
 """
 
@@ -52,7 +54,7 @@ def test_no_setting_reaches_production(load):
     loaded = load('[{file = "shop/compose.yaml", domain = "shop.example.org"}]')
     assert deploy(loaded, builder, is_base=True) == ["with shop"]
     ((_, task),) = builder.deployments
-    assert app_settings.read({"check": "/health", **task.options}) == Settings(
+    assert app_settings.read(yaml.safe_load(COMPOSE)["x-proa"] | task.options) == Settings(
         domain=(Domain("shop.example.org"),), check="/health", acme_directory=apps.NO_AUTHORITY
     )
 
@@ -93,3 +95,12 @@ def test_results_are_valid_until_a_deployed_file_changes(load, tmp_path):
 def test_mistakes_are_found_before_anything_is_built(load, value, message):
     with pytest.raises(UserError, match=message):
         load(value)
+
+
+def test_the_test_configuration_cannot_declare_applications(tmp_path):
+    config = tmp_path / "test.yaml"
+    entry = {"name": "shop", "compose": "services: {web: {image: shop}}"}
+    config.write_text(f"#cloud-config\n{yaml.safe_dump({'proa': {'apps': [entry]}})}")
+    test = settings.MachineSettings(config=config)
+    with pytest.raises(UserError, match="could ask for real certificates"):
+        machine.check(test)

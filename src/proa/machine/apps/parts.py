@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Collection
-from dataclasses import replace
 
 from proa.machine import apps
 from proa.machine.system import disk
 from proa.machine.system.machine import System
-from proa.wire.findings import Cause, Condition, Finding
+from proa.wire.findings import Condition, Finding
 
 
 def last_changes(system: System) -> dict[str, int]:
@@ -44,16 +43,6 @@ def without(condition: Condition, names: Collection[str]) -> Condition:
         for part, finding in condition.items()
         if part not in guards and not _is_container_of(finding, names)
     }
-
-
-def without_output(condition: Condition, names: Collection[str]) -> Condition:
-    """Return a condition without what the health checks of some applications have printed."""
-    cleared = {
-        part: replace(finding, detail="")
-        for part, finding in condition.items()
-        if finding.cause is Cause.HEALTH_CHECK and _is_container_of(finding, names)
-    }
-    return {**condition, **cleared}
 
 
 def _is_container_of(finding: Finding, names: Collection[str]) -> bool:

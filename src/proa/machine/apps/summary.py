@@ -6,10 +6,10 @@ secret, the output of an application, or a number that changes with time.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection
 from dataclasses import replace
 
-from proa.machine.apps import certificates, declared_state, model, parts, store
+from proa.machine.apps import certificates, declared_state, model, parts, store, updates
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
 from proa.wire import findings
@@ -42,27 +42,36 @@ def report_soon(system: System) -> None:
 def _summarize(app: App, now: Condition, problems: Collection[str]) -> ReportedApp | None:
     """Return None for an application that was removed."""
     current = app.current()
-    is_changing = bool(app.state().trial)
-    if current is None:
-        if is_changing:
-            return ReportedApp(name=app.name, health=AppHealth.CHANGING)
-        if not app.revisions() or declared_state.is_stopped(app):
-            return None
-        return ReportedApp(name=app.name, health=AppHealth.FAILED, problem="no revision was good")
-    health, problem = assess(app.name, current, now, problems)
+    problem = ""
+    if app.state().trial:
+        health = AppHealth.CHANGING
+    elif current is not None:
+        health, problem = assess(app.name, current, now, problems)
+    elif declared_state.problem(app):
+        health = AppHealth.WAITING if declared_state.is_waiting(app) else AppHealth.FAILED
+    elif app.revisions() and not declared_state.is_stopped(app):
+        health = AppHealth.FAILED
+        problem = "no revision runs"
+    else:
+        return None
     return ReportedApp(
         name=app.name,
-        revision=current.number,
-        health=AppHealth.CHANGING if is_changing else health,
-        problem="" if is_changing else problem,
-        urls=tuple(route.url for route in current.routes),
-        warnings=tuple(_warnings(app, current)),
+        revision=current.number if current else 0,
+        health=health,
+        problem=problem,
+        urls=tuple(route.url for route in current.routes) if current else (),
+        warnings=_warnings(app, current),
     )
 
 
-def _warnings(app: App, current: Revision) -> Iterator[AppWarning]:
-    if sentence := certificates.problem(app, current):
-        yield AppWarning(WarningKind.CERTIFICATE, sentence)
+def _warnings(app: App, current: Revision | None) -> tuple[AppWarning, ...]:
+    is_changing = bool(app.state().trial)
+    sentences = {
+        WarningKind.NOT_DEPLOYED: "" if is_changing else declared_state.problem(app),
+        WarningKind.UPDATE_FAILED: updates.problem(app),
+        WarningKind.CERTIFICATE: certificates.problem(app, current) if current else "",
+    }
+    return tuple(AppWarning(kind, text) for kind, text in sentences.items() if text)
 
 
 def assess(

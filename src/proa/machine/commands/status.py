@@ -362,8 +362,8 @@ def as_text(status: Status) -> str:
 def _application(app: ReportedApp, now: float) -> str:
     subject = f"{app.name}, revision {app.revision}" if app.revision else app.name
     facts = [f"{subject} is {app.health}: {app.problem}".removesuffix(": "), *app.urls[:1]]
-    if not app.revision and app.problem:
-        facts = [f"{app.name}: {app.problem}"]
+    if not app.revision:
+        facts = [f"{app.name}: {app.problem or app.health}"]
     if app.backed_up:
         facts.append(f"backed up {_ago(now - app.backed_up)}")
     return "; ".join([*facts, *(warning.text for warning in app.warnings)])

@@ -85,20 +85,20 @@ def _observe_if_steady(
         # The release is not to blame for what the owner has deployed since.
         changed = [name for name in changes if changes[name] != recorded.get(name)]
         baseline = app_parts.without(baseline, changed)
-    found = _observe(system, baseline, last, changes.keys())
+    found = _observe(system, baseline, last, has_apps=bool(changes))
     is_steady = not system.path(apps.BUSY).exists() and app_parts.last_changes(system) == changes
     return found if is_steady else None
 
 
 def _observe(
-    system: System, baseline: Condition | None, last: Observation, app_names: Collection[str]
+    system: System, baseline: Condition | None, last: Observation, *, has_apps: bool
 ) -> Observation:
-    now = _condition(system, app_names)
+    now = _condition(system)
     down_since = {part: last.down_since.get(part, system.uptime) for part in _down(baseline, now)}
     if down_since.keys() - last.down_since.keys():
         # One slow answer of a check must not raise an alarm, or stop a rollout.
         system.sleep(_SECOND_LOOK_SECONDS)
-        now = _condition(system, app_names)
+        now = _condition(system)
         down_since = {part: down_since[part] for part in _down(baseline, now) if part in down_since}
     found = assess(now, baseline, down_since, last, system.uptime)
     report = HealthReport(
@@ -106,7 +106,7 @@ def _observe(
         kernel=system.text("/proc/sys/kernel/osrelease"),
         booted=_booted(system, last),
         addresses=addresses.own(system),
-        apps=_applications(system, now, found.problems) if app_names else (),
+        apps=_applications(system, now, found.problems) if has_apps else (),
     )
     checks = {part: finding for part, finding in now.items() if Kind.of(part).needs_program}
     return replace(
@@ -117,11 +117,8 @@ def _observe(
     )
 
 
-def _condition(system: System, app_names: Collection[str]) -> Condition:
-    # The health check of an application may print one of its secrets.
-    return app_parts.without_output(
-        {**observe.states(system), **observe.programs(system)}, app_names
-    )
+def _condition(system: System) -> Condition:
+    return {**observe.states(system), **observe.programs(system)}
 
 
 def _applications(

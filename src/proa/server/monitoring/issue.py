@@ -38,6 +38,7 @@ class IssueKind(StrEnum):
     APP_BACKUP_FAILED = "app-backup-failed"
     APP_BACKUP_OVERDUE = "app-backup-overdue"
     APP_CERTIFICATE = "app-certificate"
+    APP_NOT_DEPLOYED = "app-not-deployed"
     APP_UPDATE_FAILED = "app-update-failed"
     UPDATE_ROLLED_BACK = "update-rolled-back"
     UPDATE_DEFERRED = "update-deferred"

@@ -13,7 +13,8 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from proa.machine import apps
-from proa.machine.apps import certificates, parts, proxy, summary
+from proa.machine.apps import certificates, declared_state, parts, proxy, summary
+from proa.machine.apps.declared_state import Progress, Status
 from proa.machine.apps.store import App, Revision, Route
 from proa.machine.commands import status
 from proa.machine.health import observe
@@ -21,6 +22,7 @@ from proa.machine.system.machine import System
 from proa.machine.update import watch
 from proa.machine.update.state import Baseline, UpdaterState
 from proa.wire import findings, health_report
+from proa.wire.app_report import AppWarning, WarningKind
 from proa.wire.findings import Cause, Finding, Role, State
 from support.machine import Machine, make_release
 
@@ -96,7 +98,6 @@ def test_only_an_unchanged_application_counts_against_the_release(machine):
     machine.condition = {WEB: SICK, "check app-shop": NO_ANSWER}
     found = watch.look(system, state)
     assert "shop-web-1 does not pass its health check" in found.worse
-    assert "secret" not in repr(found)
 
     change(app)
     found = watch.look(system, state)
@@ -117,6 +118,18 @@ def test_a_check_during_a_switch_reports_nothing_new(machine):
     assert watch.look(system, state) == expected
     busy.unlink()
     assert watch.look(replace(system, sleep=lambda _: change(app)), state) == expected
+
+
+def test_a_declaration_that_is_not_deployed_is_reported(machine):
+    system = machine.system()
+    deployed(system)
+    reason = "it waits for its secrets"
+    waiting = Progress(fingerprint="1", status=Status.WAITING, reason=reason)
+    declared_state.save(App(system, "shop"), replace(waiting, revision=4))
+    declared_state.save(App(system, "wiki"), waiting)
+    shop, wiki = summary.gather(system, GOOD, [])
+    assert (shop.health, wiki.health) == ("healthy", "waiting")
+    assert shop.warnings == wiki.warnings == (AppWarning(WarningKind.NOT_DEPLOYED, reason),)
 
 
 def test_a_damaged_application_does_not_stop_update_checks(machine):

@@ -1,4 +1,4 @@
-"""Find the applications whose backups, automatic updates or certificates do not work."""
+"""Find the applications whose backups, declarations, updates or certificates do not work."""
 
 from __future__ import annotations
 
@@ -29,6 +29,11 @@ _PROBLEMS = {
         IssueKind.APP_BACKUP_OVERDUE,
         "The backup of {app} is overdue",
         "proa apps backup {app} --on {machine}",
+    ),
+    WarningKind.NOT_DEPLOYED: (
+        IssueKind.APP_NOT_DEPLOYED,
+        "The declaration of {app} is not deployed",
+        "proa apps --on {machine}",
     ),
     WarningKind.UPDATE_FAILED: (
         IssueKind.APP_UPDATE_FAILED,
