@@ -23,6 +23,7 @@ services:
 x-proa:
   check: /health
   auto_update: true
+  backup: s3:https://s3.example.org/shop
   acme_directory: https://ca.example.org/directory
 """
 

@@ -10,6 +10,7 @@ from collections.abc import Collection
 from dataclasses import replace
 
 from proa.machine.apps import certificates, declared_state, model, parts, store, updates
+from proa.machine.apps.backup import record
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
 from proa.wire import findings
@@ -42,11 +43,15 @@ def report_soon(system: System) -> None:
 def _summarize(app: App, now: Condition, problems: Collection[str]) -> ReportedApp | None:
     """Return None for an application that was removed."""
     current = app.current()
+    backup = record.status(app)
     problem = ""
     if app.state().trial:
         health = AppHealth.CHANGING
     elif current is not None:
         health, problem = assess(app.name, current, now, problems)
+    elif backup is not None:  # a restore has not finished
+        health = AppHealth.FAILED
+        problem = backup.problem
     elif declared_state.problem(app):
         health = AppHealth.WAITING if declared_state.is_waiting(app) else AppHealth.FAILED
     elif app.revisions() and not declared_state.is_stopped(app):
@@ -60,8 +65,18 @@ def _summarize(app: App, now: Condition, problems: Collection[str]) -> ReportedA
         health=health,
         problem=problem,
         urls=tuple(route.url for route in current.routes) if current else (),
-        warnings=_warnings(app, current),
+        backed_up=int(backup.last_success) if backup else 0,
+        warnings=(*_backup_warnings(app, backup), *_warnings(app, current)),
     )
+
+
+def _backup_warnings(app: App, backup: record.BackupStatus | None) -> list[AppWarning]:
+    if backup is None or not backup.problem or record.unfinished_restore(app):
+        return []
+    # A failure stays one when it lasts, or the webhook would announce its end.
+    has_failed = bool(record.read(app).problem)
+    kind = WarningKind.BACKUP_FAILED if has_failed else WarningKind.BACKUP_OVERDUE
+    return [AppWarning(kind, backup.problem)]
 
 
 def _warnings(app: App, current: Revision | None) -> tuple[AppWarning, ...]:

@@ -14,6 +14,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from proa.machine import apps
 from proa.machine.apps import certificates, declared_state, parts, proxy, summary
+from proa.machine.apps.backup import record
 from proa.machine.apps.declared_state import Progress, Status
 from proa.machine.apps.store import App, Revision, Route
 from proa.machine.commands import status
@@ -130,6 +131,22 @@ def test_a_declaration_that_is_not_deployed_is_reported(machine):
     shop, wiki = summary.gather(system, GOOD, [])
     assert (shop.health, wiki.health) == ("healthy", "waiting")
     assert shop.warnings == wiki.warnings == (AppWarning(WarningKind.NOT_DEPLOYED, reason),)
+
+
+def test_a_backup_is_overdue_or_has_failed(machine):
+    def reported():
+        (app,) = summary.gather(system, GOOD, [])
+        return app.backed_up, [warning.kind for warning in app.warnings if "backup" in warning.kind]
+
+    system = machine.system()
+    app = deployed(system)
+    saved = int(machine.now)
+    record.change(app, repository="/backups", success=saved)
+    assert reported() == (saved, [])
+    system.sleep(37 * 3600)
+    assert reported() == (saved, ["backup-overdue"])
+    record.change(app, problem="the repository is full")
+    assert reported() == (saved, ["backup-failed"])
 
 
 def test_a_damaged_application_does_not_stop_update_checks(machine):

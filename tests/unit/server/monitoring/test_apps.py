@@ -21,7 +21,7 @@ from support.fleet import app, report_apps
 SHOP = ReportedApp(name="shop", revision=4, health=AppHealth.HEALTHY, urls=("https://a.test",))
 WIKI = ReportedApp(name="wiki", revision=1, health=AppHealth.HEALTHY)
 BROKEN = replace(SHOP, health=AppHealth.UNHEALTHY, problem="web keeps restarting")
-NO_BACKUP = AppWarning(WarningKind.BACKUP_FAILED, "the repository is full")
+NO_BACKUP = AppWarning(WarningKind.BACKUP_FAILED, "the backup has failed")
 
 
 @pytest.fixture
@@ -98,9 +98,7 @@ def test_a_failed_backup_is_a_problem_until_one_succeeds(server):
     server.ask(app("m2", health="unknown", machine_alias="m2"))  # a reboot does not end it
     (issue,) = app_problems(server)
     assert issue.id == "app-backup-failed/shop"
-    assert issue.text == (
-        "The last backup of shop has failed on 2 machines: m1, m2 (the repository is full)."
-    )
+    assert issue.text == "shop is not backed up on 2 machines: m1, m2 (the backup has failed)."
     for name in ("m1", "m2"):
         report_apps(server, name, SHOP)
     assert app_problems(server) == []

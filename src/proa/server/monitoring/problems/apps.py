@@ -22,12 +22,12 @@ from proa.wire.words import count
 _PROBLEMS = {
     WarningKind.BACKUP_FAILED: (
         IssueKind.APP_BACKUP_FAILED,
-        "The last backup of {app} has failed",
+        "{app} is not backed up",
         "proa apps backup {app} --on {machine}",
     ),
     WarningKind.BACKUP_OVERDUE: (
         IssueKind.APP_BACKUP_OVERDUE,
-        "The backup of {app} is overdue",
+        "{app} is not backed up",
         "proa apps backup {app} --on {machine}",
     ),
     WarningKind.NOT_DEPLOYED: (
