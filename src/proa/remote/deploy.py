@@ -92,7 +92,10 @@ def deploy(
         same = replace(task, revision=first.revision, images=first.images, keys=first.keys)
         return perform(machine, same, listener, bundle)
 
-    return _in_turn(machines, deploy_to, listener)
+    results = _in_turn(machines, deploy_to, listener)
+    if all(result.outcome.is_good for result in results):
+        _certify(machines, results, listener)
+    return results
 
 
 def without_bulk(project: Project) -> Project:
@@ -171,6 +174,19 @@ def perform(
     result = Result(machine.name, task.action, outcome)
     listener.done(result)
     return result
+
+
+def _certify(machines: Sequence[Machine], results: Sequence[Result], listener: Listener) -> None:
+    """Let the earlier machines ask for their certificates again.
+
+    The authority may have sent their challenges to a machine that did not serve the name yet.
+    """
+    for position, (machine, result) in enumerate(zip(machines, results, strict=True)):
+        has_new_peer = any(later.outcome.has_switched for later in results[position + 1 :])
+        if result.outcome.lacks_certificate and has_new_peer:
+            task = Task(action=Action.CERTIFY, name=result.outcome.name)
+            with contextlib.suppress(Lost):  # the proxy tries again by itself, only later
+                machine.perform(task, _ignore, listener.note)
 
 
 def _in_turn(

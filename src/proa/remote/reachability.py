@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import http.client
 import ipaddress
 import socket
@@ -14,6 +15,7 @@ from proa.wire.app_settings import is_local
 
 _CERTIFICATE_SECONDS = 60
 _REQUEST_SECONDS = 10
+_PORTS = {"http": 80, "https": 443}
 
 
 @dataclass(frozen=True)
@@ -37,7 +39,7 @@ def resolve(name: str) -> set[str]:
 
 
 def check(url: str, machines: Mapping[str, Sequence[str]]) -> Reachability:
-    """Request a URL if its name leads to the machines.
+    """Request a URL from each machine to which its name leads.
 
     ``machines`` has the addresses of each machine by name, the one that ssh uses first.
     """
@@ -48,19 +50,14 @@ def check(url: str, machines: Mapping[str, Sequence[str]]) -> Reachability:
         leads = f"leads to {', '.join(sorted(found))}" if found else "is not in DNS yet"
         return Reachability(url, False, f"{name} {leads}", records(name, machines.values()))
     deadline = time.monotonic() + _CERTIFICATE_SECONDS
-    while isinstance(error := _request(scheme, name), ssl.SSLError):
-        if isinstance(error, ssl.SSLCertVerificationError):
-            issuer = "the machine's own authority" if is_local(name) else "an unknown authority"
-            reason = f"its certificate is from {issuer} ({error.verify_message})"
-            return Reachability(url, False, reason)
-        if time.monotonic() > deadline:
-            strangers = ", ".join(sorted(found - own))
-            cause = f"{name} also leads to {strangers}" if strangers else "port 80 may be closed"
-            return Reachability(url, False, f"it has no certificate yet; {cause}")
-        time.sleep(0.5)
-    if error is not None:
-        port = 443 if scheme == "https" else 80
-        return Reachability(url, False, f"{error}; a firewall may close port {port}")
+    for machine, addresses in machines.items():
+        named = [address for address in dict.fromkeys(addresses) if address in found]
+        error = _request_until(deadline, scheme, name, named) if named else None
+        if error is not None:
+            problem = _explain(error, scheme, name, strangers=found - own)
+            return Reachability(
+                url, False, f"{machine}: {problem}" if len(machines) > 1 else problem
+            )
     return Reachability(url, True)
 
 
@@ -77,10 +74,38 @@ def records(name: str, machines: Collection[Sequence[str]]) -> tuple[str, ...]:
     return tuple(dict.fromkeys(lines))
 
 
-def _request(scheme: str, name: str) -> Exception | None:
-    kind = http.client.HTTPSConnection if scheme == "https" else http.client.HTTPConnection
-    connection = kind(name, timeout=_REQUEST_SECONDS)
+def _explain(error: Exception, scheme: str, name: str, *, strangers: Collection[str]) -> str:
+    """Say why a request has failed. ``strangers`` are addresses in DNS that no machine has."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        if is_local(name):
+            return f"its certificate is from a private authority ({error.verify_message})"
+        return f"this computer does not trust its certificate ({error.verify_message})"
+    if not isinstance(error, ssl.SSLError):
+        return f"{error}; a firewall may close port {_PORTS[scheme]}"
+    if strangers:
+        return f"it has no certificate yet; {name} also leads to {', '.join(sorted(strangers))}"
+    return "it has no certificate yet; port 80 may be closed (see `sudo docker logs proa-proxy`)"
+
+
+def _request_until(
+    deadline: float, scheme: str, name: str, addresses: Sequence[str]
+) -> Exception | None:
+    """Request ``/``, and wait while the machine has no certificate. Return the last error."""
+    while True:
+        error = _request(scheme, name, addresses)
+        is_rejected = isinstance(error, ssl.SSLCertVerificationError)
+        if not isinstance(error, ssl.SSLError) or is_rejected or time.monotonic() > deadline:
+            return error
+        time.sleep(0.5)
+
+
+def _request(scheme: str, name: str, addresses: Sequence[str]) -> Exception | None:
+    connection = http.client.HTTPConnection(name, timeout=_REQUEST_SECONDS)
     try:
+        connection.sock = _connect(addresses, _PORTS[scheme])
+        if scheme == "https":
+            context = ssl.create_default_context()
+            connection.sock = context.wrap_socket(connection.sock, server_hostname=name)
         connection.request("GET", "/", headers={"User-Agent": "Proa"})
         connection.getresponse()
     except (OSError, http.client.HTTPException) as error:
@@ -88,3 +113,11 @@ def _request(scheme: str, name: str) -> Exception | None:
     finally:
         connection.close()
     return None
+
+
+def _connect(addresses: Sequence[str], port: int) -> socket.socket:
+    """Connect to the first address that works, because this computer may lack IPv6."""
+    for address in addresses[:-1]:
+        with contextlib.suppress(OSError):
+            return socket.create_connection((address, port), _REQUEST_SECONDS)
+    return socket.create_connection((addresses[-1], port), _REQUEST_SECONDS)

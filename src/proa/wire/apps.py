@@ -47,6 +47,7 @@ class Action(StrEnum):
     INSPECT = "inspect"  # change nothing, and return what other machines must know
     PLAN = "plan"  # return what a deployment would change
     DEPLOY = "deploy"
+    CERTIFY = "certify"  # try at once to get the certificates that are missing
     UNDO = "undo"  # another machine has got worse, so return to `revision` without a verdict
     ROLLBACK = "rollback"
     REMOVE = "remove"
@@ -144,6 +145,8 @@ class Outcome:
     urls: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
     """The machine's own, for DNS records."""
+    lacks_certificate: bool = False
+    """Whether a domain has no certificate on this machine yet."""
     images: Mapping[str, Pin] = field(default_factory=dict)
     remembered: Mapping[str, Any] = field(default_factory=dict)
     keys: Mapping[str, str] = field(default_factory=dict, repr=False)

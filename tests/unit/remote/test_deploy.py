@@ -22,11 +22,15 @@ class Machine:
     fault: object = None
     keys: dict = field(default_factory=dict)
     deployed: Task | None = None
+    lacks_certificate: bool = False
 
     def perform(self, task, _progress, _note, _archive=None):
         previous = self.current
         if task.action is Action.INSPECT:
             return Outcome(name=task.name, revision=previous, previous=previous, keys=self.keys)
+        if task.action is Action.CERTIFY:
+            self.lacks_certificate = False
+            return Outcome(name=task.name)
         if task.action is Action.DEPLOY:
             self.deployed = task
             if isinstance(self.fault, BaseException):
@@ -41,6 +45,7 @@ class Machine:
             previous=previous,
             images=task.images or {"web": Pin("shop", f"shop@sha256:{self.name}", "id")},
             keys=task.keys,
+            lacks_certificate=self.lacks_certificate,
         )
 
 
@@ -66,6 +71,12 @@ def test_all_machines_get_the_same_number_images_and_keys():
     assert [machine.current for machine in machines] == [8, 8, 8]
     assert machines[2].deployed.images["web"].reference == "shop@sha256:new"
     assert [machine.deployed.keys for machine in machines] == [{"acme": "key"}] * 3
+
+
+def test_earlier_machines_ask_for_their_certificates_again_when_all_serve_the_name():
+    machines = [Machine(name, 0, lacks_certificate=True) for name in "abc"]
+    run(*machines)
+    assert [machine.lacks_certificate for machine in machines] == [False, False, True]
 
 
 @pytest.mark.parametrize("verdict", [Verdict.BAD, Verdict.INCONCLUSIVE])

@@ -74,13 +74,17 @@ def configuration(sites: Sequence[Site]) -> Json:
         "http": {**_server(80, plain), "trusted_proxies": balancers},
         "https": {**_server(443, secure), "automatic_https": {"disable_redirects": True}},
     }
+    automation = {
+        "policies": [policy for site in sites for policy in _policies(site)],
+        "renew_interval": "1m",  # a private authority may issue certificates for minutes
+    }
     return {
         # Two versions of Caddy run at once while one replaces the other.
         "admin": {"listen": "unix/{env.ADMIN_SOCKET}", "config": {"persist": False}},
         "storage": {"module": "file_system", "root": "/data/.caddy"},
         "apps": {
             "http": {"servers": servers, "grace_period": f"{WAIT_SECONDS}s"},
-            "tls": {"automation": {"policies": [p for site in sites for p in _policies(site)]}},
+            "tls": {"automation": automation},
             "pki": {"certificate_authorities": {"local": {"install_trust": False}}},
         },
     }

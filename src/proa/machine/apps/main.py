@@ -118,6 +118,8 @@ def _perform(app: App, task: Task, stream: IO[bytes], reporter: Reporter) -> Out
             with tasks.received(app, task, stream) as unpacked:
                 files = secret_files.in_upload(app, task, unpacked)
             return declared.receive_secrets(app, task, files, reporter)
+        case Action.CERTIFY:
+            return tasks.certify(app)
         case Action.UNDO:
             return _with_last_backup(app, tasks.undo(app, task, reporter))
         case Action.ROLLBACK:

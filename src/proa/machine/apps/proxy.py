@@ -12,7 +12,7 @@ import re
 import socket
 from collections.abc import Mapping, Sequence
 
-from proa.machine.apps import acme, caddy, engine, proxy_image, routes, store
+from proa.machine.apps import acme, caddy, engine, handover, proxy_image, routes, store
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model, Revision, Route
 from proa.machine.containers import docker
@@ -188,9 +188,9 @@ def _wait_for_start(system: System, name: str, image: str) -> caddy.Json | None:
 
 
 def _load(system: System, image: str, configuration: caddy.Json) -> None:
-    _migrate_connections(system)
     body = json.dumps(configuration).encode()
-    status, answer = engine.request(system.path(DIRECTORY + _socket(image)), "/load", body)
+    with handover.queued(system, routes.WEB_PORTS):
+        status, answer = engine.request(system.path(DIRECTORY + _socket(image)), "/load", body)
     if status != 200:
         output = answer.decode(errors="replace")
         raise AppError("the proxy rejects its configuration", output=output)
@@ -207,15 +207,8 @@ def _check_ports() -> None:
             raise AppError(message, hint=hint) from None
 
 
-def _migrate_connections(system: System) -> None:
-    """Let the kernel pass waiting connections from a closing socket to its successor."""
-    with contextlib.suppress(OSError):
-        system.path("/proc/sys/net/ipv4/tcp_migrate_req").write_text("1")
-
-
 def _replace(system: System, image: str) -> None:
     """Start Caddy beside the one that runs, if any. Both can listen on the same ports."""
-    _migrate_connections(system)
     system.run(["docker", "rm", "--force", _NEXT], 120)
     if not _runs(_inspect(system, CONTAINER)):
         _check_ports()
@@ -225,6 +218,9 @@ def _replace(system: System, image: str) -> None:
         system.run(["docker", "rm", "--force", _NEXT], 120)
         raise AppError("the proxy does not start", output=output)
     if (old := _inspect(system, CONTAINER)) is not None:
+        if _runs(old):
+            with handover.queued(system, routes.WEB_PORTS):
+                docker.docker(system, "kill", "--signal=TERM", CONTAINER)
         docker.docker(system, "stop", f"--time={_STOP_SECONDS}", CONTAINER)
         docker.docker(system, "rm", CONTAINER)
         if old["Config"]["Image"] != image:
@@ -244,7 +240,8 @@ def _options(image: str) -> list[str]:
         f"--env=ADMIN_SOCKET={_socket(image)}",
         "--env=HOME=/data/.caddy",
         "--env=SSL_CERT_FILE=/config/authorities.crt",
-        "--env=GODEBUG=netdns=cgo",  # Go's own resolver reads /etc/hosts only every five seconds
+        # Go's own resolver reads /etc/hosts only every five seconds. A handover needs plain TCP.
+        "--env=GODEBUG=netdns=cgo,multipathtcp=0",
         *(f"--env={name}" for name in proxy_variables),
         *(image, "run", "--config", "/config/caddy.json"),
     ]

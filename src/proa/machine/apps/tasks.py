@@ -161,6 +161,12 @@ def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> 
     return trial.attempt(app, revision, described, before, reporter, with_jobs=True)
 
 
+def certify(app: App) -> Outcome:
+    """Let the proxy try at once to get the certificates that it lacks."""
+    proxy.sync(app.system, reload=_lacks_certificate(app, running(app)))
+    return Outcome(name=app.name)
+
+
 def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     """Return to a revision, or else to the good one before the current one. No job runs."""
     current = app.current() if number and app.revisions() else running(app)
@@ -342,9 +348,8 @@ def _confirm(
 ) -> Outcome:
     """Start what has stopped of the current revision, and return whether it works."""
     outcome = Outcome(name=app.name, revision=current.number, previous=current.number)
-    secure = (route.domain for route in current.routes if route.has_tls)
     # The owner may have just created the DNS record, and Caddy may wait hours for its next try.
-    proxy.sync(app.system, reload=not all(proxy.has_certificate(app, name) for name in secure))
+    proxy.sync(app.system, reload=_lacks_certificate(app, current))
     app.change_state(trial=current.number)  # requests may have to wait
     try:
         switch = Switch(app, current, described, reporter)
@@ -358,12 +363,18 @@ def _confirm(
     return _completed(app, outcome, current)
 
 
+def _lacks_certificate(app: App, revision: Revision) -> bool:
+    secure = (route.domain for route in revision.routes if route.has_tls)
+    return not all(proxy.has_certificate(app, domain) for domain in secure)
+
+
 def _completed(app: App, outcome: Outcome, revision: Revision) -> Outcome:
     """Add what the workstation and the next machines need."""
     return replace(
         outcome,
         urls=tuple(route.url for route in revision.routes),
         addresses=addresses.own(app.system) if revision.routes else (),
+        lacks_certificate=_lacks_certificate(app, revision),
         images=revision.images,
         remembered=revision.remembered,
         keys=app.keys(),
