@@ -16,6 +16,7 @@ from proa.lab.tours import (
     autopilot,
     cluster,
     containers,
+    deploy,
     health,
     install,
     metal,
@@ -42,6 +43,7 @@ examples:
   proa tour rollout           a release reaches 1,003 machines in waves; a bad one is taken back
   proa tour autopilot         a security fix appears in Debian, and reaches three machines
   proa tour containers        run an application in four ways, then update the system
+  proa tour deploy            deploy Compose files with HTTPS, lose a machine, restore its data
   proa tour install           an empty machine boots from the network; Proa is installed
   proa tour takeover          a server with Debian becomes a machine with Proa, over SSH
   proa tour metal             a server with mirrored, encrypted disks loses one, then the other
@@ -66,6 +68,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "rollout": rollout.STEPS,
     "autopilot": autopilot.STEPS,
     "containers": containers.STEPS,
+    "deploy": deploy.STEPS,
     "install": install.STEPS,
     "takeover": takeover.STEPS,
     "metal": metal.STEPS,

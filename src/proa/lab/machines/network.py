@@ -27,7 +27,8 @@ cd "$1"; ip=$2; shift 2
 touch net
 unshare --net="$PWD/net" true
 inside() { nsenter --net="$PWD/net" $ip link set "$@"; }
-nsenter --net="$PWD/net" $ip link add br0 type bridge
+# Without an address of its own, a bridge takes that of a port, which changes with the machines.
+nsenter --net="$PWD/net" $ip link add br0 address 02:01:00:00:00:01 type bridge
 inside lo up
 inside br0 up
 "$@" &
@@ -48,6 +49,7 @@ class Network:
         directory.mkdir(parents=True)
         self._directory = directory
         self._numbers = itertools.count(11)
+        self._emulator = emulator
         ip = " ".join(emulator.program("ip"))
         namespace, control = directory / _NAMESPACE, directory / _CONTROL
         script = ["sh", "-ec", _START, "network", str(directory), ip]
@@ -80,6 +82,13 @@ class Network:
     def new_address(self) -> str:
         """Return an address that no machine has yet."""
         return f"10.0.2.{next(self._numbers)}"
+
+    def join(self) -> str:
+        """Give the programs of :meth:`enter` an address, and return it. They get no gateway."""
+        address = self.new_address()
+        command = self._emulator.program("ip", "address", "add", f"{address}/24", "dev", "br0")
+        subprocess.run([*self.enter(), *command], check=True)
+        return address
 
     def forward(self, port: int, address: str, guest_port: int) -> None:
         """Forward a port of the host's loopback interface to a machine."""

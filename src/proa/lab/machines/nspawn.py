@@ -39,6 +39,8 @@ class Machine(machine.Machine):
     """An existing machine, running or stopped. It can share a ``network`` with others."""
 
     network: Network | None = None
+    address: str = ""
+    """Its address in that network."""
 
     def start(
         self, emulator: Emulator, *, die_with_parent: bool, snapshot: str | None = None
@@ -172,6 +174,7 @@ def _write_files(directory: Path, address: str) -> None:
 
 def _connect(guest: Machine, network: Network, address: str) -> None:
     guest.network = network
+    guest.address = address
     network.forward(guest.record.ssh_port, address, SSH)
     network.forward(guest.record.application_port, address, APPLICATION)
 

@@ -87,13 +87,10 @@ exec "$@" --user=mysql --datadir=/var/lib/mysql --skip-name-resolve
 """
 
 _HELLO = r"""#!/bin/sh
-printf 'Status: %s\r\nContent-Type: text/plain\r\n' "${STATUS:-200 OK}"
-if [ "$REQUEST_METHOD" = POST ]; then
-    printf 'Content-Length: %s\r\n\r\n' "$CONTENT_LENGTH"
-    head -c "$CONTENT_LENGTH"
-else
-    printf 'Content-Length: %s\r\n\r\n%s' "${#VERSION}" "$VERSION"
-fi
+body=$VERSION
+[ "$REQUEST_METHOD" != POST ] || body=$(head -c "$CONTENT_LENGTH")
+printf 'Status: %s\r\nConnection: close\r\nContent-Length: %s\r\n\r\n%s' \
+    "${STATUS:-200 OK}" "${#body}" "$body"
 """
 
 _REGISTRY_SETTINGS = """\

@@ -9,7 +9,7 @@ import json
 import ssl
 import urllib.request
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from email.message import Message
 from pathlib import Path
 
@@ -40,13 +40,13 @@ class Registry:
         """
         repository, _, tag = name.partition(":")
         layer = images.archive(self.caches, image, self.report).read_bytes()
-        more = [f"{variable}={value}" for variable, value in (variables or {}).items()]
+        image = replace(image, environment={**image.environment, **(variables or {})})
         config = {
             "architecture": "amd64",
             "os": "linux",
             "rootfs": {"type": "layers", "diff_ids": [_digest(layer)]},
             "config": {
-                "Env": [*image.variables(), *more],
+                "Env": image.variables(),
                 "Entrypoint": image.entrypoint,
                 "Cmd": image.command,
                 "ExposedPorts": {f"{image.port}/tcp": {}} if image.port else {},

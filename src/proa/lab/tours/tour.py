@@ -26,6 +26,7 @@ from proa.lab.site import Site
 from proa.wire.errors import UserError
 
 if TYPE_CHECKING:
+    from proa.lab.hosting import Hosting
     from proa.lab.services.inbox import Inbox
     from proa.lab.services.mirror import Mirror
 
@@ -69,6 +70,7 @@ class Tour:
     shell: Shell | None = None
     cluster: Cluster | None = None
     builder: Builder | None = None
+    hosting: Hosting | None = None
     services: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     failed: str = ""
     later_releases: tuple[str, ...] = ()

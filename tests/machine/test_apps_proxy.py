@@ -1,0 +1,80 @@
+"""The proxy renews certificates, reloads and is replaced, while visitors send requests."""
+
+import time
+
+import pytest
+
+from proa.lab import hosting
+from proa.lab.machines import cluster
+from proa.lab.services import images, visitors
+
+pytestmark = pytest.mark.machine
+
+DOMAIN = "hello.example.org"
+NAMES = ("web-1", "web-2")
+VALIDITY = 120
+
+# A byte at the end does not change what the program does. A quiet update also empties /run/proa.
+OTHER_CADDY = """sudo sh -ec '
+cp /usr/bin/caddy /var/tmp/caddy
+echo >> /var/tmp/caddy
+mount --bind /var/tmp/caddy /usr/bin/caddy
+rm /run/proa/proxy-image
+systemctl restart proa-apps-boot.service
+'"""
+PROXIES = "sudo docker ps --all --filter name=proa-proxy --format '{{.Names}} {{.Image}}'"
+
+
+@pytest.fixture(scope="module")
+def lab(stage, release):
+    """Deploy to two machines. The authority reaches only the second one."""
+    stage.cluster = cluster.create(stage.site, release)
+    with hosting.running(stage.cluster, print, VALIDITY) as lab:
+        lab.start(NAMES)
+        lab.point(DOMAIN, ["web-2"])
+        image = lab.registry.push(images.HELLO, "hello:1")
+        lab.workstation.write("hello/compose.yaml", f"services: {{web: {{image: '{image}'}}}}")
+        options = f"--domain {DOMAIN} --acme-directory {lab.authority.url}"
+        done = lab.workstation.run(f"proa deploy hello web-1 web-2 {options}")
+        assert done.stdout.endswith(f"https://{DOMAIN} answers.\n"), done.stdout
+        yield lab
+
+
+def test_both_machines_renew_their_certificates_before_they_expire(lab):
+    servers = [lab.server(DOMAIN, name) for name in NAMES]
+    first = {hosting.wait_for_certificate(server, 20) for server in servers}
+    assert len(first) == 2
+    end = time.monotonic() + VALIDITY
+    with visitors.visiting(servers, pause=1) as record:
+        while first & {hosting.wait_for_certificate(server, 0) for server in servers}:
+            assert time.monotonic() < end
+            time.sleep(2)
+    print(record)
+    assert record.failures == []
+
+
+def test_a_reload_for_another_domain_drops_no_new_connection(lab):
+    server = lab.server(DOMAIN, "web-1")
+    hosting.wait_for_certificate(server, 20)
+    domains = f"--domain {DOMAIN} --domain http://other.example.org"
+    with visitors.visiting([server] * 3, pause=0, keep_alive=False) as record:
+        done = lab.workstation.run(f"proa deploy hello web-1 {domains}")
+    print(record)
+    assert "revision 2 is good" in done.stdout
+    assert record.failures == []
+
+
+def test_another_caddy_takes_over_without_a_failed_request(lab):
+    server = lab.server(DOMAIN, "web-1")
+    hosting.wait_for_certificate(server, 20)
+    before = lab.machines.run("web-1", PROXIES).split()
+    with visitors.visiting([server] * 3, pause=0, keep_alive=False) as record:
+        lab.machines.run("web-1", OTHER_CADDY, timeout=300)
+    print(record)
+    assert record.failures == []
+    name, image = lab.machines.run("web-1", PROXIES).split()
+    assert name == before[0] == "proa-proxy"
+    assert image != before[1]
+    assert before[1] not in lab.machines.run(
+        "web-1", "sudo docker images --format '{{.Repository}}:{{.Tag}}'"
+    )
