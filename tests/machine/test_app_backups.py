@@ -45,6 +45,12 @@ CONTENT = {
     "files": "named\nanonymous\nrelative\nabsolute\nsingle",
     "owner": "1234:4321 750",
 }
+# The tests start the timer's service themselves.
+ONLY_ON_REQUEST = b"""
+cd /run/systemd/system && mkdir -p proa-apps-backup.timer.d && cd proa-apps-backup.timer.d
+printf '[Timer]\\nOnCalendar=\\nOnActiveSec=1y\\n' > later.conf
+systemctl daemon-reload
+"""
 FILES = "/named/a /anonymous/a /relative/a /absolute/a /single"
 
 
@@ -55,6 +61,8 @@ def shop(site, release, tmp_path_factory):
             archive = images.archive(site.cache, image, print).read_bytes()
             machines.shells["web-1"].run(f"sudo {image.import_command(name)}", stdin=archive)
         machines.run("web-1", "sudo mkdir -p /srv/shop && sudo touch /srv/single")
+        for name in ("web-1", "web-2"):
+            machines.shells[name].run("sudo sh -e", stdin=ONLY_ON_REQUEST)
         yield apps.Workstation(machines, tmp_path_factory.mktemp("workstation") / "shop")
 
 
@@ -242,6 +250,21 @@ def test_an_interrupted_restore_starts_nothing_and_is_finished_later(shop):
     assert shop.run("web-1", "sudo docker ps --quiet --filter name=shop-") == ""
     nightly(shop)
     assert content(shop, "web-1") == CONTENT
+
+
+def test_a_machine_deletes_only_its_own_old_backups(shop):
+    last = json.loads(restic(shop, "snapshots --tag proa --json"))[-1]
+    (own,) = (tag for tag in last["tags"] if tag.startswith("machine-id="))
+    other = "machine-id=other"
+    tags = [f"proa,{own}", f"proa,{own}", f"proa,{other}", f"proa-part,{own}", f"proa,{own}"]
+    for hour, tag in enumerate(tags):
+        restic(shop, f"backup -q --host shop --tag {tag} --time '2020-01-01 0{hour}:00:00' .ssh")
+    nightly(shop)
+    left = json.loads(restic(shop, "snapshots --json --path /home/core/.ssh"))
+    # restic keeps the last one of that week, and the oldest of all.
+    assert [snapshot["time"][11:13] for snapshot in left] == ["00", "02", "04"]
+    restic(shop, f"forget {' '.join(snapshot['id'] for snapshot in left)}")
+    assert "no errors were found" in restic(shop, "check")
 
 
 def test_one_command_restores_to_an_empty_machine(shop):

@@ -51,7 +51,11 @@ def before_deployment(
     if task is None or not task.repository:
         return []
     task = replace(task, confirmed=bool(args.backup), skip_backup=args.skip_backup)
-    return _open(machines, backups.inspect(machines, app), task, printer)
+    answers = backups.inspect(machines, app)
+    failed = _open(machines, answers, task, printer)
+    if failed and all(task.repository in app_backups.in_keys(answer.keys) for answer in answers):
+        printer.show("    to deploy without a backup, add --skip-backup")
+    return failed
 
 
 def _vault(app: str) -> Vault:

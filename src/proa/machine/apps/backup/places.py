@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -20,6 +21,7 @@ _SYSTEM_TREES = (
     *("/var/cache", "/var/log/journal", "/etc/proa", "/etc/docker", "/etc/ssh", "/etc/systemd"),
 )
 _SYSTEM_DIRECTORIES = ("/home", "/root", "/home/core", "/mnt", "/media")
+_ANONYMOUS = re.compile("[0-9a-f]{64}")
 _RELEASE_DEFAULTS = "/usr/share/proa/etc"
 
 
@@ -110,7 +112,7 @@ def find(app: App, revision: Revision, found: Sequence[Model]) -> tuple[list[Pla
             skipped.append(f"the volume {volume['Name']}")
     for name, container in numbered(found).items():
         for mount in container["Mounts"]:
-            if mount["Type"] == "volume" and mount["Name"] not in names:
+            if mount["Type"] == "volume" and _ANONYMOUS.fullmatch(mount["Name"]):
                 title = f"{name}:{mount['Destination']}"
                 places.append(describe(Kind.ANONYMOUS, title, Path(mount["Source"])))
     defaults = app.system.path(_RELEASE_DEFAULTS).glob("*")
