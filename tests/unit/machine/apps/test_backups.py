@@ -148,6 +148,15 @@ def test_a_repository_that_has_vanished_is_created_again_only_on_request(app, mo
     assert connect(app, "first", new="newer", confirmed=True) == ("first", "new")
 
 
+def test_an_empty_machine_uses_the_ssh_key_that_the_workstation_has_kept(app, monkeypatch):
+    monkeypatch.setattr(Repository, "check", lambda *_, **__: None)
+    url = "sftp:host:restic"
+    keys = app_backups.as_keys(url, {PASSWORD: "p", app_backups.SSH_KEY: "key"})
+    task = Task(action=Action.RESTORE, name=app.name, repository=url, keys=keys)
+    access.connect(app, task, QUIET, for_writing=False)
+    assert app.keys() == keys
+
+
 def test_the_workstation_loses_no_password_and_shares_a_repository(tmp_path):
     vault = backups.Vault(tmp_path, "shop")
     assert vault.keep(URL, {PASSWORD: "one"})

@@ -103,7 +103,8 @@ def _logins(app: App, task: Task, url: str) -> list[Credentials]:
     logins = [_without_password(credentials) for credentials in _known(app, task, url)]
     given = _without_password(task.credentials)
     if url.startswith("sftp:"):
-        logins.append({SSH_KEY: _ssh_key(app)})
+        if not logins or _OWN_SSH_KEY in app.keys():  # noqa: SIM118 (no dict)
+            logins.append({SSH_KEY: _ssh_key(app)})
     elif given and task.confirmed:
         logins = [given]
     elif given or not logins:
