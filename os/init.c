@@ -23,7 +23,6 @@
 #include <sys/ioctl.h>
 #include <sys/mount.h>
 #include <sys/reboot.h>
-#include <sys/sendfile.h>
 #include <sys/stat.h>
 #include <sys/syscall.h>
 #include <sys/sysmacros.h>
@@ -590,9 +589,15 @@ static void copy_usr(void) {
     mount_or_fail(device, "/sysroot", "ext4", MS_RDONLY, "noload");
     int from = open(path, O_RDONLY | O_CLOEXEC);
     int to = open(IN_MEMORY "/usr.erofs", O_WRONLY | O_CREAT | O_CLOEXEC, 0400);
+    static char chunk[1 << 16];
     ssize_t size;
-    while ((size = sendfile(to, from, NULL, 1 << 20)) > 0) continue;
-    if (size < 0) FAIL("cannot copy %s: %m", path);
+    off_t offset = 0;
+    for (; (size = read(from, chunk, sizeof chunk)) > 0; offset += size) {
+        /* Zeros replace programs that the installer does not need. A hole takes no memory. */
+        bool is_zero = !chunk[0] && !memcmp(chunk, chunk + 1, size - 1);
+        if (!is_zero && pwrite(to, chunk, size, offset) != size) FAIL("cannot copy %s: %m", path);
+    }
+    if (size < 0 || ftruncate(to, offset)) FAIL("cannot copy %s: %m", path);
     close(from);
     close(to);
     umount("/sysroot");

@@ -25,3 +25,11 @@ def test_tour(chosen: Sequence[Step]) -> None:
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         for step in chosen:
             steps.check(stage, step)
+
+
+def test_a_server_with_512_mb_is_replaced(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(takeover, "MEMORY_MIB", 512)
+    with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
+        for step in takeover.STEPS:
+            if step.name != "rehearse":
+                steps.check(stage, step)

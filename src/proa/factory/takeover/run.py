@@ -23,7 +23,7 @@ from typing import Any, NoReturn
 
 from proa.factory.platforms import live
 from proa.factory.progress import Report
-from proa.factory.takeover import disks, network
+from proa.factory.takeover import disks, network, small
 from proa.factory.takeover.look import Server
 from proa.factory.takeover.remote import Remote, Unreachable
 from proa.wire import initrd as drivers
@@ -141,6 +141,7 @@ def write_images(
     initrd = work / "initrd"
     files = {f"seed/{name}": data for name, data in in_memory.items()}
     if server.is_small:
+        small.write_usr(release.directory / manifest.USR, initrd.with_name(manifest.USR))
         uuid = server.root_uuid.replace("-", "")
         files["source"] = f"{uuid}{_UPLOAD}/{manifest.USR}\n".encode()
     live.write_initrd(release.directory, initrd, files, with_usr=not server.is_small)
@@ -153,7 +154,7 @@ def start(
     """Send the system, and let the server's kernel start it."""
     files = {"vmlinuz": kernel, "initrd": initrd}
     if server.is_small:
-        files[manifest.USR] = release.directory / manifest.USR
+        files[manifest.USR] = initrd.with_name(manifest.USR)
     old.run(f"rm -rf {_UPLOAD} && mkdir -m 700 {_UPLOAD}")
     try:
         for name, path in files.items():
