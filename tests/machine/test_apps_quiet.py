@@ -37,7 +37,6 @@ def stage():
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         releases.make_keys(stage.site)
         actions.serve_first(stage)
-        actions.build_second(stage)
         actions.boot_first(stage)
         _, shell = stage.current()
         shell.run("cat > firewall.yaml", stdin=FIREWALL)
@@ -67,6 +66,7 @@ def test_a_quiet_update_with_another_caddy_loses_no_request(stage):
     guest, shell = stage.current()
     before = (machine.boot_id(shell), stage.run(STARTED))
     assert stage.run(PROXY) == OLD_PROXY
+    actions.build_second(stage)
     stage.site.proa("channel", "set", up.CHANNEL, "1.1.0")
     actions.run_update(stage)
     actions.allow_quiet_updates(shell)
@@ -77,7 +77,7 @@ def test_a_quiet_update_with_another_caddy_loses_no_request(stage):
         stage.run("sudo systemctl start --no-block proa-reboot")
         up.wait_for_health_check(guest, shell, version="1.1.0")
 
-    print(record)
+    print(record, *record.failures, sep="\n")
     assert record.failures == []
     assert (machine.boot_id(shell), stage.run(STARTED)) == before
     assert stage.run(PROXY) != OLD_PROXY
