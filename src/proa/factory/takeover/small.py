@@ -8,6 +8,7 @@ import shutil
 from pathlib import Path
 
 from proa.wire.payload import erofs
+from proa.wire.payload.codec import BLOCK
 
 # The installer starts none of these, and they are more than a third of the image.
 _UNUSED = re.compile(r"(.*/)?(caddy|restic|docker|dockerd|docker-compose|containerd|etcd[a-z]*)")
@@ -27,4 +28,4 @@ def write_usr(original: Path, target: Path) -> None:
             if entry.is_file and entry.inode.size > _LARGE and _UNUSED.fullmatch(entry.path):
                 for extent in image.extents(entry.inode):
                     os.pwrite(copy.fileno(), bytes(extent.stored), extent.physical)
-        copy.truncate(size + erofs.BLOCK)
+        copy.truncate(size + BLOCK)
