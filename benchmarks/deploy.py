@@ -147,6 +147,8 @@ def times(lab: Hosting) -> tuple[list[float], dict[str, list[Switch]]]:
                 started = time.monotonic()
                 run(lab, f"proa deploy compose.yaml {option}", "hello")
                 returned = time.monotonic()
+            for failure in record.failures:
+                say(failure)
             switch = Switch(
                 serves_after=record.first_seen[version] - started,
                 returns_after=returned - started,

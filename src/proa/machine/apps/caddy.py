@@ -30,6 +30,7 @@ TEST_AUTHORITY = "https://acme-staging-v02.api.letsencrypt.org/directory"
 
 Json = dict[str, Any]
 
+_BUFFER = 128 << 10
 _LOCAL_ADDRESSES = ["127.0.0.0/8", "::1"]
 _PRIVATE_ADDRESSES = ["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "fd00::/8"]
 
@@ -114,10 +115,10 @@ def _proxy(app: str, route: Route) -> Json:
         {"method": ["CONNECT"]},
     ]
     streams = {"match": is_stream, "handle": [_reverse_proxy(app, route, STREAM_PROBES)]}
-    return {
-        "handler": "subroute",
-        "routes": [streams, {"handle": [_reverse_proxy(app, route, "30s")]}],
-    }
+    # Go closes a request's body when the answer begins. If it has not seen the end of the body by
+    # then, it also closes the connection to the service, which cuts off the answer.
+    requests = {**_reverse_proxy(app, route, "30s"), "request_buffers": _BUFFER}
+    return {"handler": "subroute", "routes": [streams, {"handle": [requests]}]}
 
 
 def _reverse_proxy(app: str, route: Route, probes: str) -> Json:
