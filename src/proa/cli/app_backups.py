@@ -20,21 +20,6 @@ if TYPE_CHECKING:
     from proa.remote.deploy import Result
     from proa.remote.machines import Address, Machine
 
-_FROM = "restic's URL of the backups (default: the one that the machine or this computer knows)"
-
-
-def add_backup_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--list", action="store_true", help="only list the backups")
-    parser.add_argument(
-        "--from", dest="repository", metavar="REPOSITORY", help=f"with --list: {_FROM}"
-    )
-
-
-def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--from", dest="repository", metavar="REPOSITORY", help=_FROM)
-    parser.add_argument("--snapshot", default="", metavar="ID", help="default: the newest backup")
-    parser.add_argument("--yes", action="store_true", help="replace existing data without asking")
-
 
 def before_deployment(
     machines: Sequence[Machine],

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from proa import paths
 from proa.cli import app_backups, app_output, machine_options, options, progress
 from proa.client import logins
+from proa.wire import app_actions
 from proa.wire.apps import Action, Task, check_name
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
@@ -30,7 +31,7 @@ examples:
   proa apps
   proa apps --on web-1 --on web-2
   proa apps logs shop web --follow
-  proa apps exec shop db psql -U postgres
+  proa apps exec shop db psql -U postgres  run a command on the first machine
   proa apps history shop
   proa apps rollback shop                  return to the previous revision; data stays as it is
   proa apps backup shop                    make a backup now, and list the backups
@@ -49,33 +50,8 @@ EXITS = {
 
 def arguments(parser: argparse.ArgumentParser) -> None:
     _add_shared(parser, inherited=False)
-    actions = parser.add_subparsers(dest="action", metavar="ACTION")
-
-    def add(name: str, summary: str) -> argparse.ArgumentParser:
-        action = actions.add_parser(name, help=summary, description=summary)
+    for action in app_actions.add(parser).values():
         _add_shared(action, inherited=True)
-        if name != "list":
-            action.add_argument("app", metavar="APP")
-        return action
-
-    add("list", "show each application's revision and health (the default)")
-    logs = add("logs", "show what the services print")
-    logs.add_argument("services", nargs="*", metavar="SERVICE")
-    logs.add_argument("-f", "--follow", action="store_true", help="keep printing new lines")
-    logs.add_argument(
-        "-n", "--lines", type=int, default=100, help="for each service (default: 100)"
-    )
-    execute = add("exec", "run a command in a service's container, on the first machine")
-    execute.add_argument("service", metavar="SERVICE")
-    execute.add_argument("words", nargs=argparse.REMAINDER, metavar="COMMAND", help="default: sh")
-    add("history", "show the revisions, with their verdicts and changes")
-    rollback = add("rollback", "return to the previous revision; data does not roll back")
-    rollback.add_argument("--to", type=int, default=0, metavar="REVISION", help="another good one")
-    app_backups.add_backup_arguments(add("backup", "make a backup now, and list the backups"))
-    app_backups.add_restore_arguments(
-        add("restore", "bring back the data and revision of a backup")
-    )
-    add("remove", "stop an application and delete its revisions; its volumes stay")
 
 
 def _add_shared(parser: argparse.ArgumentParser, *, inherited: bool) -> None:
@@ -92,7 +68,7 @@ def _add_shared(parser: argparse.ArgumentParser, *, inherited: bool) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.json and args.action in ("logs", "exec"):
+    if args.json and args.action in app_actions.WITHOUT_JSON:
         args.parser.error(f"{args.action} has no --json")
     app = check_name(args.app) if "app" in args else ""
     names_machines = args.on or args.group or args.label

@@ -17,6 +17,7 @@ from proa.machine.apps import (
 from proa.machine.apps.backup import record
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
+from proa.wire.app_report import AppHealth
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -26,8 +27,7 @@ class AppView:
     name: str
     revision: int
     """The one that runs, or 0 if none was good."""
-    health: str
-    """healthy, unhealthy, changing, failed if no revision was good, or waiting to be deployed."""
+    health: AppHealth
     problem: str
     declaration_problem: str
     """Why its entry of ``proa.apps`` is not what runs."""
@@ -77,13 +77,14 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
     declaration_problem = declared_state.problem(app)
     update_problem = updates.problem(app)
     if app.state().trial:
-        health, problem = "changing", ""
+        health = AppHealth.CHANGING
+        problem = ""
     elif current is None:
-        health = "waiting" if declared_state.is_waiting(app) else "failed"
+        health = AppHealth.WAITING if declared_state.is_waiting(app) else AppHealth.FAILED
         problem = declaration_problem or revisions[-1].reason
     else:
         problem = _problem(app, current)
-        health = "unhealthy" if problem else "healthy"
+        health = AppHealth.UNHEALTHY if problem else AppHealth.HEALTHY
     routes = current.routes if current else ()
     secure = (route.domain for route in routes if route.has_tls)
     waiting = tuple(name for name in secure if not proxy.has_certificate(app, name))

@@ -7,20 +7,18 @@ from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 from pathlib import Path
-from typing import IO, Any
+from typing import IO
 
 from proa.machine import apps
 from proa.machine.apps import (
     acme,
     compose,
     containers,
-    engine,
     images,
+    next_revision,
     proxy,
     review,
-    routes,
     secret_files,
-    source,
     store,
     trees,
     trial,
@@ -28,12 +26,9 @@ from proa.machine.apps import (
 from proa.machine.apps.backup import changes as backups
 from proa.machine.apps.backup import record
 from proa.machine.apps.errors import AppError, Reporter
-from proa.machine.apps.source import Source
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.health import addresses, observe
-from proa.machine.system import firewall
-from proa.wire import app_settings
 from proa.wire.apps import Outcome, Pin, Task
 from proa.wire.health import Verdict
 
@@ -47,7 +42,7 @@ def inspect(app: App) -> Outcome:
         name=app.name,
         revision=state.highest,
         previous=state.current,
-        remembered=_remembered(app),
+        remembered=next_revision.remembered_options(app),
         repository=record.read(app).repository,
         keys=app.keys(),
     )
@@ -70,7 +65,7 @@ def received(app: App, task: Task, stream: IO[bytes]) -> Iterator[Path]:
 
 def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     """Return what a deployment would change. It pulls and builds nothing."""
-    project = _read(app, task, unpacked, reporter)
+    project = next_revision.read_project(app, task, unpacked, reporter)
     current = app.current()
     pins = {}
     described = {}
@@ -84,7 +79,7 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
         known = service.get("image") or (pin and pin.reference)
         if known and (image := images.describe(app.system, known)):
             described[name] = image
-    revision = _revision(app, task, project, pins, described, reporter)
+    revision = next_revision.make(app, task, project, pins, described, reporter)
     built = (
         f"{name}: is built, and restarts if that changes it" for name in project.builds["services"]
     )
@@ -104,7 +99,7 @@ def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
 def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     with ThreadPoolExecutor(1) as pool:
         before = pool.submit(observe.condition, app.system)
-        project = _read(app, task, unpacked, reporter)
+        project = next_revision.read_project(app, task, unpacked, reporter)
         app.create()
         pins = task.images or images.pin_all(
             app, project.model, project.builds, task.chosen, reporter
@@ -112,7 +107,7 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
         if pins.keys() != project.model["services"].keys():
             raise AppError("this machine reads other services from the files than the first one")
         described = images.provide(app.system, pins, reporter)
-        revision = _revision(app, task, project, pins, described, reporter)
+        revision = next_revision.make(app, task, project, pins, described, reporter)
     app.add_keys(task.keys)
     if revision.routes:
         acme.account_key(app)
@@ -155,7 +150,7 @@ def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> 
         verdict="",
         images=images.identified(chosen, described),
     )
-    review.check(revision, _others(app), described)
+    review.check(revision, next_revision.other_apps(app), described)
     revision = replace(revision, changes=review.changes(revision, current))
     before = observe.condition(app.system)
     return trial.attempt(app, revision, described, before, reporter, with_jobs=True)
@@ -181,7 +176,7 @@ def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     described = images.provide(app.system, revision.images, reporter)
     if current is not None and number == now:
         return _confirm(app, current, described, reporter)
-    review.check(revision, _others(app), described)
+    review.check(revision, next_revision.other_apps(app), described)
     before = observe.condition(app.system)
     outcome = trial.attempt(app, revision, described, before, reporter, with_jobs=False)
     return _completed(app, replace(outcome, changes=review.changes(revision, current)), revision)
@@ -251,96 +246,6 @@ def _missing(app: App) -> AppError:
     names = [other.name for other in store.all_apps(app.system) if other.state().current]
     hint = f"its applications are {', '.join(names)}" if names else "it has no applications"
     return AppError(f"{app.name} does not run on this machine", hint=hint)
-
-
-def _read(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Source:
-    """Return the project, and report all that can be known without its images."""
-    project = source.read(app, task, unpacked)
-    app_settings.read(_settings(app, task, project)[0])
-    for kind in ("volume", "network"):
-        for key, wanted in project.model.get(f"{kind}s", {}).items():
-            existing = engine.inspect(app.system, f"{kind}s/{wanted['name']}")
-            if existing is not None and not wanted.get("external"):
-                review.check_existing(kind, key, wanted, existing)
-    if harmless := review.check_keys(project.model, project.builds):
-        reporter.note(f"Compose ignores {', '.join(harmless)}")
-    if project.unset:
-        reporter.note(f"these variables are not set, so they are empty: {', '.join(project.unset)}")
-    if project.missing:
-        reporter.note(f"these mounts do not exist, so they are empty: {', '.join(project.missing)}")
-    if (current := app.current()) and not task.declaration and not task.drops_options:
-        review.check_selection(task.selection, current)
-    for service in project.model["services"].values():
-        if (name := service.get("container_name")) and containers.is_foreign(app, name):
-            hint = "remove container_name from the Compose file, or remove that container"
-            raise AppError(f"this machine already has a container named {name}", hint=hint)
-    if not app.state().current and any(not found.definition for found in containers.find(app)):
-        raise AppError(
-            f"a Compose project named {app.name} was started by hand on this machine",
-            hint=f"run `sudo docker compose -p {app.name} down` there, which keeps its volumes,"
-            " or deploy with another --name",
-        )
-    return project
-
-
-def _remembered(app: App) -> Mapping[str, Any]:
-    """Return the options of the current revision, or else those of the last attempt."""
-    revisions = app.revisions()
-    last = app.current() or (revisions[-1] if revisions else None)
-    return last.remembered if last else {}
-
-
-def _settings(app: App, task: Task, project: Source) -> tuple[dict[str, Any], dict[str, Any]]:
-    """Return all settings, and the options among them that later deployments keep."""
-    earlier = _remembered(app) if task.remembered is None else task.remembered
-    kept = {key: value for key, value in earlier.items() if key not in project.x_proa}
-    options = {**kept, **task.options}
-    return {**project.x_proa, **options}, options
-
-
-def _revision(
-    app: App,
-    task: Task,
-    project: Source,
-    pins: Mapping[str, Pin],
-    described: Mapping[str, Model],
-    reporter: Reporter,
-) -> Revision:
-    """Return the next revision, or raise :class:`AppError` if it cannot run here."""
-    x_proa, remembered = _settings(app, task, project)
-    for settings in (x_proa, remembered):
-        if "backup" in settings:  # its URL may have a password
-            settings["backup"] = app_settings.read(settings).backup
-    chosen = routes.choose(project.model, app_settings.read(x_proa).domain, described)
-    model = routes.without_proxied_ports(project.model, chosen)
-    current = app.current()
-    revision = Revision(
-        number=max(task.revision, app.state().highest + 1),
-        time=app.system.now(),
-        user=task.user,
-        declaration=task.declaration,
-        model=model,
-        x_proa=x_proa,
-        remembered=remembered,
-        selection=task.selection,
-        images=pins,
-        routes=chosen,
-        trees=tuple(project.trees),
-        seeds=project.seeds,
-        permanent=current.permanent if current else (),
-        successful=current.successful if current else (),
-    )
-    review.check(revision, _others(app), described)
-    if chosen:
-        ports = routes.WEB_PORTS if any(route.has_tls for route in chosen) else (80,)
-        if closed := [str(port) for port in ports if firewall.is_closed(app.system, port)]:
-            reporter.note(f"the firewall blocks visitors; add {', '.join(closed)} to proa.firewall")
-    return replace(revision, changes=review.changes(revision, current))
-
-
-def _others(app: App) -> dict[str, Revision]:
-    found = ((other.name, other.current()) for other in store.all_apps(app.system) if other != app)
-    return {name: revision for name, revision in found if revision is not None}
 
 
 def _confirm(

@@ -11,11 +11,10 @@ from dataclasses import replace
 
 from proa.machine.apps import containers, images, network, proxy, requests, routes, store, trees
 from proa.machine.apps.backup import changes as backups
-from proa.machine.apps.errors import AppError, Reporter
+from proa.machine.apps.errors import FAILURES, AppError, Reporter
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.health import observe
-from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import System
 from proa.wire import health
 from proa.wire.apps import Outcome
@@ -27,7 +26,6 @@ KEPT = 5
 """So many good revisions can be rolled back to, and as many others stay in the history."""
 
 _SETTLE_SECONDS = 30
-_FAILURES = (UserError, FileProblem, OSError)
 
 
 def attempt(
@@ -62,12 +60,12 @@ def attempt(
         else:
             outcome = replace(outcome, verdict=Verdict.BAD, reason=health.listed(judgement.worse))
             outcome = replace(outcome, output=_last_lines(app, revision))
-    except _FAILURES as error:
+    except FAILURES as error:
         outcome = failure(outcome, error, Verdict.BAD)
     if outcome.is_good:
         try:
             _finish(app, switch)
-        except _FAILURES as error:
+        except FAILURES as error:
             reporter.note(f"cannot clean up after the previous revision: {error}")
         return outcome
     reporter.progress(f"returning to revision {previous}" if previous else "stopping it")
@@ -106,18 +104,18 @@ def restore(app: App, reporter: Reporter) -> str:
         else:
             described = images.provide(app.system, current.images, reporter)
             switch = _switch(app, current, described, reporter, with_jobs=False)
-    except _FAILURES as error:
+    except FAILURES as error:
         problem = str(error)
     app.change_state(trial=0, is_incomplete=bool(problem))
     if current is not None and switch is None:  # requests must not wait forever if it recovers
-        with contextlib.suppress(*_FAILURES):
+        with contextlib.suppress(*FAILURES):
             Switch(app, current, {}, reporter).open()
     try:
         requests.write_guard(app, current)
         if switch is not None:
             switch.remove_others()
         proxy.sync(app.system)
-    except _FAILURES as error:
+    except FAILURES as error:
         problem = problem or str(error)
     return problem
 
@@ -198,7 +196,13 @@ def _last_lines(app: App, revision: Revision) -> tuple[str, ...]:
     """Return the last lines of the container that is most likely to explain a bad verdict."""
     served = {route.service for route in revision.routes}
     found = containers.find(app)
-    found.sort(key=lambda c: (c.status == "running", c.service not in served, c.age))
+    found.sort(
+        key=lambda container: (
+            container.status == "running",
+            container.service not in served,
+            container.age,
+        )
+    )
     return AppError("", output=containers.last_lines(app, found[0])).output if found else ()
 
 

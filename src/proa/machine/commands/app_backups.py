@@ -16,21 +16,6 @@ from proa.machine.system.errors import Code, MachineError
 if TYPE_CHECKING:
     from proa.wire.apps import Outcome, Task
 
-_FROM = "restic's URL of the backups, with RESTIC_PASSWORD and its other variables"
-
-
-def add_backup_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--list", action="store_true", help="only list the backups")
-    parser.add_argument(
-        "--from", dest="repository", metavar="REPOSITORY", help=f"with --list: {_FROM}"
-    )
-
-
-def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("--from", dest="repository", metavar="REPOSITORY", help=_FROM)
-    parser.add_argument("--snapshot", default="", metavar="ID", help="default: the newest backup")
-    parser.add_argument("--yes", action="store_true", help="replace existing data without asking")
-
 
 def run(options: argparse.Namespace, perform: Callable[[Task], Outcome]) -> Outcome:
     """Do the tasks of a command, and return the last outcome."""

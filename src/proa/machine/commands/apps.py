@@ -15,6 +15,7 @@ from proa.machine.commands import app_backups
 from proa.machine.commands.progress import log
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.wire import app_actions
 
 if TYPE_CHECKING:
     from proa.machine.apps.store import App
@@ -30,6 +31,8 @@ examples:
   sudo proactl apps backup shop        make a backup now, and list the backups
   sudo proactl apps restore shop --snapshot 4f1c09be
   sudo proactl apps remove shop        stop it; its volumes stay
+
+With --from, set RESTIC_PASSWORD and the other variables that restic needs.
 """
 
 
@@ -42,34 +45,11 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
         epilog=EPILOG,
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
-    actions = parser.add_subparsers(metavar="ACTION", dest="action")
-
-    def add_action(name: str, summary: str) -> argparse.ArgumentParser:
-        action = actions.add_parser(name, help=summary, description=summary)
-        if name != "list":
-            action.add_argument("app", metavar="APP")
-        if name not in ("logs", "exec"):
+    for name, action in app_actions.add(parser).items():
+        if name not in app_actions.WITHOUT_JSON:
             action.add_argument(
                 "--json", action="store_true", default=argparse.SUPPRESS, help="print JSON"
             )
-        return action
-
-    add_action("list", "show each application's revision and health (the default)")
-    logs = add_action("logs", "show what the services print")
-    logs.add_argument("services", nargs="*", metavar="SERVICE")
-    logs.add_argument("-f", "--follow", action="store_true", help="keep printing new lines")
-    logs.add_argument(
-        "-n", "--lines", type=int, default=100, help="for each service (default: 100)"
-    )
-    execute = add_action("exec", "run a command in a service's container")
-    execute.add_argument("service", metavar="SERVICE")
-    execute.add_argument("words", nargs=argparse.REMAINDER, metavar="COMMAND", help="default: sh")
-    add_action("history", "show the revisions, with their verdicts and changes")
-    rollback = add_action("rollback", "return to the previous revision; data does not roll back")
-    rollback.add_argument("--to", type=int, default=0, metavar="REVISION", help="another good one")
-    app_backups.add_backup_arguments(add_action("backup", "make a backup now, and list them"))
-    app_backups.add_restore_arguments(add_action("restore", "bring back the data of a backup"))
-    add_action("remove", "stop an application and delete its revisions; its volumes stay")
 
 
 def run(system: System, options: argparse.Namespace) -> int:

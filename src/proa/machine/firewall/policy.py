@@ -90,7 +90,7 @@ def _access_before(earlier: SshAccess, port: int) -> tuple[Rule, ...]:
 
 
 def _includes(wide: Rule, narrow: Rule) -> bool:
-    """Return whether a rule admits everyone whom another one admits."""
+    """Return whether a rule admits every client that another one admits."""
     if wide.interface not in ("", narrow.interface):
         return False
     if wide.source is None:

@@ -36,7 +36,7 @@ _RULE = re.compile(
 
 @dataclass(frozen=True)
 class Rule:
-    """Ports that are open, and to whom."""
+    """Open ports, and the clients that may use them."""
 
     first: int
     last: int

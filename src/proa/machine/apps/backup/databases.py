@@ -91,7 +91,7 @@ def load(repository: Repository, dump: Dump, container: Model, path: Path) -> No
     """
     app = repository.app
     engine = _ENGINES[Engine(dump.engine)]
-    # The server must find its user, whom many images add only in their entrypoint.
+    # The server needs its account, which many images add only in their entrypoint.
     users = app.directory / "backup-passwd"
     own_user = f"database:x:{dump.uid}:{dump.gid}::{_SCRATCH}:/bin/sh"
     app.system.files.replace(users, f"root:x:0:0::/root:/bin/sh\n{own_user}\n")

@@ -42,10 +42,11 @@ _USUAL_PATH = b"SELECT pg_catalog.set_config('search_path', 'pg_catalog, public'
 
 def plan(server: Server) -> Plan:
     """Log in with what the container knows, as a superuser if possible."""
-    # The fourth and fifth lines have the port and the directory of the socket.
-    lines = server.run("cat", f"{server.directory}/postmaster.pid", variables={}).stdout.split("\n")
-    port, socket = [*lines, "", "", "", "", ""][3:5]
-    address = (f"--host={socket or 'localhost'}", f"--port={port or 5432}", "--no-password")
+    pid_file = server.run("cat", f"{server.directory}/postmaster.pid", variables={}).stdout
+    lines = dict(enumerate(pid_file.split("\n"), start=1))
+    port = lines.get(4) or "5432"
+    socket_directory = lines.get(5) or "localhost"
+    address = (f"--host={socket_directory}", f"--port={port}", "--no-password")
     passwords = server.settings(*_PASSWORDS) or [""]
     fallback = None
     errors = ""

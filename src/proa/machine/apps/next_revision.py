@@ -1,0 +1,107 @@
+"""Make the next revision from a Compose project, or reject it. Nothing that runs changes."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+from proa.machine.apps import containers, engine, review, routes, source, store
+from proa.machine.apps.errors import AppError, Reporter
+from proa.machine.apps.source import Source
+from proa.machine.apps.store import App, Model, Revision
+from proa.machine.system import firewall
+from proa.wire import app_settings
+from proa.wire.apps import Pin, Task
+
+
+def read_project(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Source:
+    """Return the project, and report all that can be known without its images."""
+    project = source.read(app, task, unpacked)
+    app_settings.read(_settings(app, task, project)[0])
+    for kind in ("volume", "network"):
+        for key, wanted in project.model.get(f"{kind}s", {}).items():
+            existing = engine.inspect(app.system, f"{kind}s/{wanted['name']}")
+            if existing is not None and not wanted.get("external"):
+                review.check_existing(kind, key, wanted, existing)
+    if harmless := review.check_keys(project.model, project.builds):
+        reporter.note(f"Compose ignores {', '.join(harmless)}")
+    if project.unset:
+        reporter.note(f"these variables are not set, so they are empty: {', '.join(project.unset)}")
+    if project.missing:
+        reporter.note(f"these mounts do not exist, so they are empty: {', '.join(project.missing)}")
+    if (current := app.current()) and not task.declaration and not task.drops_options:
+        review.check_selection(task.selection, current)
+    for service in project.model["services"].values():
+        if (name := service.get("container_name")) and containers.is_foreign(app, name):
+            hint = "remove container_name from the Compose file, or remove that container"
+            raise AppError(f"this machine already has a container named {name}", hint=hint)
+    if not app.state().current and any(not found.definition for found in containers.find(app)):
+        raise AppError(
+            f"a Compose project named {app.name} was started by hand on this machine",
+            hint=f"run `sudo docker compose -p {app.name} down` there, which keeps its volumes,"
+            " or deploy with another --name",
+        )
+    return project
+
+
+def remembered_options(app: App) -> Mapping[str, Any]:
+    """Return the options of the current revision, or else those of the last attempt."""
+    revisions = app.revisions()
+    last = app.current() or (revisions[-1] if revisions else None)
+    return last.remembered if last else {}
+
+
+def _settings(app: App, task: Task, project: Source) -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return all settings, and the options among them that later deployments keep."""
+    earlier = remembered_options(app) if task.remembered is None else task.remembered
+    kept = {key: value for key, value in earlier.items() if key not in project.x_proa}
+    options = {**kept, **task.options}
+    return {**project.x_proa, **options}, options
+
+
+def make(
+    app: App,
+    task: Task,
+    project: Source,
+    pins: Mapping[str, Pin],
+    described: Mapping[str, Model],
+    reporter: Reporter,
+) -> Revision:
+    """Return the next revision, or raise :class:`AppError` if it cannot run here."""
+    x_proa, remembered = _settings(app, task, project)
+    for settings in (x_proa, remembered):
+        if "backup" in settings:  # its URL may have a password
+            settings["backup"] = app_settings.read(settings).backup
+    chosen = routes.choose(project.model, app_settings.read(x_proa).domain, described)
+    model = routes.without_proxied_ports(project.model, chosen)
+    current = app.current()
+    revision = Revision(
+        number=max(task.revision, app.state().highest + 1),
+        time=app.system.now(),
+        user=task.user,
+        declaration=task.declaration,
+        model=model,
+        x_proa=x_proa,
+        remembered=remembered,
+        selection=task.selection,
+        images=pins,
+        routes=chosen,
+        trees=tuple(project.trees),
+        seeds=project.seeds,
+        permanent=current.permanent if current else (),
+        successful=current.successful if current else (),
+    )
+    review.check(revision, other_apps(app), described)
+    if chosen:
+        ports = routes.WEB_PORTS if any(route.has_tls for route in chosen) else (80,)
+        if closed := [str(port) for port in ports if firewall.is_closed(app.system, port)]:
+            reporter.note(f"the firewall blocks visitors; add {', '.join(closed)} to proa.firewall")
+    return replace(revision, changes=review.changes(revision, current))
+
+
+def other_apps(app: App) -> dict[str, Revision]:
+    """Return the current revisions of the machine's other applications, by name."""
+    found = ((other.name, other.current()) for other in store.all_apps(app.system) if other != app)
+    return {name: revision for name, revision in found if revision is not None}
