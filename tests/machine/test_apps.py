@@ -79,6 +79,15 @@ def test_an_endless_response_does_not_delay_the_switch(shop):
     assert result["slowest"] < 20
 
 
+def test_an_answer_that_begins_before_the_request_has_ended_arrives_whole(shop):
+    """Caddy's default settings cut off some of these answers."""
+    headers = "-H Expect: -H Transfer-Encoding: -H 'Content-Length: 6'"
+    upload = f"curl -sSk --http1.1 -X POST -T - {headers} https://{DOMAIN}/early"
+    for _ in range(8):
+        answer = shop.run(WEB, f"(printf abc; sleep 0.5; printf def) | {upload}")
+        assert answer == "a" * 10000 + "b" * 10000
+
+
 def test_a_page_that_has_worked_must_not_disappear(shop):
     write(shop, "empty", fault="404")
     assert "answers with status 404" in shop.deploy(status=4)

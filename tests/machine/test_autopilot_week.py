@@ -15,7 +15,7 @@ from proa.autopilot.context import Autopilot
 from proa.cli import progress
 from proa.client.http import Client
 from proa.lab import process
-from proa.lab.tours import autopilot, health
+from proa.lab.tours import actions, autopilot, health
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.rollout import NAMES, SHOPS
 from proa.lab.tours.tour import Tour
@@ -27,6 +27,11 @@ pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="ne
 
 NO_BOOT = {"systemd": {"/usr/lib/systemd/systemd": b"#!/bin/false\n"}}
 NO_CONTAINERS = {"runc": {"/usr/sbin/runc": b"#!/bin/sh\necho broken >&2\nexit 1\n"}}
+HELLO = """\
+services:
+  web: {build: ., command: busybox httpd -f -h /www, ports: ["80"], stop_signal: SIGKILL}
+x-proa: {domain: hello.example.org}
+"""
 
 
 @dataclass
@@ -72,10 +77,22 @@ class Week:
         assert [one["last_failure"] for one in machines] == [None] * len(NAMES)
 
 
+def add_application(tour):
+    """Let the test machine get an application before each update."""
+    project = tour.builder.site.home / "hello"
+    project.mkdir()
+    (project / "compose.yaml").write_text(HELLO)
+    (project / "Dockerfile").write_text("FROM scratch\nADD image.tar /\n")
+    (project / "image.tar").write_bytes(actions.container_image(tour))
+    file = tour.builder.settings
+    file.write_text(file.read_text().replace("[test]\n", '[test]\napps = ["hello"]\n'))
+
+
 @pytest.fixture(scope="module")
 def week(stage):
     for step in autopilot.STEPS[:2]:
         tour_steps.check(stage, step)
+    add_application(stage)
     site = stage.builder.site
     url, token = site.variables["PROA_SERVER"], site.variables["PROA_TOKEN"]
     loaded = settings.load(stage.builder.settings)
@@ -121,6 +138,7 @@ def test_day_1_a_run_that_is_killed_continues_with_its_step(week):
     (message,) = week.run(minutes=15)
     assert (message["releases"][0]["fixes"], message["needs_owner"]) == (["CVE-2099-0011"], False)
     assert [one["source"] for one in message["waiting"]] == ["linux-signed-amd64"]
+    assert "with hello" in message["text"]
     week.check("1.0.1", expat=week.expat)
 
 

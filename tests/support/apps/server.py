@@ -35,7 +35,13 @@ class Handler(BaseHTTPRequestHandler):
             self.answer(VERSION.encode())
 
     def do_POST(self):
-        self.answer(self.rfile.read(int(self.headers["Content-Length"])))
+        if self.path == "/early":  # it answers before it has read the request
+            self.wfile.write(b"HTTP/1.1 200 OK\r\nContent-Length: 20000\r\n\r\n" + b"a" * 10000)
+            time.sleep(1)
+            self.rfile.read(int(self.headers["Content-Length"]))
+            self.wfile.write(b"b" * 10000)
+        else:
+            self.answer(self.rfile.read(int(self.headers["Content-Length"])))
 
     def answer(self, body):
         time.sleep(0.05)
