@@ -38,6 +38,8 @@ def shop(stage, release, tmp_path_factory):
     log = stage.site.home / "server.log"
     stage.server = stage.site.serve(port=port, log=log, die_with_parent=True)
     stage.cluster = cluster.create(stage.site, image)
+    add_stranger = ["ip", "address", "add", "10.0.2.200/24", "dev", "br0"]
+    subprocess.run([*stage.cluster.network.enter(), *add_stranger], check=True)
     stage.cluster.add(WEB, CONFIG.format(port=port))
     stage.cluster.start(WEB)
     stage.machine = stage.cluster.machines[WEB]
