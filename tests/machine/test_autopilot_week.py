@@ -157,7 +157,8 @@ def test_day_3_a_package_that_breaks_a_container_is_held(week):
     week.bad.add(("runc", runc))
     (message,) = week.run(days=1)
     assert {*held(message)} == {"systemd", "runc"}
-    assert "container shop" in held(message)["runc"]
+    # The proxy of hello is the first container that cannot start.
+    assert "proa-apps-boot.service failed" in held(message)["runc"]
     week.check("1.0.2")
 
 

@@ -12,6 +12,7 @@ from proa import paths
 from proa.lab.machines.qemu import Firmware
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
+from support.nodes import eventually
 
 pytestmark = pytest.mark.machine
 
@@ -51,8 +52,9 @@ def test_a_container_cannot_use_more_than_its_limits(stage: Tour) -> None:
     # The processes are those of the container and of this script.
     forks = "for n in $(busybox seq 50); do busybox sleep 5 & done; wait"
     assert "can't fork" in inside(stage, forks)
-    inside(stage, "busybox dd if=/dev/zero of=/dev/null bs=64M count=1")
     group = "/sys/fs/cgroup/system.slice/docker-$(sudo docker inspect -f '{{.Id}}' web).scope"
+    eventually(lambda: stage.run(f"cat {group}/pids.current") == "1")
+    inside(stage, "busybox dd if=/dev/zero of=/dev/null bs=64M count=1")
     events = stage.run(f"cat {group}/memory.events")
     assert "oom_kill 0" not in events
     assert int(stage.run(f"cat {group}/memory.peak")) <= 32 << 20

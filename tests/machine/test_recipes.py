@@ -57,4 +57,6 @@ def test_the_machine_boots_and_starts_docker(name: str) -> None:
         eventually(lambda: remote.run("cat /run/result 2>/dev/null", check=False), 600)
         assert stage.run("cat /run/result") == "healthy"
         assert stage.run("systemctl is-active docker") == "active"
-        assert stage.run("systemctl --failed --no-legend; systemctl list-jobs --no-legend") == ""
+        # Timers start jobs after the boot. None may hang.
+        eventually(lambda: stage.run("systemctl list-jobs --no-legend") == "", 300)
+        assert stage.run("systemctl --failed --no-legend") == ""
