@@ -9,10 +9,21 @@ import urllib.parse
 from pathlib import Path
 from typing import Any
 
-from proa.machine.apps.errors import Unavailable
+from proa.machine.apps.errors import Reporter, Unavailable
 from proa.machine.system.machine import System
 
 _SECONDS = 300  # the first request may have to start Docker
+_START_SECONDS = 900  # an emulated machine on a busy host needs many minutes
+_DOCKER_HINT = "`journalctl -u docker` on the machine shows why"
+
+
+def start_docker(system: System, reporter: Reporter) -> None:
+    """Start Docker if it does not run. A request would start it too, but without progress."""
+    if system.path("/run/docker.pid").exists():
+        return
+    reporter.progress("starting Docker")
+    if system.run(["systemctl", "start", "docker.service"], _START_SECONDS).code != 0:
+        raise Unavailable("Docker does not start", hint=_DOCKER_HINT)
 
 
 def request(path: Path, target: str, body: bytes | None = None) -> tuple[int, bytes]:
@@ -38,8 +49,7 @@ def inspect(system: System, path: str, **query: str) -> Any:
     try:
         status, body = request(system.path("/run/docker.sock"), target)
     except OSError as error:
-        hint = "`journalctl -u docker` on the machine shows why"
-        raise Unavailable(f"Docker does not answer: {error}", hint=hint) from None
+        raise Unavailable(f"Docker does not answer: {error}", hint=_DOCKER_HINT) from None
     if status == 404:
         return None
     if status != 200:

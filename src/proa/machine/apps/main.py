@@ -19,6 +19,7 @@ from typing import IO
 from proa.machine.apps import (
     declared,
     declared_state,
+    engine,
     proxy,
     secret_files,
     store,
@@ -36,6 +37,8 @@ from proa.wire import apps
 from proa.wire.apps import Action, Outcome, Task
 
 _CHANGE_NOTHING = (Action.INSPECT, Action.PLAN, Action.OPEN_BACKUPS, Action.LIST_BACKUPS)
+_MAY_BE_FIRST = (Action.PLAN, Action.DEPLOY, Action.RESTORE)
+"""The actions that need Docker on a machine that has no containers yet."""
 _TRY_AGAIN = 75
 """Exit status of ``declared`` during an outage. systemd then starts it again."""
 
@@ -84,6 +87,8 @@ def serve(system: System, stream: IO[bytes], reporter: Reporter) -> Outcome:
         task = apps.load_task(stream.readline())
         outcome = Outcome(name=task.name, previous=App(system, task.name).state().current)
         wait_for_system(system, reporter)
+        if task.action in _MAY_BE_FIRST:
+            engine.start_docker(system, reporter)
         try:
             with store.exclusive(system, reporter.progress):
                 trial.recover(system, reporter)
