@@ -41,8 +41,8 @@ def stages(caches: Path) -> dict[str, float]:
     """Return the stages of a build, and their seconds on two cores at a pace of 1."""
     return {
         "downloading the packages": 0,
-        "installing the build tools": 5,
-        "installing the packages": 19,
+        "installing the build tools": 9,
+        "installing the packages": 16,
         "adding packages": 6,
         "unpacking the packages": 1,
         "making /usr": 3,
@@ -127,21 +127,24 @@ def build(options: BuildOptions, report: Report) -> Path:
 
     def make(flavour: str, own: BuildOptions, report: Report, variants: Sequence[Path]) -> Path:
         everything = packages = tree.ensure(
-            locked.system(flavour), locked.added, tools, caches, kept, report
+            locked.system(flavour), locked.added, tools, caches, source, report
         )
         if own.extensions:
-            everything = tree.ensure(*_with_extensions(locked), tools, caches, kept, report)
+            everything = tree.ensure(*_with_extensions(locked), tools, caches, source, report)
         blobs = [debs[name] for name in plan.firmware([flavour])]
         more = Additions(
             everything=everything,
             debs=[store.path(kept, package) for package in locked.shipped],
             firmware=blobs,
             variants=variants,
-            binaries=[store.path(kept, package) for package in locked.binaries],
+            binaries=[store.path(source, package) for package in locked.binaries],
         )
         return build_from(packages, locked, tools, own, report, more)
 
-    with cache.scratch(caches) as work, warm_up.running(plan, locked, tools, caches, kept):
+    with (
+        cache.scratch(caches) as work,
+        warm_up.running(plan, locked, tools, caches, kept) as source,
+    ):
         variants = []
         for flavour in others:
             own = dataclasses.replace(options, out=work / flavour, extensions=())
@@ -270,6 +273,7 @@ def build_from(
             (out / lock.FILE).write_bytes(lock.dump(locked))
             (out / manifest.CHANGELOGS).write_bytes(changelogs_file.dump(named))
             deleted = inventory.deleted(root, owners)
+            shutil.rmtree(root)
         files = {
             path.name: hashing[path.name].result() if path.name in hashing else _described(path)
             for path in sorted(out.iterdir())
@@ -298,7 +302,6 @@ def build_from(
         )
         (out / manifest.MANIFEST).write_bytes(manifest.dump(content))
         if options.extensions and more.everything:
-            shutil.rmtree(root)
             root.mkdir()
             tree.unpack(more.everything, root)
             names = [

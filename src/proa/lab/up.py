@@ -6,6 +6,7 @@ import contextlib
 import dataclasses
 import fcntl
 import hashlib
+import importlib
 import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -150,7 +151,8 @@ def prepare_release(home: Site, step: Step, passphrase_file: Path | None = None)
     release = home.release(version)
     if is_built:
         return release
-    with step(f"Building Proa {version}") as progress:
+    with step(f"Building Proa {version}") as progress, ThreadPoolExecutor(1) as pool:
+        pool.submit(_import_later_steps)
         home.build(version, release, progress.report)
     # A channel that the owner has pointed to a release of their own stays as it is.
     offered = _offered_version(home)
@@ -163,6 +165,12 @@ def prepare_release(home: Site, step: Step, passphrase_file: Path | None = None)
             publish(home, version, channel, report=progress.report, passphrase_file=passphrase_file)
     _stamp(home, version).write_text(sources + "\n")
     return release
+
+
+def _import_later_steps() -> None:
+    """Compile the code that publishes and serves, while a first build waits for the mirror."""
+    for module in ("proa.release.publish", "proa.server.run"):
+        importlib.import_module(module)
 
 
 def _offered_version(home: Site) -> str | None:

@@ -21,7 +21,7 @@ from pathlib import Path
 import zstandard
 
 from proa import paths
-from proa.factory import atomic, digest
+from proa.factory import digest
 from proa.factory.debian import dpkg
 from proa.wire import changelogs, debian
 from proa.wire.changelogs import Changelogs, ChangelogsError
@@ -36,8 +36,11 @@ _KEPT_SECONDS = 30 * 86400
 _Source = tuple[str, str]
 
 
-def read(debs: Iterable[Path], cache: Path | None = None) -> Changelogs:
-    """Return the IDs in the changelogs of these packages. ``cache`` is Proa's cache directory."""
+def read(debs: Iterable[Path], cache: Path | None = None, copies: Path | None = None) -> Changelogs:
+    """Return the IDs in the changelogs of these packages. ``cache`` is Proa's cache directory.
+
+    The directory ``copies`` has the same packages under the same names, but is faster to read.
+    """
     folder = (cache or paths.cache_dir()) / "changelogs"
     folder.mkdir(parents=True, exist_ok=True)
     by_source: dict[_Source, list[Path]] = {}
@@ -45,7 +48,7 @@ def read(debs: Iterable[Path], cache: Path | None = None) -> Changelogs:
         by_source.setdefault(_source(deb), []).append(deb)
     pool = ThreadPoolExecutor(min(os.cpu_count() or 1, 4))
     try:
-        found = list(pool.map(lambda one: _first(one, by_source[one], folder), by_source))
+        found = list(pool.map(lambda key: _first(key, by_source[key], folder, copies), by_source))
     finally:
         pool.shutdown(cancel_futures=True)
     _prune(folder)
@@ -74,7 +77,7 @@ def _source(deb: Path) -> _Source:
         raise ValueError("it has no control file")
 
 
-def _first(source: _Source, debs: Sequence[Path], folder: Path) -> Changelogs:
+def _first(source: _Source, debs: Sequence[Path], folder: Path, copies: Path | None) -> Changelogs:
     """Return the changelog that the packages of a source share. Some have only a link to it."""
     for deb in sorted(debs, key=lambda deb: (deb.stat().st_size, deb.name)):
         entry = folder / f"{digest.of_file(deb)}.json"
@@ -82,8 +85,8 @@ def _first(source: _Source, debs: Sequence[Path], folder: Path) -> Changelogs:
             found = changelogs.load(entry.read_bytes())
             os.utime(entry)
         except (OSError, ChangelogsError):
-            found = _extract(deb, source)
-            atomic.write(entry, changelogs.dump(found))
+            found = _extract(copies / deb.name if copies else deb, source)
+            entry.write_bytes(changelogs.dump(found))  # an incomplete entry is made again
         if found.sources:
             return found
     return Changelogs()
@@ -119,7 +122,7 @@ def _opened(deb: Path, name: bytes) -> Iterator[tarfile.TarFile]:
         data = _member(deb, name)
         is_zstd = data.startswith(zstandard.FRAME_HEADER)
         stream = zstandard.open(io.BytesIO(data)) if is_zstd else io.BytesIO(data)
-        with tarfile.open(fileobj=stream, mode="r|*") as tar:
+        with tarfile.open(fileobj=stream, mode="r|" if is_zstd else "r:*") as tar:
             yield tar
     except (OSError, ValueError, KeyError, *errors) as error:
         why = error.strerror if isinstance(error, OSError) else error

@@ -44,6 +44,24 @@ def place(source: Path, target: Path) -> None:
         temporary.unlink(missing_ok=True)
 
 
+def decompress(source: Path, target: Path) -> None:
+    """Copy a package, and store its files without compression. See deb(5) and ar(5)."""
+    with source.open("rb") as packed, target.open("wb", buffering=0) as plain:
+        plain.write(packed.read(8))
+        while (header := packed.read(60)) and not header.startswith(b"data.tar"):
+            size = int(header[48:58])
+            plain.write(header + packed.read(size + size % 2))
+        position = plain.tell()
+        plain.write(header)
+        command = ["dpkg-deb", "--fsys-tarfile", str(source)]
+        result = subprocess.run(command, stdout=plain, stderr=subprocess.PIPE, errors="replace")
+        if result.returncode != 0:
+            raise UserError(f"cannot decompress the package {source}:\n{apt.tail(result.stderr)}")
+        size = plain.tell() - position - len(header)
+        plain.seek(position)
+        plain.write(b"%-16s%s%-10d`\n" % (b"data.tar", header[16:48], size))
+
+
 def built_at(file: Path) -> int:
     """Return when a package was built, in seconds since 1970: the time in its ar header."""
     with file.open("rb") as content:
@@ -69,5 +87,6 @@ def _stanza(package: Locked, file: Path) -> str:
             f"the lock names {package.name} {package.version}, but has another package's hash",
             hint="do not edit lock files; to choose a version, use `proa lock --hold`",
         )
-    place = f"Filename: {file_name(package)}\nSize: {package.size}\nSHA256: {package.sha256}"
+    size = file.stat().st_size  # it may be a decompressed copy
+    place = f"Filename: {file_name(package)}\nSize: {size}\nSHA256: {package.sha256}"
     return f"{result.stdout.rstrip()}\n{place}"

@@ -10,6 +10,14 @@ from proa.factory.debian import apt, archive, deb, store
 from proa.factory.debian.lock import Locked
 from proa.wire.errors import UserError
 
+# With --dpkgopt, mmdebstrap would start a slow filter for each essential package.
+_NO_DOCUMENTATION = """
+for name in doc info locale man; do
+    rm -rf "$1"/usr/share/$name/*
+    echo "path-exclude=/usr/share/$name/*"
+done > "$1"/etc/dpkg/dpkg.cfg.d/99mmdebstrap
+"""
+
 
 def make_source(directory: Path, packages: Sequence[Locked], kept: Path) -> None:
     """Create ``directory`` with a ``sources.list``, its ``lists``, and the files in ``packages``.
@@ -36,7 +44,7 @@ def mmdebstrap(
         '--aptopt=APT::Install-Recommends "false"',
         '--aptopt=Acquire::Languages "none"',
         '--aptopt=APT::Sandbox::User "root"',
-        *(f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("man", "locale", "doc")),
+        f"--extract-hook={_NO_DOCUMENTATION}",
         *("--skip=update", "--skip=download/empty", "--skip=essential/unlink"),
         f'--setup-hook=cp {quoted}/lists/* "$1"/var/lib/apt/lists/',
         f"--setup-hook=mkdir -p {inside} && mount --bind {quoted}/packages {inside}",

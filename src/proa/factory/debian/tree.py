@@ -37,13 +37,25 @@ _TSS = (
 _FORGET_HOST = 'rm -f "$1"/etc/resolv.conf "$1"/etc/hostname && hostname > "$1"/etc/hostname'
 
 _OPTIONS = (
-    "--format=tar",
-    "--dpkgopt=path-exclude=/usr/share/info/*",
+    "--format=directory",
     '--setup-hook=mkdir -p "$1"/etc/kernel "$1"/etc/initramfs-tools',
     f"--setup-hook={_FORGET_HOST}",
     f"--essential-hook={_TSS}",
+    # This hides /usr/bin/py3compile, whose byte code would be replaced anyway.
+    '--essential-hook=ln -s ../bin/true "$1"/usr/sbin/py3compile',
+    '--customize-hook=rm "$1"/usr/sbin/py3compile',
     f"--customize-hook={_BYTE_CODE}",
 )
+
+_IN_MEMORY = "/tmp/root"  # noqa: S108 (each command in the SDK has its own /tmp)
+
+# Runs mmdebstrap, which would take seconds longer to write the tar file itself. The kernel's
+# package would make Debian's initrd twice, and no machine uses it.
+_INSTALL = f"""
+INITRD=No "$@"
+tar -C {_IN_MEMORY} --numeric-owner --xattrs --sort=name --blocking-factor=512 \\
+    --mtime=@$SOURCE_DATE_EPOCH --clamp-mtime -cf /work/root.tar .
+"""
 
 # Installs the packages "$2" in the tree "$1". It writes no tar file if they add an account:
 # the IDs of accounts depend on the order of installation, and machines own files.
@@ -117,7 +129,7 @@ def ensure(
 def unpack(packages: Path, root: Path) -> None:
     """Unpack a tar of installed packages to the directory ``root``, without device nodes."""
     # Only the real root can make those.
-    options = ("--numeric-owner", "--xattrs", "--exclude=./dev/*", "-xpf")
+    options = ("--numeric-owner", "--xattrs", "--blocking-factor=512", "--exclude=./dev/*", "-xpf")
     result = subprocess.run(
         ["tar", "-C", root, *options, packages], capture_output=True, text=True, check=False
     )
@@ -147,9 +159,8 @@ def _install(
     work: Path, tools: sdk.Sdk, packages: Sequence[Locked], kept: Path, epoch: int
 ) -> None:
     install.make_source(work / "all", packages, kept)
-    command = install.mmdebstrap("/work/all", packages, "/work/root.tar", *_OPTIONS)
-    # The kernel's package would make Debian's initrd twice, and no machine uses it.
-    _run(["env", "INITRD=No", *command], work, tools, epoch)
+    command = install.mmdebstrap("/work/all", packages, _IN_MEMORY, *_OPTIONS)
+    _run(["sh", "-ec", _INSTALL, "install", *command], work, tools, epoch)
 
 
 def _run(command: Sequence[str], work: Path, tools: sdk.Sdk, epoch: int) -> None:

@@ -112,10 +112,11 @@ def files(tree: Path, owners: Mapping[str, str]) -> dict[str, dict[str, int]]:
     """
     by_package: dict[str, dict[str, int]] = {}
     for directory, _, names in os.walk(tree / "usr"):
-        for path in (Path(directory, name) for name in names):
-            package = _owner(path.relative_to(tree).as_posix(), owners)
-            name = path.relative_to(tree / "usr").as_posix()
-            by_package.setdefault(package, {})[name] = path.lstat().st_size
+        folder = Path(directory).relative_to(tree).as_posix()
+        for name in names:
+            path = f"{folder}/{name}"
+            size = os.lstat(f"{directory}/{name}").st_size
+            by_package.setdefault(_owner(path, owners), {})[path.removeprefix("usr/")] = size
     return by_package
 
 

@@ -27,6 +27,10 @@ BAYS = 6
 # The host's address in QEMU's user network.
 HOST_SEEN_FROM_GUEST = "10.0.2.2"
 
+# Without the "fast string" features, which make Linux and glibc copy memory with an instruction
+# that QEMU emulates byte by byte, and without a fifth level of page tables.
+_EMULATED_CPU = "max,erms=off,fsrm=off,fsrs=off,fzrm=off,fsrc=off,la57=off"
+
 
 class Firmware(StrEnum):
     UEFI = "uefi"
@@ -83,7 +87,7 @@ def accelerator_options(accelerator: Accelerator) -> list[str]:
         return ["-accel", "kvm", "-cpu", "host"]
     if accelerator is Accelerator.ICOUNT:
         return ["-accel", "tcg,thread=single", "-icount", "shift=0", "-cpu", "max"]
-    return ["-accel", "tcg,thread=multi", "-cpu", "max"]
+    return ["-accel", "tcg,thread=multi", "-cpu", _EMULATED_CPU]
 
 
 def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = None) -> list[str]:
