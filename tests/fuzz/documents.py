@@ -20,7 +20,7 @@ from proa.machine.cloudconfig.document import template
 from proa.machine.cloudconfig.document.assemble import Assembled, assemble
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.system import FetchError
-from proa.machine.system.record import asdict
+from proa.wire.record import asdict
 
 CORPUS = Path(__file__).with_name("corpus-documents")
 

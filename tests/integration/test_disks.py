@@ -22,7 +22,7 @@ from proa.machine.cloudconfig.apply.mounting import MIB
 from proa.machine.cloudconfig.apply.run import apply
 from proa.machine.cloudconfig.machine import Machine, ask_program, run_program
 from proa.machine.system import CommandFailed
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 from support.cloudconfig import plan, statuses
 from support.cloudconfig_disks import FakeMachine, notes
 

@@ -45,7 +45,7 @@ from proa.machine.cloudconfig.sources.clouds import CLOUDS
 from proa.machine.cloudconfig.sources.detect import Candidate
 from proa.machine.cloudconfig.sources.race import Racer, race
 from proa.machine.system import CommandFailed, FetchError
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 QUICK = Patience(request=5, deadline=20, first_pause=0.01, longest_pause=0.05, grace=0.2)
 SHORT = replace(QUICK, request=0.2, deadline=0.5)

@@ -5,7 +5,7 @@ Machines store events by the names of their fields until the server has received
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from proa.wire.record import dataclass
 
 
 @dataclass(frozen=True)

@@ -8,11 +8,14 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Mapping
-from dataclasses import KW_ONLY, dataclass, fields
 from enum import Enum, StrEnum
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from proa.wire import earlier_findings
+from proa.wire.record import dataclass, fields
+
+if TYPE_CHECKING:
+    from dataclasses import KW_ONLY
 
 
 class State(StrEnum):

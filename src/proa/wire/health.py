@@ -8,10 +8,10 @@ with the condition after the rollback, if there was one.
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
 
 from proa.wire.findings import Cause, Condition, Finding, Kind, Role, State, describe
+from proa.wire.record import dataclass, replace
 
 MAX_INCONCLUSIVE = 2
 """After so many inconclusive results in a row, a group waits: the change may damage data."""

@@ -9,8 +9,9 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
+
+from proa.wire.record import dataclass
 
 _MAX_SECTIONS = 96  # as the Windows loader
 _CHUNK = 1 << 20

@@ -7,8 +7,9 @@ differently (UAPI.10), so boot decisions must not depend on their order.
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
 from functools import total_ordering
+
+from proa.wire.record import dataclass
 
 _PATTERN = re.compile(
     r"(0|[1-9][0-9]{0,8})\.(0|[1-9][0-9]{0,8})\.(0|[1-9][0-9]{0,8})"

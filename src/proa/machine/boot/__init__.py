@@ -17,13 +17,13 @@ left. Committed arguments belong to both slots, and stay when a slot is overwrit
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.boot import mirror
 from proa.machine.boot.entry import TRIES, Entry
 from proa.machine.system.machine import System
+from proa.wire.record import replace
 
 
 class Loaders:
@@ -50,7 +50,7 @@ class Loaders:
         if self._booted is self._systemd_boot:
             return images
         return {
-            slot: dataclasses.replace(entry, version=images[slot].version if slot in images else "")
+            slot: replace(entry, version=images[slot].version if slot in images else "")
             for slot, entry in self._booted.entries().items()
         }
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from proa.wire.record import dataclass
 
 TRIES = 3
 

@@ -10,8 +10,9 @@ from __future__ import annotations
 import struct
 import zlib
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, replace
 from uuid import UUID
+
+from proa.wire.record import dataclass, replace
 
 _PROTECTIVE_SIZE_AT = 458
 _HEADER = struct.Struct("<8sIIIIQQQQ16sQIII")

@@ -10,13 +10,13 @@ import contextlib
 import fcntl
 import os
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from uuid import UUID, uuid5
 
 from proa.machine.boot import gpt, mirror
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.wire.record import dataclass
 
 SLOTS = ("a", "b")
 

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from pathlib import Path
 
 from proa.machine.boot.entry import TRIES, Entry
@@ -20,6 +19,7 @@ from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import CHUNK, listing
 from proa.machine.system.machine import System
 from proa.wire import pe
+from proa.wire.record import dataclass
 
 _NAME = re.compile(
     r"proa-(?P<slot>a|b|try)(?:\+(?P<left>[0-9]{1,3})(?:-(?P<done>[0-9]{1,3}))?)?\.efi"

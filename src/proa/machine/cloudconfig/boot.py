@@ -35,7 +35,7 @@ from proa.machine.cloudconfig.status import (
 )
 from proa.machine.identity import signs
 from proa.machine.system import CommandFailed, files
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 # Imports take most of a boot's time, so each step imports what only it needs.
 if TYPE_CHECKING:

@@ -34,8 +34,8 @@ from proa.machine.cloudconfig.keys.ssh import Ssh, SshKeys, read_ssh
 from proa.machine.cloudconfig.keys.units import UNITS, Unit
 from proa.machine.cloudconfig.keys.users import CORE
 from proa.machine.cloudconfig.keys.write_files import FILES, translated_paths
-from proa.machine.system.record import dataclass, field, replace
 from proa.machine.system.unitfile import Variables
+from proa.wire.record import dataclass, field, replace
 
 if TYPE_CHECKING:
     from proa.machine.cloudconfig.keys.system import System

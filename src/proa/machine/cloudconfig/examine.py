@@ -14,7 +14,7 @@ from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.plan import Given, plan_for
 from proa.machine.cloudconfig.understand import understand
 from proa.machine.system.errors import Code, MachineError
-from proa.machine.system.record import asdict, dataclass, replace
+from proa.wire.record import asdict, dataclass, replace
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ from proa.machine.cloudconfig.apply import Outcome, failure
 from proa.machine.cloudconfig.document import MAX_BYTES
 from proa.machine.cloudconfig.machine import Machine, environment, os_release, root_ids
 from proa.machine.system import files
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 if TYPE_CHECKING:  # a boot without a document loads no changes, and most make no plan
     from proa.machine.cloudconfig.changes import Change

@@ -23,7 +23,8 @@ from proa.machine.cloudconfig.changes import ENVIRONMENT, Change, SetVariables
 from proa.machine.cloudconfig.document import MAX_BYTES
 from proa.machine.cloudconfig.document.values import digest
 from proa.machine.cloudconfig.machine import Machine, root_ids
-from proa.machine.system import files, record
+from proa.machine.system import files
+from proa.wire import record
 
 if TYPE_CHECKING:  # the final stage reads no source
     from proa.machine.cloudconfig.sources import Source

@@ -29,7 +29,7 @@ from proa.machine.cloudconfig.plan import Plan, plan_for
 from proa.machine.cloudconfig.plan.workload import DOCKER_CONF
 from proa.machine.cloudconfig.sources import Source
 from proa.machine.system import FIREWALL_LISTS, files
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 
 def name_of(file: str) -> str:

@@ -20,7 +20,7 @@ from proa.machine.cloudconfig.changes import ACCOUNT_FILES, Change, fingerprint
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, root_ids
 from proa.machine.cloudconfig.trial import paths_of
 from proa.machine.system import CommandFailed, files
-from proa.machine.system.record import dataclass, replace
+from proa.wire.record import dataclass, replace
 
 MAX_SHOWN = 256 * 1024
 """Size in bytes of the largest file whose differences are shown."""

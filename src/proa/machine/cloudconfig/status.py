@@ -15,7 +15,7 @@ from proa.machine.cloudconfig.apply import Result
 from proa.machine.cloudconfig.document import MAX_BYTES, Problem
 from proa.machine.cloudconfig.machine import Machine, root_ids
 from proa.machine.system import files
-from proa.machine.system.record import asdict, dataclass, field
+from proa.wire.record import asdict, dataclass, field
 
 if TYPE_CHECKING:  # the final stage reads no source
     from proa.machine.cloudconfig.changes import Stage

@@ -9,7 +9,7 @@ from proa.machine.cloudconfig.document import Problem
 from proa.machine.cloudconfig.document.assemble import VENDOR, Assembled, assemble
 from proa.machine.cloudconfig.document.metadata import NO_METADATA, Metadata
 from proa.machine.cloudconfig.document.parts import Fetch
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 
 @dataclass(frozen=True)

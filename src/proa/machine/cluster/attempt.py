@@ -29,11 +29,11 @@ from proa.machine.system import CommandFailed, FetchError, etcd_settings
 from proa.machine.system.errors import MachineError
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import System, system_from_environment
-from proa.machine.system.record import replace
 from proa.machine.update import settings
 from proa.wire import health
 from proa.wire.findings import Condition, State
 from proa.wire.health import Verdict, judge
+from proa.wire.record import replace
 
 _GOOD = Outcome(Verdict.GOOD)
 _CUT_OFF = Outcome(Verdict.BAD, "the cluster did not answer any more")

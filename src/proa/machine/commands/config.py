@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any
 from proa.machine.system import FIREWALL_LISTS
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
-from proa.machine.system.record import asdict
+from proa.wire.record import asdict
 
 if TYPE_CHECKING:  # imported only by the commands that need them
     from collections.abc import Iterable

@@ -36,7 +36,7 @@ from proa.machine.cloudconfig.plan import plan_for
 from proa.machine.cloudconfig.sources import Source, find_named
 from proa.machine.commands import sudo
 from proa.machine.system import files
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 VERSION = "1.14.0+proa"
 """The last version of the original, which this program follows."""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import dataclasses
 import importlib
 import json
 import os
@@ -18,6 +17,7 @@ from proa.machine.commands import sudo
 from proa.machine.commands.progress import ProgressLine, log
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, system_from_environment
+from proa.wire.record import asdict
 
 _EPILOG = """\
 examples:
@@ -92,8 +92,7 @@ _FOR_ALL_USERS = (
 def main(arguments: Sequence[str] | None = None, system: System | None = None) -> int:
     """Run a command on this machine, or on ``system``; return the exit status."""
     arguments = sys.argv[1:] if arguments is None else arguments
-    is_built_in = bool(arguments) and arguments[0] in _BUILT_IN
-    options = _parser(with_modules=not is_built_in).parse_args(arguments)
+    options = _parse(arguments)
     # `systemctl stop` interrupts an update like Ctrl-C, so that the next one can continue it.
     signal.signal(signal.SIGTERM, _interrupt)
     system = system or system_from_environment()
@@ -119,6 +118,13 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
         return _fail(
             options, "interrupted", "`proactl update` continues an interrupted update", 130
         )
+
+
+def _parse(arguments: Sequence[str]) -> argparse.Namespace:
+    if list(arguments) == ["status"]:  # the most frequent command needs no parser
+        return argparse.Namespace(command="status", json=False)
+    is_built_in = bool(arguments) and arguments[0] in _BUILT_IN
+    return _parser(with_modules=not is_built_in).parse_args(arguments)
 
 
 def _name(options: argparse.Namespace) -> str:
@@ -201,9 +207,12 @@ def _add_flags(parser: argparse._ActionsContainer, **flags: str) -> None:
 
 
 def _status(system: System, options: argparse.Namespace) -> int:
+    from proa.machine.health.overview import Overview
+
+    overview = Overview(system)  # systemd answers during the next import
     from proa.machine.commands import status
 
-    report = status.gather(system)
+    report = status.gather(system, overview)
     _print(options, status.as_json(report) if options.json else {}, status.as_text(report))
     return 0
 
@@ -217,7 +226,7 @@ def _slots(system: System, options: argparse.Namespace) -> int:
         + (f", {view.tries_left} tries left" if view.tries_left else "")
         for view in views
     ]
-    _print(options, {"slots": [dataclasses.asdict(v) for v in views]}, "\n".join(lines))
+    _print(options, {"slots": [asdict(v) for v in views]}, "\n".join(lines))
     return 0
 
 
@@ -249,7 +258,7 @@ def _update(system: System, options: argparse.Namespace) -> int:
     elif not options.check and Store(system).load().blocked:
         manager.watch(system, settings.read(system))
     text = outcome.message + (f"; {when}" if when else "")
-    document = {"code": 0, **dataclasses.asdict(outcome), "reboot": when}
+    document = {"code": 0, **asdict(outcome), "reboot": when}
     if outcome.message != known:
         _print(options, document, text)
     return 0

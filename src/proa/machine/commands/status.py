@@ -6,7 +6,6 @@ import contextlib
 import re
 import time
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import asdict, dataclass, replace
 from typing import TYPE_CHECKING
 
 from proa.machine import apps, identity
@@ -15,7 +14,8 @@ from proa.machine.boot.entry import TRIES, Entry
 from proa.machine.commands.disk import describe
 from proa.machine.disks import status as disk_status
 from proa.machine.disks.status import Disks
-from proa.machine.health import checks, observe
+from proa.machine.health import checks
+from proa.machine.health.overview import Overview
 from proa.machine.reboot import manager
 from proa.machine.system import FIREWALL_STATE, PROXY_CONF, proxy
 from proa.machine.system.machine import System, running, size_words
@@ -46,6 +46,7 @@ from proa.machine.update.trial import Phase
 from proa.wire import health
 from proa.wire.findings import Condition, Finding, Kind
 from proa.wire.findings import State as PartState
+from proa.wire.record import asdict, dataclass, replace
 
 if TYPE_CHECKING:
     from proa.machine.system.firewall import State
@@ -107,7 +108,7 @@ class Status:
     warnings: Sequence[str]
 
 
-def gather(system: System) -> Status:
+def gather(system: System, overview: Overview | None = None) -> Status:
     """Read the status of this machine. This needs root, for the disk and the ESP."""
     version, disk, config = str(running(system).version), slot.find(system), settings.read(system)
     state, entries = Store(system).load(), Loaders(system).entries()
@@ -121,7 +122,8 @@ def gather(system: System) -> Status:
     forecast = manager.forecast(system, config) if reboots else None
     open_ports, firewall_warnings = _firewall(system)
     has_apps = system.path(apps.DIRECTORY).exists()
-    now = observe.for_status(system) if state.health or has_apps else {}
+    disks = disk_status.gather(system)
+    now = (overview or Overview(system)).findings() if state.health or has_apps else {}
     checked = state.health and _health(system, state.health, now)
     return Status(
         time=system.now(),
@@ -148,7 +150,7 @@ def gather(system: System) -> Status:
         reboot=forecast.text if forecast else None,
         reboot_at=forecast.time if forecast else 0,
         slots=slots,
-        disks=disk_status.gather(system),
+        disks=disks,
         updater=progress.read(system),
         health=checked,
         apps=_applications(system, now, checked) if has_apps else (),

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Mapping
 from typing import Any
 
-from proa.machine.system.record import asdict, dataclass, field, fields, replace
 from proa.machine.system.unitfile import command_word
+from proa.wire.record import asdict, dataclass, field, fields, replace
 
 STATE = "/var/lib/proa/containers"
 """Directory with a directory for each container that systemd runs."""

@@ -32,7 +32,7 @@ from proa.machine.system.disk import listing
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import UNCONFINED, System, system_from_environment
-from proa.machine.system.record import dataclass, replace
+from proa.wire.record import dataclass, replace
 
 _TRY_AGAIN = 75
 """Exit status if an image is missing. systemd then starts this program again."""

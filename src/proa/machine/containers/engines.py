@@ -5,13 +5,13 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
 from typing import Any
 
 from proa.machine.containers import docker
 from proa.machine.system import lingering
 from proa.machine.system.lingering import User
 from proa.machine.system.machine import Completed, System
+from proa.wire.record import dataclass
 
 Inspected = Mapping[str, Any]
 """A container, as `docker inspect` and `podman inspect` describe it."""

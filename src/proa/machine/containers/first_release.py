@@ -12,8 +12,8 @@ from proa.machine.containers import DECLARED
 from proa.machine.containers.container import Container, docker_options
 from proa.machine.system import defaults
 from proa.machine.system.machine import System
-from proa.machine.system.record import replace
 from proa.machine.system.unitfile import command_word
+from proa.wire.record import replace
 
 _HEAD = "# Made at boot from the cloud-config of this machine: proa.containers."
 

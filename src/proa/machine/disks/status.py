@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
 from typing import TYPE_CHECKING
 
 from proa.machine.boot import mirror
 from proa.machine.disks import raid
 from proa.machine.system.machine import System
+from proa.wire.record import asdict, dataclass
 
 if TYPE_CHECKING:
     from proa.wire.manifest import Manifest

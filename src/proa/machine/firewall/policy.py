@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from ipaddress import ip_network
 
 from proa.machine.system.firewall import Address, Rule
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 SshAccess = Mapping[int, tuple[Rule, ...]]
 """For each port of sshd, the rules with which the owner is known to get in."""

@@ -6,7 +6,6 @@ import hashlib
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
 from datetime import datetime
 
 from proa.machine.containers import deploy, engines
@@ -16,6 +15,7 @@ from proa.machine.health.units import RECOVERED, RESTARTS, SHORTEST_RUN, Survey
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.wire.findings import Cause, Finding, Role, State
+from proa.wire.record import dataclass, replace
 
 _MANAGED = {"PODMAN_SYSTEMD_UNIT", "com.docker.swarm.service.name"}
 _OF_APPLICATION = "proa.definition"

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
 
 from proa.machine.health import checks
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.wire.record import dataclass
 
 # From systemd's catalog: a unit has ended successfully, or with a failure.
 _SUCCESS = "MESSAGE_ID=7ad2d189f7e94e70a38c781354912448"

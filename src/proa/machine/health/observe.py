@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from dataclasses import replace
 
 from proa.machine.health import checks
 from proa.machine.system.errors import MachineError
@@ -11,9 +10,10 @@ from proa.machine.system.machine import System
 from proa.wire import health
 from proa.wire.findings import Condition, Finding, Kind, Role, State
 from proa.wire.health import Change
+from proa.wire.record import replace
 
 _POLL = 2.0
-_SURVEY_ERRORS = (MachineError, OSError, ValueError, KeyError, TypeError)
+SURVEY_ERRORS = (MachineError, OSError, ValueError, KeyError, TypeError)
 
 Report = Callable[[str], None]
 
@@ -33,39 +33,11 @@ def states(system: System, *, with_workload: bool = True, with_history: bool = F
 
     try:
         detailed = workload.observe(system, with_history=with_history)
-    except _SURVEY_ERRORS as error:
+    except SURVEY_ERRORS as error:
         # A trial must still end.
         problem = f"cannot list the units and containers: {error}"
         return {"containers": Finding(State.BROKEN, problem), **found}
     return {**found, **detailed}
-
-
-def for_status(system: System) -> Condition:
-    """Return findings with the same problems as :func:`states`, but start fewer programs.
-
-    They lack the ports, so they are of no use for a verdict.
-    """
-    from concurrent.futures import ThreadPoolExecutor
-
-    from proa.machine.health import units
-
-    with ThreadPoolExecutor(1) as pool:
-        # The survey waits for three programs, so the import and the other checks run meanwhile.
-        survey = pool.submit(units.survey, system, with_idle=False)
-        from proa.machine.health import workload
-
-        basics = {**checks.failed_units(system), **checks.network(system)}
-    try:
-        boot = survey.result()
-        detailed = workload.without_ports(system, boot)
-    except _SURVEY_ERRORS:
-        return states(system)  # which reports the error
-    services = boot.named(*checks.SERVICES)
-    if len(services) == len(checks.SERVICES):
-        engines = checks.inactive_engines(unit.properties for unit in services)
-    else:  # the survey lacks units that systemd cannot load
-        engines = checks.engines(system)
-    return {**engines, **basics, **detailed}
 
 
 def programs(system: System, *, with_workload: bool = True) -> Condition:

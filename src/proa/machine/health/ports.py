@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Collection, Mapping, Sequence
-from dataclasses import dataclass
 
 from proa.machine.health import checks, sockets, units
 from proa.machine.health.containers import Seen
@@ -15,6 +14,7 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.lingering import User
 from proa.machine.system.machine import System
 from proa.wire.findings import Condition, Finding, Role, State
+from proa.wire.record import dataclass
 
 _FIRST_HIGH = 10000
 """Programs that choose a port at random take one of these."""

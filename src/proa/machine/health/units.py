@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime
 
 from proa.machine.health import checks, journal
@@ -13,6 +12,7 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.lingering import User
 from proa.machine.system.machine import System
 from proa.wire.findings import Cause, Finding, Role, State
+from proa.wire.record import dataclass, field, replace
 
 JOURNAL = "journal"
 """The part that is broken if the journal cannot be read."""
@@ -36,7 +36,8 @@ _MULTI_USER = "multi-user.target"
 # These start and end all the time, or run the health check.
 _IGNORED = re.compile(r".*getty.*|user-runtime-dir@.*|modprobe@.*|proa-(?!cluster|names|script@).*")
 _OF_SYSTEMD = re.compile(r"systemd-(?!nspawn@|run).*\.(socket|timer)|systemd-[^@]*\.service")
-# While these are inactive, they have no problem, and have started nothing.
+# In these states, these units have no problem, and have started nothing.
+_IDLE_STATES = ("dead", "exited", "listening", "running", "waiting")
 _IDLE = re.compile(
     r"(?!docker\.).*\.(socket|timer)|(emergency|rescue|sshd-keygen|sshd@.*)\.service"
 )
@@ -162,7 +163,7 @@ def starts_at_boot(starters: Sequence[Unit]) -> bool:
 def survey(system: System, *, with_idle: bool = True) -> Survey:
     """Ask systemd for the units that may belong to the workload, or raise :class:`MachineError`.
 
-    Without ``with_idle``, inactive units that matter only in a comparison are left out.
+    Without ``with_idle``, idle units that matter only in a comparison are left out.
     """
     units = {unit["Id"]: unit for unit in _show(system, None, with_idle=with_idle)}
     basic = units.pop(_BASIC)
@@ -203,7 +204,7 @@ def _show(system: System, user: User | None, *, with_idle: bool = True) -> list[
         for name, loaded, _, state, *_ in rows
         if loaded == "loaded" and not _IGNORED.fullmatch(name) and checks.lasting_name(name) == name
         if state.startswith("auto-restart") or not _OF_SYSTEMD.fullmatch(name)
-        if with_idle or state != "dead" or not _IDLE.fullmatch(name)
+        if with_idle or state not in _IDLE_STATES or not _IDLE.fullmatch(name)
     ]
     if user is None:
         names += [_BASIC, _MULTI_USER]

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import re
 from collections.abc import Iterator, Sequence
-from dataclasses import replace
 
 from proa.machine.containers import deploy, engines
 from proa.machine.containers.engines import Engine
@@ -17,6 +16,7 @@ from proa.machine.system.disk import listing
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import UNCONFINED, System
 from proa.wire.findings import Cause, Condition, Finding, Role, State
+from proa.wire.record import replace
 
 _SERVICES = "/etc/proa/services"
 _SAME_MOMENT = 5

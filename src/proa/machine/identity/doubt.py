@@ -9,7 +9,7 @@ from proa.machine.identity import SEEN, belongings, decide, neighbours, signs
 from proa.machine.identity.signs import Record, Signs
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import HELD, System
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 _GREETING = "/run/motd.d/proa-identity"
 

@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 from proa.machine.system import disk, files
-from proa.machine.system.record import asdict, dataclass
+from proa.wire.record import asdict, dataclass
 
 RECORD = "/var/lib/proa/identity.json"
 

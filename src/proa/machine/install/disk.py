@@ -11,7 +11,7 @@ from pathlib import Path
 from proa.machine.boot import slot
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, size_words
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 MINIMUM = 6_500_000_000
 """Bytes. The release's partitions need 5.7 GB of them."""

@@ -9,7 +9,6 @@ import os
 import pwd
 import time
 from collections.abc import Mapping
-from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +20,7 @@ from proa.machine.update.arguments import Arguments
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Store
 from proa.machine.update.trial import Phase
+from proa.wire.record import dataclass
 
 REQUEST = "/run/proa/reboot-request.json"
 """A request to reboot. Without an operator's name, it follows the rules for an update."""

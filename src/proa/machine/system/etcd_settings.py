@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from proa.machine.system import unitfile
 from proa.machine.system.assignments import assignments
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 if TYPE_CHECKING:  # slow to import for cloud-config
     from proa.machine.system.machine import System

@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import IO
 
 from proa.machine.system.disk import Files, hidden
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 _DIRECTORY = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW | os.O_CLOEXEC
 

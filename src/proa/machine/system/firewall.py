@@ -11,7 +11,7 @@ from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_int
 from typing import TYPE_CHECKING
 
 from proa.machine.system import FIREWALL_STATE
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 if TYPE_CHECKING:  # slow to import for cloud-config
     from proa.machine.system.machine import System

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from proa.machine.system.disk import listing
 from proa.machine.system.machine import UNCONFINED, System
+from proa.wire.record import dataclass
 
 _LINGER = "/var/lib/systemd/linger"
 # Without its ID, Podman moves containers out of the unit, so that they keep running after it.

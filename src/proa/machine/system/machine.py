@@ -11,7 +11,6 @@ import os
 import sys
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, NoReturn
 
@@ -19,6 +18,7 @@ from proa.machine.system import CommandFailed, programs
 from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import Code, MachineError
+from proa.wire.record import dataclass, field
 from proa.wire.version import Version, VersionError, parse
 
 # A quiet update writes here the ID of the boot that it begins, the kernel's uptime, and the version

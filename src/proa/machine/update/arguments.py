@@ -12,10 +12,8 @@ phase is never stored.
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import enum
 from collections.abc import Collection, Iterable, Sequence
-from dataclasses import dataclass
 
 from proa.machine.boot import Loaders, secure
 from proa.machine.boot.entry import TRIES
@@ -27,6 +25,7 @@ from proa.machine.update import KERNEL_ARGUMENTS, trial
 from proa.machine.update.state import MAX_REASON, ArgumentTrial, Store
 from proa.wire import findings
 from proa.wire.findings import Condition, Finding, Role, State
+from proa.wire.record import dataclass, replace
 
 _MAX_LENGTH = 1024  # half of the kernel's limit
 _ONLINE = "check of the network"
@@ -292,10 +291,10 @@ class Arguments:
 
     def _record_failure(self, reason: str) -> None:
         if tried := self.tried:
-            self._record(dataclasses.replace(tried, failure=reason[:MAX_REASON]))
+            self._record(replace(tried, failure=reason[:MAX_REASON]))
 
     def _record(self, tried: ArgumentTrial | None) -> None:
-        self._trial.record(lambda state: dataclasses.replace(state, arguments=tried))
+        self._trial.record(lambda state: replace(state, arguments=tried))
 
 
 def listed(arguments: Sequence[str]) -> str:

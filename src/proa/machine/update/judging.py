@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from proa.machine.apps import parts as app_parts
@@ -19,6 +17,7 @@ from proa.machine.update.trial import Phase, Report, Trial, Trigger, expect_rebo
 from proa.wire import findings, health
 from proa.wire.findings import Condition
 from proa.wire.health import Judgement
+from proa.wire.record import dataclass, replace
 
 if TYPE_CHECKING:
     from proa.machine.update.arguments import Arguments
@@ -152,7 +151,7 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
             seen=findings.dump(after),
             apps=app_parts.last_changes(system),
         )
-        trial.record(lambda state: dataclasses.replace(state, baseline=baseline))
+        trial.record(lambda state: replace(state, baseline=baseline))
     # If the disk is full, only the boot loaders can record the result.
     if system.updated_quietly and trial.advance(Trigger.HEALTHY_QUIETLY, judged=judged):
         expect_reboot(system)
@@ -175,9 +174,7 @@ def _record_failure(
 
     def change(state: UpdaterState) -> UpdaterState:
         record = state.before if kept is None or kept == before else findings.dump(kept)
-        return dataclasses.replace(
-            state, before=record, after=findings.dump(after), last_lines=lines
-        )
+        return replace(state, before=record, after=findings.dump(after), last_lines=lines)
 
     trial.record(change)
 
@@ -268,7 +265,7 @@ def save(system: System, trial: Trial, condition: Condition) -> tuple[str, ...]:
         reasons=reasons,
         parts=tuple(found),
     )
-    trial.record(lambda state: dataclasses.replace(state, health=checked))
+    trial.record(lambda state: replace(state, health=checked))
     return reasons
 
 

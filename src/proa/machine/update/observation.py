@@ -5,12 +5,11 @@ from __future__ import annotations
 import contextlib
 import json
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field
 
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import System
 from proa.machine.update.state import decode
-from proa.wire import health_report
+from proa.wire.record import asdict, dataclass, field
 
 _FILE = "/run/proa/observation.json"
 
@@ -22,7 +21,8 @@ class Observation:
     boot_id: str
     time: float = 0
     """When the health checks ran, or 0 if they have not."""
-    health: str = health_report.UNKNOWN
+    health: str = "unknown"
+    """One of the values in :mod:`proa.wire.health_report`."""
     problems: Mapping[str, str] = field(default_factory=dict)
     """Why the machine is unhealthy, by part."""
     failed_checks: Mapping[str, str] = field(default_factory=dict)
@@ -40,6 +40,8 @@ class Observation:
 
     @property
     def digest(self) -> str:
+        from proa.wire import health_report  # `proactl status` does not need it
+
         return health_report.digest(self.report) if self.report else ""
 
 

@@ -11,11 +11,11 @@ import fcntl
 import json
 import os
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
 
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.wire.record import asdict, dataclass
 
 
 @dataclass(frozen=True)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 
 from proa.machine.system import defaults, etcd_settings, unitfile
 from proa.machine.system.errors import Code, MachineError, raise_if_sudo_helps
 from proa.machine.system.machine import System
 from proa.machine.update import conf
+from proa.wire.record import dataclass
 from proa.wire.text import printable
 
 DISABLED = "disabled"

@@ -8,7 +8,6 @@ take their defaults. The names of the fields are the keys in the file: never ren
 from __future__ import annotations
 
 import contextlib
-import dataclasses
 import errno
 import fcntl
 import functools
@@ -17,13 +16,13 @@ import os
 import types
 import typing
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
 from typing import Any
 
 from proa.machine.system import disk
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import System
 from proa.wire.event import Event
+from proa.wire.record import asdict, dataclass, field, replace
 
 # Enough for weeks without a server. Then the oldest ones are dropped.
 _MAX_EVENTS = 50
@@ -110,10 +109,10 @@ class Download:
                 return attempt
             deaths = 1 if progress > attempt.done else attempt.deaths + 1
             best = max(progress, attempt.done)
-            return dataclasses.replace(attempt, at_work=False, deaths=deaths, done=best)
+            return replace(attempt, at_work=False, deaths=deaths, done=best)
 
         attempts = {head: count(attempt) for head, attempt in self.attempts.items()}
-        return dataclasses.replace(self, attempts=attempts)
+        return replace(self, attempts=attempts)
 
 
 @dataclass(frozen=True)
@@ -300,7 +299,7 @@ class UpdaterState:
 
     def with_candidate(self, candidate: Candidate | None) -> UpdaterState:
         """Begin or end a trial, without the conditions of an earlier one."""
-        return dataclasses.replace(self, candidate=candidate, before="", after="", last_lines="")
+        return replace(self, candidate=candidate, before="", after="", last_lines="")
 
     def with_events(self, *events: Event) -> UpdaterState:
         """Queue messages for the server. Only the newest comparison is kept.
@@ -309,14 +308,14 @@ class UpdaterState:
         """
         queue = list(self.events)
         if any(event.compared for event in events):
-            queue = [dataclasses.replace(event, compared=None) for event in queue]
+            queue = [replace(event, compared=None) for event in queue]
         queue += events
         with_log = [index for index, event in enumerate(queue) if event.log]
         for index in with_log[:-_MAX_LOGS]:
-            queue[index] = dataclasses.replace(queue[index], log=None)
+            queue[index] = replace(queue[index], log=None)
         while len(queue) > _MAX_EVENTS:
             queue.remove(next(event for event in queue if not event.log))
-        return dataclasses.replace(self, events=tuple(queue))
+        return replace(self, events=tuple(queue))
 
     def allowing(self, version: str) -> UpdaterState:
         """Forget that a version failed or was rolled back, so that it can be installed again."""
@@ -324,7 +323,7 @@ class UpdaterState:
         failed.pop(version, None)
         held = dict(self.held)
         held.pop(version, None)
-        return dataclasses.replace(self, failed=failed, held=held)
+        return replace(self, failed=failed, held=held)
 
 
 class Store:
@@ -362,7 +361,7 @@ class Store:
         with contextlib.suppress(OSError, ValueError):
             _, time = map(float, self._checked.read_text().split())
             if state.check and time > state.check.time:
-                return dataclasses.replace(state, check=dataclasses.replace(state.check, time=time))
+                return replace(state, check=replace(state.check, time=time))
         return state
 
     def record_check(self, check: Check) -> None:
@@ -371,7 +370,7 @@ class Store:
         saved = 0.0
         with contextlib.suppress(OSError, ValueError):
             saved, _ = map(float, self._checked.read_text().split())
-        is_same = last is not None and dataclasses.replace(last, time=check.time) == check
+        is_same = last is not None and replace(last, time=check.time) == check
         if not (is_same and 0 <= check.time - saved < _CHECK_SAVED_SECONDS):
             self._checked.unlink(missing_ok=True)
             self.update(check=check)
@@ -390,7 +389,7 @@ class Store:
             after = change(before)
             if after != before:
                 self.path.parent.mkdir(parents=True, exist_ok=True)
-                data = json.dumps(dataclasses.asdict(after), indent=1, sort_keys=True)
+                data = json.dumps(asdict(after), indent=1, sort_keys=True)
                 self._write(f"{data}\n".encode())
         return after
 
@@ -412,7 +411,7 @@ class Store:
 
     def update(self, **changes: Any) -> UpdaterState:
         """Replace some fields of the state on disk."""
-        return self.change(lambda state: dataclasses.replace(state, **changes))
+        return self.change(lambda state: replace(state, **changes))
 
 
 def decode(document: Any, kind: Any = UpdaterState) -> Any:

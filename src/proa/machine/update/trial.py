@@ -18,10 +18,8 @@ moment, and after a rollback to a release that knows less of the state.
 
 from __future__ import annotations
 
-import dataclasses
 import enum
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
 
 from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES, Entry
@@ -40,6 +38,7 @@ from proa.machine.update.state import (
 from proa.wire import findings
 from proa.wire.event import Event
 from proa.wire.health import Judgement, Verdict, listed
+from proa.wire.record import dataclass, replace
 
 # Omaha's event types, results and error codes. ``wire.omaha`` is slow to import at boot.
 _UPDATE_COMPLETE = 3
@@ -125,23 +124,23 @@ def _commit(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterS
         note = judged.sentence[:MAX_REASON] if judged.already else None
         event = Event(_UPDATE_COMPLETE, _SUCCESS_REBOOT, previous_version=previous, reason=note)
         if state.baseline and state.baseline.version == facts.version:
-            event = dataclasses.replace(event, compared=_compare(state, state.baseline.seen))
+            event = replace(event, compared=_compare(state, state.baseline.seen))
         outcome = TrialOutcome(
             time=facts.time, version=facts.version, verdict=Verdict.GOOD, sentence=judged.sentence
         )
         state = state.with_events(event).allowing(facts.version)
-        state = dataclasses.replace(state, outcome=outcome, inconclusive={})
-    return dataclasses.replace(state.with_candidate(None), previous_version=previous)
+        state = replace(state, outcome=outcome, inconclusive={})
+    return replace(state.with_candidate(None), previous_version=previous)
 
 
 def _pass(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterState:
     """Keep the candidate until it has booted with its own kernel."""
-    passed = dataclasses.replace(candidate, passed_in=facts.boot_id)
-    return dataclasses.replace(_commit(state, candidate, facts), candidate=passed)
+    passed = replace(candidate, passed_in=facts.boot_id)
+    return replace(_commit(state, candidate, facts), candidate=passed)
 
 
 def _cancel(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterState:
-    return dataclasses.replace(state.with_candidate(None), download=None)
+    return replace(state.with_candidate(None), download=None)
 
 
 def _unchanged(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterState:
@@ -150,7 +149,7 @@ def _unchanged(state: UpdaterState, candidate: Candidate, facts: Facts) -> Updat
 
 def _resume(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterState:
     """Forget a rollback in an earlier boot: the power failed before it reached the loaders."""
-    return dataclasses.replace(state, candidate=dataclasses.replace(candidate, left_in=""))
+    return replace(state, candidate=replace(candidate, left_in=""))
 
 
 def _fail_boot(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterState:
@@ -165,19 +164,17 @@ def _fail_boot(state: UpdaterState, candidate: Candidate, facts: Facts) -> Updat
         waited=facts.is_last_try,
     )
     boots = (*candidate.boots, failed)
-    return dataclasses.replace(state, candidate=dataclasses.replace(candidate, boots=boots))
+    return replace(state, candidate=replace(candidate, boots=boots))
 
 
 def _return_try(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterState:
-    candidate = dataclasses.replace(candidate, given_back=candidate.given_back + 1)
-    return dataclasses.replace(state, candidate=candidate)
+    candidate = replace(candidate, given_back=candidate.given_back + 1)
+    return replace(state, candidate=candidate)
 
 
 def _abandon(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterState:
     """Keep the candidate until the old version runs: a power cut may still resume the trial."""
-    return dataclasses.replace(
-        state, candidate=dataclasses.replace(candidate, left_in=facts.boot_id)
-    )
+    return replace(state, candidate=replace(candidate, left_in=facts.boot_id))
 
 
 def _roll_back(state: UpdaterState, candidate: Candidate, facts: Facts) -> UpdaterState:
@@ -197,9 +194,9 @@ def _roll_back(state: UpdaterState, candidate: Candidate, facts: Facts) -> Updat
     state = state.with_candidate(None)
     avoided = {version: AvoidedVersion(facts.time, reason)}
     if candidate.left_in:
-        return dataclasses.replace(state.with_events(event), held={**state.held, **avoided})
+        return replace(state.with_events(event), held={**state.held, **avoided})
     if facts.judged is None or facts.judged.verdict is not Verdict.INCONCLUSIVE:
-        return dataclasses.replace(
+        return replace(
             state.with_events(event),
             failed={**state.failed, **avoided},
             outcome=TrialOutcome(
@@ -210,7 +207,7 @@ def _roll_back(state: UpdaterState, candidate: Candidate, facts: Facts) -> Updat
     earlier = state.inconclusive.get(version)
     attempt = earlier.attempts + 1 if earlier else 1
     reason = f"{reason[: MAX_REASON - 20]} (attempt {attempt} of {max(attempt, MAX_ATTEMPTS)})"
-    event = dataclasses.replace(event, result=_DEFERRED, errorcode=_BACKOFF, reason=reason)
+    event = replace(event, result=_DEFERRED, errorcode=_BACKOFF, reason=reason)
     inconclusive = InconclusiveVersion(
         time=facts.time,
         reason=reason,
@@ -218,7 +215,7 @@ def _roll_back(state: UpdaterState, candidate: Candidate, facts: Facts) -> Updat
         parts=tuple(facts.judged.worse),
         missing=facts.judged.missing,
     )
-    return dataclasses.replace(
+    return replace(
         state.with_events(event),
         outcome=TrialOutcome(
             time=facts.time,

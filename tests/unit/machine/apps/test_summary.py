@@ -19,6 +19,7 @@ from proa.machine.apps.declared_state import Progress, Status
 from proa.machine.apps.store import App, Revision, Route
 from proa.machine.commands import status
 from proa.machine.health import observe
+from proa.machine.health.overview import Overview
 from proa.machine.system.machine import System
 from proa.machine.update import watch
 from proa.machine.update.state import Baseline, UpdaterState
@@ -83,7 +84,7 @@ def machine(tmp_path: Path, monkeypatch) -> Machine:
     machine.system().sleep(3600)
     machine.condition = GOOD
     monkeypatch.setattr(observe, "states", lambda _: machine.condition)
-    monkeypatch.setattr(observe, "for_status", lambda _: machine.condition)
+    monkeypatch.setattr(Overview, "findings", lambda _: machine.condition)
     return machine
 
 

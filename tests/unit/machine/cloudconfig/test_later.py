@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from proa.machine.cloudconfig import changes, later
 from proa.machine.cloudconfig.changes import Change
 from proa.machine.cloudconfig.document import resource
-from proa.machine.system.record import fields, is_dataclass
+from proa.wire.record import fields, is_dataclass
 
 KINDS = typing.get_args(Change)
 

@@ -11,8 +11,8 @@ import pytest
 
 from proa.machine.cloudconfig import boot, history, manual, trial
 from proa.machine.cloudconfig.changes import DNS_SERVERS, SSHD, SUDOERS, TIME_SERVERS
-from proa.machine.system.record import replace
 from proa.server.cluster import authority
+from proa.wire.record import replace
 from support import released
 from support.cloudconfig_disks import FakeMachine
 

@@ -14,7 +14,7 @@ from proa.machine.containers import DECLARED, deploy
 from proa.machine.containers.container import Container, dump, unit_files
 from proa.machine.system import files
 from proa.machine.system.machine import Completed, System
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 GOOD = Container("web", "web:1")
 BETTER = Container("web", "web:2")

@@ -6,6 +6,7 @@ import sys
 import pytest
 
 from proa.machine.health import checks, observe
+from proa.machine.health.overview import Overview
 from proa.machine.system.machine import Completed
 from proa.wire import health
 from support.observed import Host
@@ -75,7 +76,7 @@ def silent_systemd(machine):
 def test_the_status_has_the_problems_of_a_health_check(tmp_path, fault, part):
     machine = Machine(tmp_path)
     fault(machine)
-    problems = health.problems(observe.for_status(machine.system))
+    problems = health.problems(Overview(machine.system).findings())
     assert list(problems) == [part]
     assert problems == health.problems(observe.states(machine.system))
 
@@ -83,14 +84,14 @@ def test_the_status_has_the_problems_of_a_health_check(tmp_path, fault, part):
 def test_the_status_of_an_idle_machine_needs_four_programs(tmp_path):
     machine = Machine(tmp_path)
     machine.unit("docker.service", WantedBy="", **INACTIVE)
-    assert health.problems(observe.for_status(machine.system)) == {}
+    assert health.problems(Overview(machine.system).findings()) == {}
     assert len(machine.commands) == 4
 
 
 def test_the_status_imports_no_other_command_and_nothing_for_updates():
     modules = "proa.machine.commands.proactl, proa.machine.commands.status"
-    program = f"import sys, {modules}; print(*sys.modules)"
+    program = f"import sys, {modules}, proa.machine.health.workload; print(*sys.modules)"
     imported = subprocess.check_output([sys.executable, "-c", program], text=True).split()
     assert "proa.machine.update.state" in imported
-    slow = {"proa.machine.commands.cluster", "proa.wire.omaha", "proa.wire.manifest"}
+    slow = {"proa.machine.commands.cluster", "proa.wire.omaha", "proa.wire.manifest", "dataclasses"}
     assert slow.isdisjoint(imported)

@@ -11,7 +11,7 @@ from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.machine import Status
 from proa.machine.system import FIREWALL_LISTS, PROXY_CONF, FetchError
 from proa.machine.system.files import NoSpace
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 _READERS = {
     "system": "systemd",

@@ -24,7 +24,7 @@ from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, Status, database, find_account
 from proa.machine.system import CommandFailed, files
 from proa.machine.system.files import FileProblem
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 _LETTERS = "abcdefghijkmnpqrstuvwxyz23456789"
 """32 characters that are easy to tell apart."""

@@ -24,7 +24,7 @@ from proa.machine.cloudconfig.changes import (
     fingerprint,
     grants_access,
 )
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 
 def is_separate(change: Change) -> bool:

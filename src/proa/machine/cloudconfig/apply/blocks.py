@@ -13,7 +13,7 @@ from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.system import CommandFailed
 from proa.machine.system.files import FileProblem
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 SETTLE_SECONDS = 10
 

@@ -12,7 +12,7 @@ from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, root_ids
 from proa.machine.system import CommandFailed, files
 from proa.machine.system.files import FileProblem
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 MIB = 1024 * 1024
 

@@ -29,7 +29,7 @@ from proa.machine.cloudconfig.apply.blocks import (
 from proa.machine.cloudconfig.changes import WHOLE, Disk, FileSystem
 from proa.machine.cloudconfig.machine import Machine, Status
 from proa.machine.system.files import FileProblem
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 MIB = 1024 * 1024
 

@@ -24,7 +24,7 @@ from proa.machine.cloudconfig.changes import (
     fingerprint_of,
     values_of,
 )
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 _HOST_KEYS = "/etc/ssh/ssh_host_"
 _CHECK_HEADS = (

@@ -10,7 +10,7 @@ from proa.machine.cloudconfig.apply.devices import MIB, Device, Devices
 from proa.machine.cloudconfig.changes import Partition, PartitionTable
 from proa.machine.cloudconfig.document import printable
 from proa.machine.system.files import FileProblem
-from proa.machine.system.record import dataclass, replace
+from proa.wire.record import dataclass, replace
 
 _LINUX = "0FC63DAF-8483-4772-8E79-3D69D8477DE4"
 _BACKUP_TABLE = 5 * 4096

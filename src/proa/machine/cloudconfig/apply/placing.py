@@ -21,7 +21,7 @@ from proa.machine.cloudconfig.document.values import digest, is_hostname
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, Status, owner_ids, root_ids
 from proa.machine.system import FetchError, files
 from proa.machine.system.files import FileProblem
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 MAX_DOWNLOAD = 16 * 1024**3
 """Bytes of an unpacked download: a limit for endless ones, not for large ones."""

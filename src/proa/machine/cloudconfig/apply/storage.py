@@ -27,7 +27,7 @@ from proa.machine.cloudconfig.changes.disks import Part
 from proa.machine.cloudconfig.machine import Machine, Status
 from proa.machine.system import CommandFailed
 from proa.machine.system.files import FileProblem
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 _SMALLEST_XFS = 300 * MIB
 

@@ -29,7 +29,7 @@ from proa.machine.cloudconfig.changes.disks import Part, PartitionTable
 from proa.machine.cloudconfig.history import History
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine
 from proa.machine.system import files
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 
 def hold_back(

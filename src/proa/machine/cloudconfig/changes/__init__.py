@@ -76,7 +76,7 @@ from proa.machine.cloudconfig.changes.programs import (
 )
 from proa.machine.cloudconfig.document.values import digest
 from proa.machine.system import FIREWALL_LISTS
-from proa.machine.system.record import fields, is_dataclass
+from proa.wire.record import fields, is_dataclass
 
 __all__ = [
     "ACCOUNT_FILES", "CLUSTER_CONF", "DNS_SERVERS", "ENVIRONMENT", "GROUP_DOCUMENT", "ONCE",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proa.machine.cloudconfig.changes.base import BaseChange, Stage
 from proa.machine.cloudconfig.document.values import shown_url
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 ACCOUNT_FILES = (
     *("/etc/passwd", "/etc/group", "/etc/shadow", "/etc/gshadow", "/etc/subuid", "/etc/subgid"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 Stage = Literal["local", "network", "final"]
 """When a change is made: before the network is up, once it is online, or after multi-user.target

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proa.machine.cloudconfig.changes.base import BaseChange
 from proa.machine.cloudconfig.document import printable
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 WHOLE = 100_000
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Literal
 from proa.machine.cloudconfig.changes.base import BaseChange, FileChange, Stage
 from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.document.values import digest, shown_url
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 if TYPE_CHECKING:  # few boots download a file
     from proa.machine.cloudconfig.document.resource import Resource

@@ -7,7 +7,7 @@ from typing import Literal
 from proa.machine.cloudconfig.changes.base import BaseChange, FileChange, Stage, UnitChange
 from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.document.values import digest
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 WORKSPACE = "/var/lib/coreos-cloudinit"
 

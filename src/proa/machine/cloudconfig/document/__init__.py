@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 MAX_BYTES = 2 * 1024 * 1024
 """Largest document, unpacked. Clouds allow 16 to 64 KiB; a config drive has no limit of its own."""

@@ -26,7 +26,7 @@ from proa.machine.cloudconfig.document.parse import (
 )
 from proa.machine.cloudconfig.document.parts import Fetch, Frequency, Part, Splitter
 from proa.machine.cloudconfig.document.substitute import substitute
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 _OWN_SCRIPTS = ("bootcmd", "runcmd", "power-condition")
 """Names of scripts made from the keys of a cloud-config. No other script gets one of them."""

@@ -22,7 +22,7 @@ from collections.abc import Collection, Iterator, Mapping
 
 from proa.machine.cloudconfig.document import Problem, Refused, printable
 from proa.machine.cloudconfig.document.parse import MAX_WEIGHT, Items, Node, Table, Text, canonical
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 MAX_COMPLAINTS = 10
 """Most warnings about one merge setting."""

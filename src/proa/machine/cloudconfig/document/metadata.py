@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 
 from proa.machine.cloudconfig.document import Problem, Refused, printable
 from proa.machine.cloudconfig.document.parse import unbase64
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 MAX_NESTING = 4
 """Most multiparts inside one another."""

@@ -16,7 +16,7 @@ from typing import Any
 
 from proa.machine.cloudconfig.document import INVISIBLE, ODD_SPACES, Problem, Refused, printable
 from proa.machine.cloudconfig.document.doubts import doubt
-from proa.machine.system.record import dataclass, replace
+from proa.wire.record import dataclass, replace
 
 MAX_DEPTH = 32
 MAX_WEIGHT = 100_000

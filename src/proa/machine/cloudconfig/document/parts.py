@@ -51,7 +51,7 @@ from proa.machine.cloudconfig.document.parse import (
     unbase64,
 )
 from proa.machine.system import FetchError
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 MAX_TOTAL = 4 * MAX_BYTES
 """Most bytes of all documents together, counted again at each level of nesting."""

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from proa.machine.cloudconfig.document import Refused
 from proa.machine.cloudconfig.document.parse import decompress, unbase64
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 _BROKEN_ESCAPE = r"%(?![0-9A-Fa-f]{2})"
 DIGEST = r"sha512-[0-9a-f]{128}|sha256-[0-9a-f]{64}"

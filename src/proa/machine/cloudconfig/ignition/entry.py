@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from proa.machine.cloudconfig.document.parse import Items, Node, Table, Text
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.types import FLAG
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 
 class Entry:

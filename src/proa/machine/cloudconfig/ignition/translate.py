@@ -15,7 +15,7 @@ from proa.machine.cloudconfig.ignition.load import Loader, find, load_json
 from proa.machine.cloudconfig.ignition.merge import IDENTIFIED_BY
 from proa.machine.cloudconfig.ignition.spec import entry_of
 from proa.machine.cloudconfig.ignition.storage import translate_storage
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 
 def with_translation(

@@ -22,7 +22,7 @@ from proa.machine.cloudconfig.document.types import (
 from proa.machine.cloudconfig.keys.logins import ACCOUNT, IMPORT_IDS, SSH_KEYS
 from proa.machine.cloudconfig.keys.passwords import CHPASSWD
 from proa.machine.cloudconfig.keys.users import CORE, CORE_ID, DEFAULT_USER, MAX_ID, USERS
-from proa.machine.system.record import dataclass, field, fields, replace
+from proa.wire.record import dataclass, field, fields, replace
 
 _COREOS_ID = 500
 """The ID of core on CoreOS and Flatcar. Ignition 2.0 has no other way to name an owner."""

@@ -40,7 +40,7 @@ from proa.machine.cloudconfig.keys.devices import (
     warn_unstable,
 )
 from proa.machine.cloudconfig.keys.mounts import DEFAULT_FIELDS, DEFAULTS, MOUNTS, SWAP, mount_lines
-from proa.machine.system.record import dataclass, replace
+from proa.wire.record import dataclass, replace
 
 MAX_PARTITIONS = 128
 

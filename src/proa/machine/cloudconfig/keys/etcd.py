@@ -16,8 +16,8 @@ from proa.machine.cloudconfig.document.table import Ignored, Key, Section, Type
 from proa.machine.cloudconfig.document.types import LINE, PATH, matching, one_of, table
 from proa.machine.cloudconfig.document.values import clean_path
 from proa.machine.cloudconfig.keys.services import INTEGER, SWITCH
-from proa.machine.system.record import dataclass
 from proa.machine.system.unitfile import Variables
+from proa.wire.record import dataclass
 
 
 def _with_host(value: Value, address: str) -> str | None:

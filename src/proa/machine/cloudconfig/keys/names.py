@@ -10,7 +10,7 @@ from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.table import Key, Section, Type
 from proa.machine.cloudconfig.document.types import FLAG, NO, YES, always, matching
 from proa.machine.cloudconfig.document.values import HOSTNAME_MAX, is_hostname
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 Hosts = Literal["localhost", "template"]
 

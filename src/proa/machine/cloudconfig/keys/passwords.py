@@ -18,7 +18,7 @@ from proa.machine.cloudconfig.document.types import (
 )
 from proa.machine.cloudconfig.document.values import NAME, is_hash
 from proa.machine.cloudconfig.keys.logins import ACCOUNT, HASH, PLAIN_PASSWORD
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 # Texts that count as hashes if no type is set: cloud-init's (cc_set_passwords) and newer ones.
 _LOOKS_HASHED = r"\$(1|2[abxy]|5|6|7|y|gy)(\$[^:]+){2}"

@@ -23,8 +23,8 @@ from proa.machine.cloudconfig.keys.commands import HOST_COMMAND, fits_shell
 from proa.machine.cloudconfig.keys.containers import CONTAINERS, KEEP
 from proa.machine.cloudconfig.keys.links import DIRECTORIES, LINKS
 from proa.machine.cloudconfig.keys.services import DURATION, SWITCH
-from proa.machine.system.record import dataclass, field
 from proa.machine.system.unitfile import Variables
+from proa.wire.record import dataclass, field
 
 if TYPE_CHECKING:  # most documents declare no containers
     from proa.machine.apps.declaration import Declaration

@@ -7,8 +7,8 @@ import re
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.table import Key, Section, Type
 from proa.machine.cloudconfig.document.types import FLAG, LINE, matching, one_of, table
-from proa.machine.system.record import dataclass
 from proa.machine.system.unitfile import Variables
+from proa.wire.record import dataclass
 
 # Each option that is set becomes a variable, in the order of the rows. As on CoreOS, an empty text,
 # false and 0 count as not set.

@@ -19,7 +19,7 @@ from proa.machine.cloudconfig.document.types import (
     words_of,
 )
 from proa.machine.cloudconfig.document.values import keys_in
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 KINDS = ("rsa", "ecdsa", "ed25519")
 

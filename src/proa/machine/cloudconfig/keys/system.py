@@ -36,7 +36,7 @@ from proa.machine.cloudconfig.keys.elsewhere import IgnoredKeys
 from proa.machine.cloudconfig.keys.ending import EndingKeys
 from proa.machine.cloudconfig.keys.packages import PACKAGES
 from proa.machine.cloudconfig.keys.write_files import BYTES, decoded
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 MAX_CERTIFICATES = 200
 

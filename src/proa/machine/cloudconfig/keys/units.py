@@ -14,7 +14,7 @@ from proa.machine.cloudconfig.document.types import (
     one_of,
     table,
 )
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 
 @dataclass(frozen=True)

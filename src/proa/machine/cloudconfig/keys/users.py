@@ -34,7 +34,7 @@ from proa.machine.cloudconfig.keys.logins import (
     SUDO,
     is_sudoers_keyword,
 )
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 CORE = "core"
 """The user in the image, who gets the top-level SSH keys and the cloud's."""

@@ -15,7 +15,7 @@ from proa.machine.cloudconfig.document.reader import Problems, Value
 from proa.machine.cloudconfig.document.table import Ignored, Key, Section, Type
 from proa.machine.cloudconfig.document.types import MAX_WORDS
 from proa.machine.cloudconfig.network.netplan import Addressing, Translated
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 Draft = dict[Any, Any]
 """Netplan keys with values of the document, strings, booleans, lists or other drafts.
@@ -100,7 +100,9 @@ def split(value: Value, prefix: str | tuple[str, ...]) -> tuple[Value, dict[str,
     """Return a mapping without the keys that have a prefix, and their values by key."""
     entries = {canonical(word.text): (word, node) for word, node in value.entries()}
     taken = {name: entries.pop(name)[1] for name in list(entries) if name.startswith(prefix)}
-    rest = replace(value.node, entries=tuple(entries.values())) if taken else value.node
+    rest = value.node
+    if taken and isinstance(rest, Table):
+        rest = replace(rest, entries=tuple(entries.values()))
     by_key = {name: value.below(node, printable(name)) for name, node in taken.items()}
     return Value(value.problems, rest, value.key, value.strict), by_key
 

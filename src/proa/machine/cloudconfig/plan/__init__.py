@@ -37,7 +37,7 @@ from proa.machine.cloudconfig.keys.names import short_and_full
 from proa.machine.cloudconfig.plan import access, coreos, files, ostree, workload
 from proa.machine.cloudconfig.understand import Given as Given
 from proa.machine.cloudconfig.understand import understand
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 if TYPE_CHECKING:
     from proa.machine.cloudconfig.keys.system import System

@@ -29,7 +29,7 @@ from proa.machine.cloudconfig.keys.accounts import Unclaimed
 from proa.machine.cloudconfig.keys.ssh import IMAGE_KINDS, Ssh
 from proa.machine.cloudconfig.plan.files import settings_file
 from proa.machine.cloudconfig.understand import Given
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 
 def login_only(config: Config, problems: Iterable[Problem]) -> Config:

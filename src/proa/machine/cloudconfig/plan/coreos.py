@@ -26,12 +26,12 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.config import Config
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.keys.units import LOCKSMITHD, OTHER_NAMES, Unit
-from proa.machine.system.record import replace
 from proa.machine.system.unitfile import (
     CLOUD_CONFIG_DROP_IN,
     Variables,
     environment_drop_in,
 )
+from proa.wire.record import replace
 
 _OPTIONAL = (
     *("fleet.service", "fleet.socket", "flanneld.service", "early-docker.service", "sshd.socket"),

@@ -14,7 +14,7 @@ from proa.machine.cloudconfig.changes import (
 )
 from proa.machine.cloudconfig.config import Config
 from proa.machine.system import FIREWALL_LISTS, PROXY_CONF
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 # How the first release remembered these files.
 _FIRST_IDENTITIES = {SUDOERS: "sudo", SSHD: "sshd"}

@@ -16,7 +16,7 @@ from proa.machine.cloudconfig.changes import (
 )
 from proa.machine.cloudconfig.document import Problem, printable
 from proa.machine.cloudconfig.document.parse import Items, Node, Table, Text
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 _VERBS = ("reboot", "poweroff", "halt", "soft-reboot")
 _LOOP = "reboots or stops the machine at every boot"

@@ -18,7 +18,7 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.config import Config
 from proa.machine.cloudconfig.document.assemble import Script
 from proa.machine.cloudconfig.plan.files import settings_file
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 CLUSTER_SERVICE = "proa-cluster.service"
 DOCKER_CONF = "/etc/docker/daemon.json"

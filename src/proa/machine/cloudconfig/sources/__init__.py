@@ -33,7 +33,7 @@ from proa.machine.cloudconfig.sources.facts import FLATCAR, gather
 from proa.machine.cloudconfig.sources.source import Source as Source
 from proa.machine.cloudconfig.sources.source import Tried
 from proa.machine.system import CommandFailed, FetchError, files
-from proa.machine.system.record import asdict, replace
+from proa.wire.record import asdict, replace
 
 if TYPE_CHECKING:  # only a machine that asks the network needs HTTP
     from proa.machine.cloudconfig.sources.client import Patience

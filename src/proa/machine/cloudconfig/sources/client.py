@@ -19,7 +19,7 @@ from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cloudconfig.sources.reading import json_object
 from proa.machine.cloudconfig.sources.source import Source
 from proa.machine.system import FetchError, http
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 T = TypeVar("T")
 

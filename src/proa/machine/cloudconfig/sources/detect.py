@@ -13,7 +13,7 @@ from proa.machine.cloudconfig.document import Problem, printable
 from proa.machine.cloudconfig.sources import facts as known
 from proa.machine.cloudconfig.sources.clouds import CLOUDS
 from proa.machine.cloudconfig.sources.facts import Facts, value_of
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 LOCAL = {
     "nocloud": "NoCloud",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.system import assignments, files
-from proa.machine.system.record import dataclass, field
+from proa.wire.record import dataclass, field
 
 SETTINGS = ("/etc/proa/datasource.conf", "/usr/share/proa/datasource.conf")
 

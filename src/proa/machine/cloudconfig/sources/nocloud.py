@@ -22,7 +22,7 @@ from proa.machine.cloudconfig.sources.reading import (
 )
 from proa.machine.cloudconfig.sources.source import Source
 from proa.machine.system import FetchError
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 if TYPE_CHECKING:  # a disk needs no HTTP
     from proa.machine.cloudconfig.sources.client import Client

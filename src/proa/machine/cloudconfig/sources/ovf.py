@@ -8,7 +8,7 @@ entities that could expand or read files.
 from __future__ import annotations
 
 from proa.machine.cloudconfig.document import MAX_BYTES, Problem, Refused
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 MAX_DEPTH = 32
 MAX_ELEMENTS = 10_000

@@ -17,7 +17,7 @@ from proa.machine.cloudconfig.sources.detect import Candidate
 from proa.machine.cloudconfig.sources.source import Source, Tried
 from proa.machine.system import FetchError
 from proa.machine.system.http import shown
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 
 @dataclass(frozen=True)

@@ -22,7 +22,7 @@ from proa.machine.cloudconfig.document.parse import (
     load,
     unbase64,
 )
-from proa.machine.system.record import fields
+from proa.wire.record import fields
 
 MAX_KEYS = 256
 """Most SSH keys from metadata."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from proa.machine.cloudconfig.document import Problem
 from proa.machine.cloudconfig.document.metadata import Metadata
-from proa.machine.system.record import dataclass, field, replace
+from proa.wire.record import dataclass, field, replace
 
 
 @dataclass(frozen=True)

@@ -24,7 +24,7 @@ from proa.machine.cloudconfig.sources.reading import (
 )
 from proa.machine.cloudconfig.sources.source import Source
 from proa.machine.system import CommandFailed
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 Get = Callable[[str], str]
 """Returns the value for a name without ``guestinfo.``, or ""."""

@@ -19,7 +19,7 @@ from proa.machine.cloudconfig.sources import nocloud
 from proa.machine.cloudconfig.sources.reading import line
 from proa.machine.cloudconfig.sources.source import Source
 from proa.machine.system import CommandFailed
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 Get = Callable[[str], bytes | None]
 

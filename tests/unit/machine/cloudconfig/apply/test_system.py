@@ -25,7 +25,7 @@ from proa.machine.cloudconfig.changes import ChangePower, Frequency, Power, RunS
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.machine import exit_status, run_program
 from proa.machine.system import CommandFailed
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 from support import effort
 from support.cloudconfig import plan, statuses
 from support.cloudconfig_disks import FakeMachine, notes

@@ -20,7 +20,7 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.config import TopKeys
 from proa.machine.cloudconfig.keys.accounts import Group, merged
 from proa.machine.cloudconfig.keys.users import UserKeys
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 from support import effort
 from support.cloudconfig import (
     Fake,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from proa.machine.system.record import dataclass
+from proa.wire.record import dataclass
 
 if TYPE_CHECKING:
     from proa.machine.cloudconfig.sources.client import Fetch

@@ -15,7 +15,7 @@ from proa.machine.cloudconfig.sources.reading import (
     text,
 )
 from proa.machine.cloudconfig.sources.source import Source
-from proa.machine.system.record import replace
+from proa.wire.record import replace
 
 
 def fetch(client: Client, _machine: Machine) -> Source:

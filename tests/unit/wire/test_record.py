@@ -11,7 +11,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proa.machine.system import record
+from proa.wire import record
 
 
 @record.dataclass(frozen=True)
@@ -69,6 +69,14 @@ def test_records_compare_hash_print_and_copy_like_dataclasses(
     )
     if ours == Record(**second):  # type: ignore[arg-type]
         assert hash(ours) == hash(Record(**second))  # type: ignore[arg-type]
+
+
+@given(VALUES, VALUES)
+def test_the_functions_of_both_modules_accept_both_kinds(first, second):
+    for kind, other in ((Record, Dataclass), (Dataclass, Record)):
+        nested = kind(**(first | {"parts": (other(**second),)}))
+        assert record.asdict(nested) == dataclasses.asdict(nested)
+        assert record.replace(nested, **second) == dataclasses.replace(nested, **second)
 
 
 def test_only_frozen_records_are_immutable() -> None:
@@ -138,7 +146,7 @@ def test_a_boot_imports_no_slow_module() -> None:
         "import proa.machine.commands.cloudinit, proa.machine.cloudconfig.sources,"
         " proa.machine.cloudconfig.plan"
     )
-    assert "proa.machine.system.record" in modules
+    assert "proa.wire.record" in modules
     assert not SLOW & modules
 
 

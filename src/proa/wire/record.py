@@ -5,13 +5,15 @@ The standard library compiles the methods of each class when a module is importe
 unchanged boot, 3 % of it. Here all classes share their methods (docs/decisions/0011-records.md).
 
 Names and behaviour are those of the standard library, and type checkers treat these classes as
-dataclasses (PEP 681). Ordering, keyword-only fields and ``InitVar`` are missing.
+dataclasses (PEP 681). The functions of both modules accept both kinds of classes. Ordering and
+``InitVar`` are missing, and only type checkers enforce ``KW_ONLY``.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, TypeVar, dataclass_transform, overload
+from operator import attrgetter
+from typing import TYPE_CHECKING, Any, TypeVar, cast, dataclass_transform, overload
 
 T = TypeVar("T")
 
@@ -68,10 +70,13 @@ def _convert(cls: type, frozen: bool, slots: bool) -> type:
         known.update(getattr(base, "__record__", {}))
     annotations = cls.__dict__.get("__annotations__", {})  # noqa: RUF063 (inspect.get_annotations would import inspect)
     for name, kind in annotations.items():
-        if not str(kind).startswith(("ClassVar", "typing.ClassVar")):
+        if not str(kind).startswith(("ClassVar", "typing.ClassVar", "KW_ONLY")):
             known[name] = _field(cls, name)
+    compared = [name for name, item in known.items() if item.compare]
     methods: dict[str, Any] = {
         "__record__": known,
+        "__compared__": staticmethod(attrgetter(*compared) if compared else lambda _: ()),
+        "__dataclass_fields__": _StandardFields(),
         "__match_args__": tuple(known),
         "__init__": _init,
         "__repr__": _repr,
@@ -110,6 +115,25 @@ def _field(cls: type, name: str) -> Field:
     return result
 
 
+class _StandardFields:
+    """Describes a record class to the standard library, when that first asks."""
+
+    def __get__(self, _instance: object, owner: Any) -> Any:
+        import dataclasses
+
+        described = []
+        for name, item in owner.__record__.items():
+            options = {"repr": item.repr, "compare": item.compare}
+            if item.default is not MISSING:
+                options["default"] = item.default
+            if item.default_factory is not MISSING:
+                options["default_factory"] = item.default_factory
+            described.append((name, Any, dataclasses.field(**options)))
+        twin = dataclasses.make_dataclass(owner.__name__, described, init=False)
+        owner.__dataclass_fields__ = {item.name: item for item in dataclasses.fields(twin)}
+        return owner.__dataclass_fields__
+
+
 # The methods that all records share.
 
 
@@ -119,7 +143,8 @@ def _init(self: Any, *values: Any, **named: Any) -> None:
         raise TypeError(
             f"{type(self).__name__} has {len(known)} fields, but got {len(values)} values"
         )
-    set_field, positional = object.__setattr__, iter(values)
+    set_field = object.__setattr__
+    positional = iter(values)
     for name, item in known.items():
         value = next(positional, MISSING)
         if value is MISSING:
@@ -135,23 +160,19 @@ def _init(self: Any, *values: Any, **named: Any) -> None:
         raise TypeError(f"{type(self).__name__} has no field {next(iter(named))}")
 
 
-def _values(self: Any) -> tuple[Any, ...]:
-    return tuple([getattr(self, n) for n, item in self.__record__.items() if item.compare])
-
-
 def _repr(self: Any) -> str:
     values = (f"{n}={getattr(self, n)!r}" for n, item in self.__record__.items() if item.repr)
     return f"{type(self).__qualname__}({', '.join(values)})"
 
 
-def _eq(self: Any, other: object) -> Any:
+def _eq(self: Any, other: Any) -> Any:
     if other.__class__ is not self.__class__:
         return NotImplemented
-    return _values(self) == _values(other)
+    return self is other or self.__compared__(self) == self.__compared__(other)
 
 
 def _hash(self: Any) -> int:
-    return hash(_values(self))
+    return hash(self.__compared__(self))
 
 
 def _reject_change(self: Any, name: str, _value: object = None) -> None:
@@ -162,25 +183,32 @@ def _reject_change(self: Any, name: str, _value: object = None) -> None:
 
 
 def is_dataclass(obj: object) -> bool:
-    """Return whether this is a record or a record class."""
-    return hasattr(obj, "__record__")
+    """Return whether this is a record or a dataclass, or an instance of one."""
+    return hasattr(obj, "__record__") or hasattr(obj, "__dataclass_fields__")
 
 
 def fields(obj: Any) -> tuple[Field, ...]:
     """Return the fields of a record or record class, in order."""
-    return tuple(obj.__record__.values())
+    if hasattr(obj, "__record__"):
+        return tuple(obj.__record__.values())
+    import dataclasses
+
+    return cast("tuple[Field, ...]", dataclasses.fields(obj))
 
 
-def replace(obj: T, /, **changes: Any) -> T:
-    """Return a copy of a record with some fields changed."""
-    record: Any = obj
-    unchanged = {name: getattr(obj, name) for name in record.__record__ if name not in changes}
-    return type(obj)(**unchanged, **changes)
+if TYPE_CHECKING:
+    from dataclasses import replace as replace  # mypy then checks the changed fields
+else:
+
+    def replace(obj, /, **changes):
+        """Return a copy of a record with some fields changed."""
+        values = {item.name: getattr(obj, item.name) for item in fields(obj)}
+        return type(obj)(**(values | changes))
 
 
 def asdict(obj: Any) -> dict[str, Any]:
     """Return a record, and the records in it, as dictionaries."""
-    return {name: _plain(getattr(obj, name)) for name in obj.__record__}
+    return {item.name: _plain(getattr(obj, item.name)) for item in fields(obj)}
 
 
 def _plain(value: Any) -> Any:
