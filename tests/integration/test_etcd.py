@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from proa.machine.cluster import etcd, members, upkeep
+from proa.machine.cluster import etcd, members, storage
 from proa.machine.cluster.etcd import Etcd, EtcdError, Unavailable
 from support import etcd as real
 
@@ -141,7 +141,7 @@ def test_a_full_cluster_stores_data_again(release: Path, tmp_path: Path) -> None
             while True:
                 await client.put("/a", "x" * 1_000_000)
         await full.caught_up()  # a member that lags is skipped until the leader's next check
-        await upkeep.shrink(client, await members.listed(client), None, quota)
+        await storage.shrink(client, await members.listed(client), None, quota)
         sizes = [int((await members.status(url, None))["dbSize"]) for url in full.urls]
         assert max(sizes) < quota / 4
         await client.put("/a", "y")

@@ -330,7 +330,7 @@ class Machine:
     def table(self) -> gpt.Found:
         return load_gpt(self.dev / "vda")
 
-    def entry(self, label: str) -> gpt.Entry:
+    def entry(self, label: str) -> gpt.PartitionEntry:
         return next(e for e in self.table().table.entries() if e.name == label)
 
     # --- Boot and reboot ------------------------------------------------------------------------

@@ -32,7 +32,7 @@ KEEP_DAYS = 30
 
 
 @dataclass(frozen=True)
-class Entry:
+class KeptLock:
     """A lock in the store. ``used`` is in seconds since 1970."""
 
     sha256: str
@@ -96,7 +96,7 @@ def prune(directory: Path, now: float | None = None) -> None:
             file.unlink()
 
 
-def needed(entries: Sequence[Entry], in_use: Collection[str], now: float) -> list[Entry]:
+def needed(entries: Sequence[KeptLock], in_use: Collection[str], now: float) -> list[KeptLock]:
     """Return the locks that stay: those in use, the recent ones, and those with held packages."""
     latest = sorted(entries, key=lambda entry: entry.used, reverse=True)
     staying = [
@@ -151,9 +151,9 @@ def _users(directory: Path) -> dict[str, str]:
         raise UserError(f"{file} is damaged", hint=hint) from None
 
 
-def _entries(directory: Path) -> list[Entry]:
+def _entries(directory: Path) -> list[KeptLock]:
     entries = []
     for file in sorted(directory.glob("locks/*.lock")):
         with contextlib.suppress(UserError):
-            entries.append(Entry(file.stem, file.stat().st_mtime, lock.read(file)))
+            entries.append(KeptLock(file.stem, file.stat().st_mtime, lock.read(file)))
     return entries

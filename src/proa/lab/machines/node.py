@@ -174,7 +174,7 @@ def _loop(file: BinaryIO, offset: int, size: int, stack: contextlib.ExitStack) -
                 raise
 
 
-def _partitions(disk: Path) -> list[gpt.Entry]:
+def _partitions(disk: Path) -> list[gpt.PartitionEntry]:
     with disk.open("rb", buffering=0) as file:
         read = lambda offset, count: os.pread(file.fileno(), count, offset)  # noqa: E731
         return gpt.load(read, disk.stat().st_size).table.entries()

@@ -21,7 +21,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.boot import mirror
-from proa.machine.boot.entry import TRIES, Entry
+from proa.machine.boot.entry import TRIES, BootEntry
 from proa.machine.system.machine import System
 from proa.wire.record import replace
 
@@ -44,7 +44,7 @@ class Loaders:
             # GRUB first: it copies from the UKI, which systemd-boot then moves.
             self._all.insert(0, grub)
 
-    def entries(self) -> Mapping[str, Entry]:
+    def entries(self) -> Mapping[str, BootEntry]:
         """Return the entries by slot. A slot that cannot boot has none."""
         images = self._systemd_boot.entries()
         if self._booted is self._systemd_boot:

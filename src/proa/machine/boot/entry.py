@@ -8,7 +8,7 @@ TRIES = 3
 
 
 @dataclass(frozen=True)
-class Entry:
+class BootEntry:
     """The boot loader entry of a slot. ``done`` counts the boots of its trial."""
 
     left: int | None

@@ -28,7 +28,7 @@ class GptError(ValueError):
 
 
 @dataclass(frozen=True)
-class Entry:
+class PartitionEntry:
     """A partition. ``index`` is its number for the kernel, from 1."""
 
     index: int
@@ -55,7 +55,7 @@ class Table:
     def entry_size(self) -> int:
         return int(_HEADER.unpack_from(self.header)[12])
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[PartitionEntry]:
         """Return the partitions in the order of their numbers."""
         partitions = []
         for number, offset in enumerate(range(0, len(self.array), self.entry_size), start=1):
@@ -63,7 +63,9 @@ class Table:
             if any(kind):
                 text = name.decode("utf-16-le", "replace").partition("\0")[0]
                 partitions.append(
-                    Entry(number, UUID(bytes_le=kind), UUID(bytes_le=unique), text, first, last)
+                    PartitionEntry(
+                        number, UUID(bytes_le=kind), UUID(bytes_le=unique), text, first, last
+                    )
                 )
         return partitions
 

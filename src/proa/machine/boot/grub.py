@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from proa.machine.boot.entry import TRIES, Entry
+from proa.machine.boot.entry import TRIES, BootEntry
 from proa.machine.system import disk
 from proa.machine.system.disk import CHUNK
 from proa.machine.system.machine import System
@@ -56,11 +56,13 @@ class Grub:
     def present(self) -> bool:
         return self._env_path.exists()
 
-    def entries(self) -> Mapping[str, Entry]:
+    def entries(self) -> Mapping[str, BootEntry]:
         tries = self._env().get("tries", "")
         left = int(tries) if tries.isascii() and tries.isdigit() else 0
         return {
-            slot: Entry(left, max(TRIES - left, 0)) if self._on_trial(slot) else Entry(None, 0)
+            slot: BootEntry(left, max(TRIES - left, 0))
+            if self._on_trial(slot)
+            else BootEntry(None, 0)
             for slot in ("a", "b")
             if (self._directory / slot / "vmlinuz").exists()
         }

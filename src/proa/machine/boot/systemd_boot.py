@@ -14,7 +14,7 @@ import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from proa.machine.boot.entry import TRIES, Entry
+from proa.machine.boot.entry import TRIES, BootEntry
 from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import CHUNK, listing
 from proa.machine.system.machine import System
@@ -52,10 +52,10 @@ class SystemdBoot:
         self._files = system.files
         self._directory = system.esp / "EFI/Linux"
 
-    def entries(self) -> Mapping[str, Entry]:
+    def entries(self) -> Mapping[str, BootEntry]:
         # If a power cut left a slot with two names, the committed one counts: it comes last.
         images = sorted(self._find("[ab]"), key=lambda f: (f.left is None, f.left or 0))
-        return {f.slot: Entry(f.left, f.done, _version(f.path)) for f in images}
+        return {f.slot: BootEntry(f.left, f.done, _version(f.path)) for f in images}
 
     def image(self, slot: str) -> Path | None:
         """Return the path of a slot's boot image."""

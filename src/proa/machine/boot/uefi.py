@@ -36,7 +36,7 @@ _MBR = 1
 _GPT = 2
 
 
-def entry_for(esp: gpt.Entry, label: str) -> bytes:
+def entry_for(esp: gpt.PartitionEntry, label: str) -> bytes:
     """Return an entry that starts systemd-boot from this partition, on whichever disk has it."""
     sectors = esp.last_lba + 1 - esp.first_lba
     partition = _PARTITION.pack(esp.index, esp.first_lba, sectors, esp.uuid.bytes_le, _GPT, _GPT)

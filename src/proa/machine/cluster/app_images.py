@@ -15,7 +15,7 @@ from proa.machine.apps import updates
 from proa.machine.apps.store import Revision
 from proa.machine.apps.updates import Verdicts
 from proa.machine.cluster import access, group, joining
-from proa.machine.cluster.etcd import Entry, Etcd
+from proa.machine.cluster.etcd import Etcd, KeyValue
 from proa.machine.cluster.group import Version
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
@@ -118,7 +118,7 @@ def _key(version: Version) -> str:
     return f"{group.GROUPS}{version.group}/images/{version.number}"
 
 
-def _opened(system: System, key: str, entry: Entry | None) -> Mapping[str, Any]:
+def _opened(system: System, key: str, entry: KeyValue | None) -> Mapping[str, Any]:
     """Return the document that a machine has signed for this key, or an empty one."""
     with contextlib.suppress(MachineError, ValueError, TypeError):
         document = dict(joining.verify(system, entry.value)) if entry else {}

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from proa.machine.cluster import group
-from proa.machine.cluster.etcd import Entry, Etcd
+from proa.machine.cluster.etcd import Etcd, KeyValue
 from proa.machine.cluster.group import INTERRUPTED, MAX_TRIES, Group
 
 if TYPE_CHECKING:
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 CANNOT_DECRYPT = "its release cannot read encrypted versions; update it, or push the document again"
 
 
-def is_older(description: Entry) -> bool:
+def is_older(description: KeyValue) -> bool:
     """Return whether a machine's release neither decrypts versions nor runs changed scripts."""
     return "format" not in description.document
 

@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.machine.cluster import joining
-from proa.machine.cluster.etcd import Entry, Etcd
+from proa.machine.cluster.etcd import Etcd, KeyValue
 from proa.machine.cluster.members import KNOWN
 from proa.machine.system import programs
 from proa.machine.system.errors import Code, MachineError
@@ -77,7 +77,7 @@ async def readers(etcd: Etcd) -> tuple[dict[str, Reader | None], int]:
     return found, revision
 
 
-def _reader(entry: Entry) -> Reader | None:
+def _reader(entry: KeyValue) -> Reader | None:
     document = entry.document
     key = document.get("key")
     certificate = document.get("certificate")
@@ -99,7 +99,7 @@ def is_encrypted(stored: str) -> bool:
 
 def is_for(stored: str, *machines: Reader) -> bool:
     """Return whether machines can read what :func:`encrypt` has returned."""
-    keys = Entry(stored, 0, 0).document.get("for")
+    keys = KeyValue(stored, 0, 0).document.get("for")
     return isinstance(keys, list) and all(reader.key in keys for reader in machines)
 
 
@@ -143,7 +143,7 @@ def decrypt(system: System, stored: str) -> str:
     """Return the text, or raise :class:`MachineError`."""
     own = ("-recip", str(system.path(CERTIFICATE)), "-inkey", str(system.path(KEY)))
     try:
-        data = b64decode(str(Entry(stored, 0, 0).document.get("data")))
+        data = b64decode(str(KeyValue(stored, 0, 0).document.get("data")))
         packed = openssl("cms", "-decrypt", "-binary", "-inform", "DER", *own, stdin=data)
         text = zlib.decompressobj().decompress(packed, _MAX_BYTES).decode()
     except (ValueError, zlib.error):

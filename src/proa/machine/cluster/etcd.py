@@ -71,7 +71,7 @@ class _NotCarriedOut(Unavailable):
 
 
 @dataclass(frozen=True)
-class Entry:
+class KeyValue:
     """A value, and the revisions at which its key was created and last changed."""
 
     value: str
@@ -222,7 +222,7 @@ class Etcd:
 
     # --- Keys ---
 
-    async def entries(self, prefix: str, *, leader: bool = True) -> tuple[dict[str, Entry], int]:
+    async def entries(self, prefix: str, *, leader: bool = True) -> tuple[dict[str, KeyValue], int]:
         """Return all keys that start with ``prefix``, and the current revision."""
         body = {**_range(prefix), "serializable": not leader}
         answer = await self.call("/v3/kv/range", body, leader=leader)
@@ -236,7 +236,7 @@ class Etcd:
         changed = [item.get("mod_revision") for item in answer.get("kvs", ())]
         return f"{answer.get('count', 0)} {changed}"
 
-    async def read(self, *ranges: Range) -> tuple[list[dict[str, Entry]], int]:
+    async def read(self, *ranges: Range) -> tuple[list[dict[str, KeyValue]], int]:
         """Return the keys in all ranges at the same moment, and the current revision."""
         operations = [{"requestRange": one.request} for one in ranges]
         answer = await self.call("/v3/kv/txn", {"success": operations})
@@ -246,7 +246,7 @@ class Etcd:
         ]
         return found, int(answer["header"]["revision"])
 
-    async def get(self, key: str) -> Entry | None:
+    async def get(self, key: str) -> KeyValue | None:
         """Return the entry of a key, or None."""
         answer = await self.call("/v3/kv/range", {"key": _encoded(key)})
         return next((_entry(item)[1] for item in answer.get("kvs", ())), None)
@@ -326,7 +326,7 @@ class Etcd:
         except (OSError, EOFError, EtcdError, StopAsyncIteration):
             await asyncio.sleep(0.5)
 
-    async def follow(self, prefix: str) -> AsyncIterator[dict[str, Entry]]:
+    async def follow(self, prefix: str) -> AsyncIterator[dict[str, KeyValue]]:
         """Yield all keys that start with ``prefix``, now and after every change, for ever.
 
         While the cluster has no quorum, the last known state is yielded once.
@@ -347,7 +347,7 @@ class Etcd:
 
     async def changes(
         self, prefix: str, revision: int
-    ) -> AsyncGenerator[list[tuple[str, Entry | None]], None]:
+    ) -> AsyncGenerator[list[tuple[str, KeyValue | None]], None]:
         """Yield changes from ``revision`` on, until the member fails. Deleted keys have no entry.
 
         It ends without an error, or with OSError, EOFError, TimeoutError or :class:`EtcdError`.
@@ -417,15 +417,15 @@ def _range(prefix: str) -> dict[str, str]:
     return {"key": _encoded(prefix), "range_end": _encoded(end)}
 
 
-def _entry(item: Mapping[str, Any]) -> tuple[str, Entry]:
+def _entry(item: Mapping[str, Any]) -> tuple[str, KeyValue]:
     key, value = (
         base64.b64decode(item.get(name, "")).decode(errors="replace") for name in ("key", "value")
     )
     numbers = (int(item.get(name, 0)) for name in ("create_revision", "mod_revision", "lease"))
-    return key, Entry(value, *numbers)
+    return key, KeyValue(value, *numbers)
 
 
-def _change(event: Mapping[str, Any]) -> tuple[str, Entry | None]:
+def _change(event: Mapping[str, Any]) -> tuple[str, KeyValue | None]:
     key, entry = _entry(event["kv"])
     return key, None if event.get("type") == "DELETE" else entry
 

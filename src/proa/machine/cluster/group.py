@@ -25,7 +25,7 @@ from dataclasses import asdict, dataclass
 from typing import Literal
 
 from proa.machine.cluster import encryption, joining
-from proa.machine.cluster.etcd import Entry, Etcd
+from proa.machine.cluster.etcd import Etcd, KeyValue
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.wire.health import MAX_INCONCLUSIVE, Verdict
@@ -144,10 +144,10 @@ class Group:
         return len(doubts) >= MAX_INCONCLUSIVE
 
 
-def parse(name: str, entries: Mapping[str, Entry], revision: int = 0) -> Group:
+def parse(name: str, entries: Mapping[str, KeyValue], revision: int = 0) -> Group:
     """Return the group ``name`` from its keys. Invalid ones are ignored."""
     keys = {printable(key.removeprefix(f"{GROUPS}{name}/")): one for key, one in entries.items()}
-    found: dict[str, dict[str, Entry]] = defaultdict(dict)
+    found: dict[str, dict[str, KeyValue]] = defaultdict(dict)
     for key, entry in keys.items():
         kind, _, rest = key.rpartition("/")
         found[kind][rest] = entry
@@ -182,7 +182,7 @@ def parse(name: str, entries: Mapping[str, Entry], revision: int = 0) -> Group:
     )
 
 
-def _text(entry: Entry, name: str) -> str:
+def _text(entry: KeyValue, name: str) -> str:
     return printable(str(entry.document.get(name)))
 
 
@@ -190,7 +190,7 @@ def _is_number(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) < 10 and text[0] != "0"
 
 
-def _number(entry: Entry, name: str) -> int:
+def _number(entry: KeyValue, name: str) -> int:
     value = entry.document.get(name)
     return value if isinstance(value, int) else 0
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 
-from proa.machine.cluster.etcd import Entry, Etcd
+from proa.machine.cluster.etcd import Etcd, KeyValue
 from proa.machine.cluster.members import MACHINES
 from proa.wire.text import printable
 
@@ -13,7 +13,7 @@ _PLACES = r"machines|known|groups/[^/]+/(machines|applying|blocked|retries/\d+)"
 _REBOOTS = r"reboots/(started|blocked|queue/[^/]+)"
 
 
-async def up(etcd: Etcd) -> dict[str, Entry]:
+async def up(etcd: Etcd) -> dict[str, KeyValue]:
     """Return the descriptions of the machines that are up, by name."""
     entries, _ = await etcd.entries(MACHINES)
     return {printable(key.removeprefix(MACHINES)): entry for key, entry in entries.items()}

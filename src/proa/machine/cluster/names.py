@@ -6,14 +6,14 @@ from collections.abc import Iterator, Mapping
 from ipaddress import ip_address
 
 from proa.machine.cluster import services
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 
 # On disk, so that names also work after a reboot without a quorum.
 ZONE = "/var/lib/proa/names/internal.zone"
 TTL = 5
 
 
-def zone(entries: Mapping[str, Entry]) -> str:
+def zone(entries: Mapping[str, KeyValue]) -> str:
     """Return the zone file. ``entries`` are those of :data:`services.SERVICES`.
 
     ``web.service`` has the addresses of all healthy instances, and SRV records with their ports.
@@ -30,7 +30,7 @@ def zone(entries: Mapping[str, Entry]) -> str:
     return "\n".join([*lines, *sorted(records)]) + "\n"
 
 
-def _records(key: str, entry: Entry) -> Iterator[str]:
+def _records(key: str, entry: KeyValue) -> Iterator[str]:
     """Yield the records of one instance. Any local user can write to etcd, so check all of it."""
     name, _, instance = key.removeprefix(services.SERVICES).partition("/")
     machine = instance.partition(":")[0].lower()

@@ -12,13 +12,13 @@ from proa.machine.cloudconfig.changes import (
 )
 from proa.machine.cluster import earlier_releases, encryption, group, rollout
 from proa.machine.cluster.encryption import Reader
-from proa.machine.cluster.etcd import Entry, Etcd
+from proa.machine.cluster.etcd import Etcd, KeyValue
 from proa.machine.cluster.group import Group, Version
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
 
-def warnings(version: Version, up: Mapping[str, Entry]) -> Iterator[str]:
+def warnings(version: Version, up: Mapping[str, KeyValue]) -> Iterator[str]:
     """Yield what the machines that are ``up`` will not do for a version."""
     machines = rollout.of_group(version.group, up)
     older = listed([name for name in machines if earlier_releases.is_older(up[name])])

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
 from proa.machine.cluster import earlier_releases, encryption
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.machine.cluster.group import MAX_TRIES, Failure, Group, Retry
 
 
@@ -30,12 +30,12 @@ class Progress:
     split: bool
 
 
-def of_group(name: str, up: Mapping[str, Entry]) -> list[str]:
+def of_group(name: str, up: Mapping[str, KeyValue]) -> list[str]:
     """Return the machines of a group among those that are ``up``."""
     return sorted(machine for machine, entry in up.items() if entry.document.get("group") == name)
 
 
-def progress(group: Group, up: Mapping[str, Entry]) -> Progress:
+def progress(group: Group, up: Mapping[str, KeyValue]) -> Progress:
     """Return the progress. ``up`` describes the machines of the whole cluster that are up."""
     names = of_group(group.name, up)
     newest, versions = group.newest, {name: group.applied.get(name, 0) for name in names}

@@ -15,7 +15,7 @@ from dataclasses import replace
 from ipaddress import ip_address
 
 from proa.machine.cluster import access, group, joining, machines, members, rollout, services
-from proa.machine.cluster.etcd import Entry, Etcd, EtcdError
+from proa.machine.cluster.etcd import Etcd, EtcdError, KeyValue
 from proa.machine.cluster.members import Health
 from proa.machine.system import FetchError, http
 from proa.machine.system.errors import MachineError
@@ -88,7 +88,7 @@ def of_health(health: Health) -> Summary:
     return Summary(health.quorum, kept, len(found) - len(kept), alarms[: cluster_state.MAX_ALARMS])
 
 
-def of_services(entries: Mapping[str, Entry]) -> list[Service]:
+def of_services(entries: Mapping[str, KeyValue]) -> list[Service]:
     """Return the services in etcd's keys."""
     found = defaultdict(list)
     for name, instance in _instances(entries):
@@ -99,7 +99,7 @@ def of_services(entries: Mapping[str, Entry]) -> list[Service]:
     ]
 
 
-def _instances(entries: Mapping[str, Entry]) -> Iterator[tuple[str, Instance]]:
+def _instances(entries: Mapping[str, KeyValue]) -> Iterator[tuple[str, Instance]]:
     """Yield the valid instances with the names of their services. Any user can write these keys."""
     for key in sorted(entries):
         name, _, rest = key.removeprefix(services.SERVICES).partition("/")
@@ -113,7 +113,7 @@ def _instances(entries: Mapping[str, Entry]) -> Iterator[tuple[str, Instance]]:
             yield name, Instance(machine, f"{host}:{port}"[:_MAX_NAME])
 
 
-def of_reboots(entries: Mapping[str, Entry]) -> list[Reboot]:
+def of_reboots(entries: Mapping[str, KeyValue]) -> list[Reboot]:
     """Return the machines that have started a reboot, the first one first."""
     found = []
     for key, entry in entries.items():
@@ -125,10 +125,10 @@ def of_reboots(entries: Mapping[str, Entry]) -> list[Reboot]:
 
 
 def of_groups(
-    entries: Mapping[str, Entry], up: Mapping[str, Entry], rebooting: Collection[str] = ()
+    entries: Mapping[str, KeyValue], up: Mapping[str, KeyValue], rebooting: Collection[str] = ()
 ) -> list[GroupState]:
     """Return the groups that have a configuration, first those that are stuck."""
-    keys: dict[str, dict[str, Entry]] = defaultdict(dict)
+    keys: dict[str, dict[str, KeyValue]] = defaultdict(dict)
     for key, entry in entries.items():
         keys[key.removeprefix(group.GROUPS).partition("/")[0]][key] = entry
     found = []

@@ -175,14 +175,14 @@ async def _remove(etcd: Etcd, options: argparse.Namespace) -> int:
 
 
 async def _restore(system: System, etcd: Etcd, options: argparse.Namespace) -> int:
-    from proa.machine.cluster import joining, members, upkeep
+    from proa.machine.cluster import joining, members, storage
     from proa.machine.cluster.etcd import EtcdError
 
     answer = joining.joined(system)
     if answer is None or not etcd_settings.is_member(system):
         raise MachineError(Code.UNEXPECTED, "this machine is no member", "run this on a member")
     if options.snapshot and not options.snapshot.is_file():
-        hint = f"there are daily ones in {upkeep.SNAPSHOTS}"
+        hint = f"there are daily ones in {storage.SNAPSHOTS}"
         raise MachineError(Code.UNEXPECTED, f"{options.snapshot}: no such file", hint)
     etcd.use([etcd_settings.client_url(answer.address)])
     try:
@@ -190,7 +190,7 @@ async def _restore(system: System, etcd: Etcd, options: argparse.Namespace) -> i
     except EtcdError:  # after a reboot, etcd answers nothing until it finds the others
         works = False
     if works and not options.snapshot:
-        hint = f"to return to earlier data, name a snapshot from {upkeep.SNAPSHOTS}"
+        hint = f"to return to earlier data, name a snapshot from {storage.SNAPSHOTS}"
         raise MachineError(Code.UNEXPECTED, "the cluster works and needs no restore", hint)
     if not options.yes:
         message = "this removes all other members"
@@ -198,10 +198,10 @@ async def _restore(system: System, etcd: Etcd, options: argparse.Namespace) -> i
             message += ", and all changes since the snapshot"
         hint = "add --yes; never start lost members again without deleting /var/lib/proa/cluster"
         raise MachineError(Code.USAGE, message, hint)
-    variables = upkeep.unpack(system, answer, options.snapshot) if options.snapshot else None
+    variables = storage.unpack(system, answer, options.snapshot) if options.snapshot else None
     if works:
         await _remove_others(etcd, answer.name)
-    upkeep.start_alone(system, variables)
+    storage.start_alone(system, variables)
     try:
         await etcd.call("/v3/kv/range", {"key": "AA=="}, seconds=60)
         members.prepare_start(system)

@@ -16,7 +16,7 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
 if TYPE_CHECKING:  # imported only by the commands that need them
-    from proa.machine.cluster.etcd import Entry, Etcd
+    from proa.machine.cluster.etcd import Etcd, KeyValue
     from proa.machine.cluster.group import Group, Version
 
 EPILOG = """\
@@ -126,7 +126,7 @@ def _own_group(system: System) -> str:
     return settings.read(system).group
 
 
-def _no_machines(system: System, found: Group, up: Mapping[str, Entry]) -> str:
+def _no_machines(system: System, found: Group, up: Mapping[str, KeyValue]) -> str:
     """Say so if a group has no machines, not even some that are down."""
     from proa.machine.cluster import rollout
 
@@ -190,7 +190,7 @@ async def _push(
 
 
 async def _remove(
-    etcd: Etcd, options: argparse.Namespace, found: Group, up: Mapping[str, Entry]
+    etcd: Etcd, options: argparse.Namespace, found: Group, up: Mapping[str, KeyValue]
 ) -> int:
     from proa.machine.cluster import group, pushing, rollout
 
@@ -216,7 +216,7 @@ def _version(system: System, name: str, found: Group, number: int) -> Version:
 
 
 def _status(
-    system: System, options: argparse.Namespace, found: Group, up: Mapping[str, Entry]
+    system: System, options: argparse.Namespace, found: Group, up: Mapping[str, KeyValue]
 ) -> int:
     from proa.machine.cluster import rollout
 

@@ -16,7 +16,7 @@ from proa.machine.system.machine import System
 if TYPE_CHECKING:  # imported only by the commands that need them
     from collections.abc import Mapping, Sequence
 
-    from proa.machine.cluster.etcd import Entry, Etcd
+    from proa.machine.cluster.etcd import Etcd, KeyValue
     from proa.machine.reboot.turns import Place
 
 EPILOG = """\
@@ -124,7 +124,7 @@ _Result = tuple[object, str]
 
 
 async def _reboot_group(
-    system: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, Entry]
+    system: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.cluster import group_reboot
 
@@ -135,7 +135,7 @@ async def _reboot_group(
 
 
 async def _status(
-    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, Entry]
+    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
 
@@ -163,7 +163,7 @@ def _line(kind: str, place: Place, width: int, notices: Sequence[str], now: floa
 
 
 async def _stop(
-    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, Entry]
+    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
 
@@ -179,7 +179,7 @@ async def _stop(
 
 
 async def _resume(
-    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, Entry]
+    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
 
@@ -194,7 +194,7 @@ async def _resume(
 
 
 async def _limit(
-    system: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, Entry]
+    system: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
     from proa.machine.update import settings
@@ -209,7 +209,7 @@ async def _limit(
 
 
 async def _unlock(
-    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, Entry]
+    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 
 from proa.machine import apps, identity
 from proa.machine.boot import Loaders, slot
-from proa.machine.boot.entry import TRIES, Entry
+from proa.machine.boot.entry import TRIES, BootEntry
 from proa.machine.commands.disk import describe
 from proa.machine.disks import status as disk_status
 from proa.machine.disks.status import Disks
@@ -246,7 +246,11 @@ def _outdated_containers(system: System) -> tuple[str, ...]:
 
 
 def _slots(
-    disk: slot.Disk, version: str, state: UpdaterState, entries: Mapping[str, Entry], phase: Phase
+    disk: slot.Disk,
+    version: str,
+    state: UpdaterState,
+    entries: Mapping[str, BootEntry],
+    phase: Phase,
 ) -> tuple[SlotView, ...]:
     """Describe both slots. A system in memory has one without a name."""
     if not disk.slots:
@@ -259,7 +263,7 @@ def _slots(
             condition = (phase if phase.uncommitted else Phase.COMMITTED).value
         elif phase is Phase.STAGED and state.candidate:
             condition, known = "staged", state.candidate.version
-            entry = entry or Entry(TRIES, 0)
+            entry = entry or BootEntry(TRIES, 0)
         elif disk.slots[name].empty or entry is None:
             download = state.download
             being_written = download is not None and download.slot == name

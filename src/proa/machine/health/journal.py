@@ -17,7 +17,7 @@ _FIELDS = "--output-fields=UNIT,USER_UNIT,_UID,_PID,JOB_TYPE,UNIT_RESULT"
 
 
 @dataclass(frozen=True)
-class Entry:
+class JournalEntry:
     """A unit was stopped on request, or has failed. ``uid`` is None for the system's units."""
 
     unit: str
@@ -26,7 +26,7 @@ class Entry:
     is_stop: bool
 
 
-def stops_and_failures(system: System, since: float) -> list[Entry]:
+def stops_and_failures(system: System, since: float) -> list[JournalEntry]:
     """Return the last entries of this boot after the monotonic time ``since``."""
     found = []
     for fields in _read(system, ("--boot", "--lines=1000", "JOB_TYPE=stop", "+", _FAILURE)):
@@ -34,9 +34,9 @@ def stops_and_failures(system: System, since: float) -> list[Entry]:
         is_stop = "JOB_TYPE" in fields
         # Any user can log these fields, but not with the ID of another process or user.
         if time >= since and fields.get("_PID") == "1" and "UNIT" in fields:
-            found.append(Entry(str(fields["UNIT"]), None, time, is_stop))
+            found.append(JournalEntry(str(fields["UNIT"]), None, time, is_stop))
         elif time >= since and "USER_UNIT" in fields and "_UID" in fields:
-            found.append(Entry(str(fields["USER_UNIT"]), int(fields["_UID"]), time, is_stop))
+            found.append(JournalEntry(str(fields["USER_UNIT"]), int(fields["_UID"]), time, is_stop))
     return found
 
 

@@ -115,7 +115,7 @@ class Survey:
     units: Sequence[Unit] = ()
     users: Sequence[User] = ()
     """The lingering users whose services run."""
-    logged: Sequence[journal.Entry] = ()
+    logged: Sequence[journal.JournalEntry] = ()
     began: float = 0
     began_monotonic: float = 0
     finished: float | None = 0
@@ -131,7 +131,7 @@ class Survey:
         loaded = {unit["Id"]: unit for unit in self.units if unit.user is None}
         return [loaded[name] for name in names if name in loaded]
 
-    def entries(self, unit: Unit) -> list[journal.Entry]:
+    def entries(self, unit: Unit) -> list[journal.JournalEntry]:
         """Return the stops and failures of a unit in this boot."""
         return [
             entry for entry in self.logged if entry.unit == unit["Id"] and entry.uid == unit.uid

@@ -8,7 +8,7 @@ import json
 from collections.abc import Mapping
 
 from proa.machine.cluster import access, services
-from proa.machine.cluster.etcd import Entry, Etcd, EtcdError
+from proa.machine.cluster.etcd import Etcd, EtcdError, KeyValue
 from proa.machine.reboot import turns
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
@@ -24,7 +24,7 @@ Changes = Mapping[str, Mapping[str, object] | None]
 
 
 def after_outcome(
-    entries: Mapping[str, Entry], group: str, name: str, result: TrialOutcome
+    entries: Mapping[str, KeyValue], group: str, name: str, result: TrialOutcome
 ) -> Changes:
     """Return what the verdict of the machine ``name`` changes. Repeating this is harmless."""
     failed = f"{turns.scope(group)}failed/{result.version}"
@@ -47,7 +47,7 @@ def after_outcome(
     return {mine: document, failed: {**document, "inconclusive": True}}
 
 
-def after_offer(entries: Mapping[str, Entry], group: str, version: str) -> Changes:
+def after_offer(entries: Mapping[str, KeyValue], group: str, version: str) -> Changes:
     """Mark the failures of older versions as replaced. They count if one is offered again."""
     prefix = f"{turns.scope(group)}failed/"
     changes = {}

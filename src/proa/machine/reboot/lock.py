@@ -18,7 +18,7 @@ from typing import Protocol
 
 from proa.machine.cluster import members, services
 from proa.machine.cluster.access import Access
-from proa.machine.cluster.etcd import Entry, Etcd, EtcdError, Range
+from proa.machine.cluster.etcd import Etcd, EtcdError, KeyValue, Range
 from proa.machine.reboot import turns
 from proa.machine.reboot.gates import Reboot, Wait
 from proa.machine.reboot.turns import BLOCKED, QUEUE, REBOOTS, STARTED, Obstacle, Place, Situation
@@ -79,11 +79,11 @@ class EtcdLock:
         self._revision = 0
         # How many machines may reboot at a time, as far as this one knows.
         self._most = 1
-        self._services: dict[str, Entry] = {}
+        self._services: dict[str, KeyValue] = {}
 
     def protect(self, keys: Mapping[str, str]) -> None:
         """Consider these services of this machine, which etcd may lack after an outage."""
-        self._services = {key: Entry(value, 0, 0) for key, value in keys.items()}
+        self._services = {key: KeyValue(value, 0, 0) for key, value in keys.items()}
 
     def update(self, access: Access, group: str) -> None:
         """Use the present members and certificate."""

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
 from proa.machine.cluster import services
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.wire import health
 from proa.wire.text import printable
 
@@ -78,7 +78,7 @@ class Place:
         }
 
 
-def places(entries: Mapping[str, Entry], prefix: str) -> list[Place]:
+def places(entries: Mapping[str, KeyValue], prefix: str) -> list[Place]:
     """Return the places under a prefix, the oldest first. Any local user can write to them."""
     found = [
         _place(key, entry)
@@ -88,7 +88,7 @@ def places(entries: Mapping[str, Entry], prefix: str) -> list[Place]:
     return sorted(found, key=lambda place: place.created)
 
 
-def _place(key: str, entry: Entry) -> Place:
+def _place(key: str, entry: KeyValue) -> Place:
     found = entry.document
     words = {
         name: printable(str(found.get(name, "")))[:MAX_TEXT]
@@ -124,7 +124,7 @@ def is_limit(text: str) -> bool:
     return not text.endswith("%") or int(number) <= 100
 
 
-def limit(entries: Mapping[str, Entry], group: str, machines: Mapping[str, Entry]) -> int:
+def limit(entries: Mapping[str, KeyValue], group: str, machines: Mapping[str, KeyValue]) -> int:
     """Return how many machines of a group may reboot at a time."""
     entry = entries.get(f"{scope(group)}max")
     text = entry.value.strip() if entry is not None else "1"
@@ -135,7 +135,7 @@ def limit(entries: Mapping[str, Entry], group: str, machines: Mapping[str, Entry
     return max(1, size * number // 100) if number else 0
 
 
-def stopped(entries: Mapping[str, Entry], group: str) -> str:
+def stopped(entries: Mapping[str, KeyValue], group: str) -> str:
     """Return why the machines of a group do not reboot by themselves, or ""."""
     for one, whose in (("", "the cluster"), (group, group)):
         if (entry := entries.get(f"{scope(one)}stopped")) is not None:
@@ -145,7 +145,7 @@ def stopped(entries: Mapping[str, Entry], group: str) -> str:
     return ""
 
 
-def failure(entries: Mapping[str, Entry], group: str, version: str, name: str = "") -> str:
+def failure(entries: Mapping[str, KeyValue], group: str, version: str, name: str = "") -> str:
     """Return why the machine ``name`` must not start a version, or "".
 
     A machine whose own result blocks the group may try again, because that can end the block.
@@ -162,7 +162,7 @@ def failure(entries: Mapping[str, Entry], group: str, version: str, name: str = 
     return health.block(printable(version), machine, reason, command, inconclusive=doubtful)
 
 
-def failed_machines(entry: Entry | None) -> dict[str, object]:
+def failed_machines(entry: KeyValue | None) -> dict[str, object]:
     """Return the machines that have judged a version bad, with their reasons."""
     if entry is None or entry.document.get("inconclusive"):
         return {}
@@ -172,7 +172,7 @@ def failed_machines(entry: Entry | None) -> dict[str, object]:
     return {**earlier, **last} if isinstance(earlier, dict) else last
 
 
-def notices(entries: Mapping[str, Entry]) -> list[str]:
+def notices(entries: Mapping[str, KeyValue]) -> list[str]:
     """Return what keeps machines from rebooting: stops and failed updates of all groups."""
     found = []
     for key in entries:
@@ -198,11 +198,11 @@ class Situation:
     queue of its group.
     """
 
-    settings: Mapping[str, Entry]
+    settings: Mapping[str, KeyValue]
     started: Sequence[Place] = ()
     first: Sequence[str] = ()
-    services: Mapping[str, Entry] = field(default_factory=dict)
-    machines: Mapping[str, Entry] = field(default_factory=dict)
+    services: Mapping[str, KeyValue] = field(default_factory=dict)
+    machines: Mapping[str, KeyValue] = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -253,7 +253,7 @@ def _occupied(started: Sequence[Place]) -> Obstacle:
     return Obstacle(f"{shown} {'is' if len(names) == 1 else 'are'} rebooting", since=since)
 
 
-def missed_services(entries: Mapping[str, Entry], name: str, down: set[str]) -> Iterator[str]:
+def missed_services(entries: Mapping[str, KeyValue], name: str, down: set[str]) -> Iterator[str]:
     """Yield the services of the machine ``name`` that cannot spare it while others are down."""
     for key, entry in entries.items():
         service, _, instance = key.removeprefix(services.SERVICES).partition("/")

@@ -22,7 +22,7 @@ import enum
 from collections.abc import Callable, Mapping
 
 from proa.machine.boot import Loaders, slot
-from proa.machine.boot.entry import TRIES, Entry
+from proa.machine.boot.entry import TRIES, BootEntry
 from proa.machine.system.machine import System, running
 from proa.machine.update.state import (
     MAX_ATTEMPTS,
@@ -307,7 +307,7 @@ TRANSITIONS: Mapping[Phase, Mapping[Trigger, Transition]] = {
 def phase_of(
     candidate: Candidate | None,
     running_slot: str,
-    entries: Mapping[str, Entry],
+    entries: Mapping[str, BootEntry],
     boot_id: str,
     *,
     staged: bool = False,

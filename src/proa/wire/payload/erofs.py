@@ -110,7 +110,7 @@ class Inode:
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class FileEntry:
     """A file or directory. ``path`` is relative to the root, which is "".
 
     Bytes that are not UTF-8 become surrogates, as in the os module.
@@ -161,9 +161,9 @@ class Image:
         self._algorithms = algorithms if self.features & _COMPR_CFGS else 1
         self.root_nid = root
 
-    def walk(self) -> Iterator[Entry]:
+    def walk(self) -> Iterator[FileEntry]:
         """Yield all entries. Directories come before their content, and names in byte order."""
-        root = Entry("", self.inode(self.root_nid))
+        root = FileEntry("", self.inode(self.root_nid))
         if not root.is_directory:
             raise ErofsError("the root is not a directory")
         seen = {self.root_nid}
@@ -183,7 +183,7 @@ class Image:
             count += 1
             if len(path) > MAX_PATH or count > MAX_ENTRIES:
                 raise ErofsError("a path is too long, or there are too many entries")
-            entry = Entry(path, self.inode(nid))
+            entry = FileEntry(path, self.inode(nid))
             if entry.is_directory:
                 budget -= entry.inode.size
                 if nid in seen or budget < 0 or len(stack) >= MAX_DEPTH:
@@ -229,7 +229,7 @@ class Image:
 
     # --- Directories ---
 
-    def _children(self, parent: Entry) -> list[tuple[str, int]]:
+    def _children(self, parent: FileEntry) -> list[tuple[str, int]]:
         """Return the (name, inode number) pairs of a directory, without "." and ".."."""
         inode = parent.inode
         if inode.size > self.size:

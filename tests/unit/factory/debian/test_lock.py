@@ -96,8 +96,8 @@ def test_a_set_approaches_its_goal_as_far_as_it_works() -> None:
 
 
 def test_old_locks_stay_only_while_they_are_in_use_or_have_held_packages() -> None:
-    def entry(name: str, age: int, *packages: Locked, **holds: str) -> store.Entry:
-        return store.Entry(name, -age * DAY, Lock(packages, holds=holds))
+    def entry(name: str, age: int, *packages: Locked, **holds: str) -> store.KeptLock:
+        return store.KeptLock(name, -age * DAY, Lock(packages, holds=holds))
 
     library, program = package("libssl", "1", "ssl"), package("ssl-cli", "1", "ssl")
     latest = [entry(f"latest {age}", age) for age in range(store.KEEP_LOCKS)]

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from proa.machine.cluster import group_reboot, joining
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.machine.cluster.tasks import certificate
 from proa.machine.system.machine import System
 from proa.wire.join import Answer
@@ -19,7 +19,7 @@ ANSWER = Answer("default", "web-1", "10.0.0.1", 3, 0, "old", "ca", {"web-2": "10
 
 class Keys(dict):
     async def get(self, key):
-        return Entry(self[key], 1, 1) if key in self else None
+        return KeyValue(self[key], 1, 1) if key in self else None
 
     async def put(self, key, value):
         self[key] = value

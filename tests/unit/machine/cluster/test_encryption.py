@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 import pytest
 
 from proa.machine.cluster import encryption, group, pushing, rollout
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.machine.cluster.tasks import sharing
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
@@ -19,14 +19,14 @@ from proa.server.cluster import authority
 NOW = datetime.now(UTC)
 OURS = authority.create("web", NOW)
 SECRET = group.Version("web", 1, "#cloud-config\npassword: swordfish\n", "core@web-1", "", 1)
-OLD, NEW = (Entry(json.dumps({"group": "web", **more}), 1, 1) for more in ({}, {"format": 2}))
+OLD, NEW = (KeyValue(json.dumps({"group": "web", **more}), 1, 1) for more in ({}, {"format": 2}))
 
 
 class Keys(dict):
     """The keys of etcd."""
 
     async def entries(self, prefix):
-        return {key: Entry(value, 1, 1) for key, value in self.items()}, 1
+        return {key: KeyValue(value, 1, 1) for key, value in self.items()}, 1
 
     async def replace(self, key, value, changed):
         if (key in self) != bool(changed):

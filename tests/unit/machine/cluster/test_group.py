@@ -13,7 +13,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from proa.machine.cluster import group, joining, rollout
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.server.cluster import authority
@@ -24,7 +24,7 @@ class Fleet:
 
     def __init__(self, size: int) -> None:
         self.names = [f"web-{number}" for number in range(size)]
-        self.keys: dict[str, Entry] = {}
+        self.keys: dict[str, KeyValue] = {}
         self.revision = 0
         self.most = 0
 
@@ -32,7 +32,7 @@ class Fleet:
         self.revision += 1
         name = f"{group.GROUPS}web/{key}"
         created = self.keys[name].created if name in self.keys else self.revision
-        self.keys[name] = Entry(json.dumps(value), created, self.revision)
+        self.keys[name] = KeyValue(json.dumps(value), created, self.revision)
 
     def push(self, number: int) -> None:
         self.put(f"versions/{number}", "a signed document")
@@ -128,7 +128,7 @@ def test_a_version_that_nobody_has_tried_is_no_fallback() -> None:
 
 
 def status(fleet, *down):
-    up = {name: Entry('{"group": "web"}', 1, 1) for name in fleet.names if name not in down}
+    up = {name: KeyValue('{"group": "web"}', 1, 1) for name in fleet.names if name not in down}
     return "\n".join(rollout.describe(fleet.state, rollout.progress(fleet.state, up)))
 
 

@@ -7,12 +7,12 @@ import json
 import pytest
 
 from proa.machine.cluster import names, services
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.machine.cluster.services import Service
 
 
-def entries(*instances: tuple[str, object]) -> dict[str, Entry]:
-    return {f"{services.SERVICES}{key}": Entry(json.dumps(v), 1, 7) for key, v in instances}
+def entries(*instances: tuple[str, object]) -> dict[str, KeyValue]:
+    return {f"{services.SERVICES}{key}": KeyValue(json.dumps(v), 1, 7) for key, v in instances}
 
 
 def records(*instances: tuple[str, object]) -> list[str]:

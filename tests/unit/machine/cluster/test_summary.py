@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from proa.machine.cluster import group, services, summary
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.machine.cluster.members import Health, MachineHealth
 from proa.machine.cluster.tasks import reporting
 from proa.machine.reboot import turns
@@ -16,8 +16,8 @@ from proa.wire import cluster_state
 from proa.wire.cluster_state import GroupState, Instance, Machine, Reboot, Report, Service
 
 
-def entries(prefix: str, values: dict[str, object]) -> dict[str, Entry]:
-    return {prefix + key: Entry(json.dumps(value), 1, 1) for key, value in values.items()}
+def entries(prefix: str, values: dict[str, object]) -> dict[str, KeyValue]:
+    return {prefix + key: KeyValue(json.dumps(value), 1, 1) for key, value in values.items()}
 
 
 def test_the_agent_reports_as_often_as_the_server_expects() -> None:

@@ -4,7 +4,7 @@ import json
 
 import pytest
 
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.machine.reboot import blocks, turns
 from proa.machine.update.state import TrialOutcome
 from proa.server.fleet import blocks as server_blocks
@@ -39,7 +39,9 @@ def tell_server(server, word, alias=""):
 
 
 def changed(entries, changes):
-    new = {key: Entry(json.dumps(value), 1, 1) if value else None for key, value in changes.items()}
+    new = {
+        key: KeyValue(json.dumps(value), 1, 1) if value else None for key, value in changes.items()
+    }
     return {key: entry for key, entry in (entries | new).items() if entry}
 
 

@@ -18,7 +18,7 @@ from hypothesis import strategies as st
 
 from proa.machine.cluster import services
 from proa.machine.cluster.access import Access
-from proa.machine.cluster.etcd import Entry, Etcd, Range, Unavailable
+from proa.machine.cluster.etcd import Etcd, KeyValue, Range, Unavailable
 from proa.machine.reboot import turns
 from proa.machine.reboot.gates import Reboot, Wait
 from proa.machine.reboot.lock import EtcdLock
@@ -37,7 +37,7 @@ def pause() -> Generator[None, str, str]:
 class Model:
     """A model of etcd. ``late`` has the requests that are carried out later."""
 
-    keys: dict[str, tuple[Entry, int]] = field(default_factory=dict)
+    keys: dict[str, tuple[KeyValue, int]] = field(default_factory=dict)
     revision: int = 1
     leases: set[int] = field(default_factory=set)
     late: list[Callable[[], object]] = field(default_factory=list)
@@ -55,13 +55,13 @@ class Model:
             raise Unavailable("no answer")
         return result
 
-    async def read(self, *ranges: Range) -> tuple[list[dict[str, Entry]], int]:
-        def work() -> tuple[list[dict[str, Entry]], int]:
+    async def read(self, *ranges: Range) -> tuple[list[dict[str, KeyValue]], int]:
+        def work() -> tuple[list[dict[str, KeyValue]], int]:
             return [self._found(one) for one in ranges], self.revision
 
-        return cast(tuple[list[dict[str, Entry]], int], await self._call(work))
+        return cast(tuple[list[dict[str, KeyValue]], int], await self._call(work))
 
-    def _found(self, wanted: Range) -> dict[str, Entry]:
+    def _found(self, wanted: Range) -> dict[str, KeyValue]:
         found = {
             key: entry
             for key, (entry, _) in sorted(self.keys.items(), key=lambda item: item[1][0].created)
@@ -81,7 +81,7 @@ class Model:
             if old != new:
                 del self.keys[old]
             created = self.keys[new][0].created if new in self.keys else self.revision
-            self.keys[new] = Entry(value, created, self.revision), lease
+            self.keys[new] = KeyValue(value, created, self.revision), lease
             return True
 
         return cast(bool, await self._call(work))
@@ -111,7 +111,7 @@ class Model:
     def toggle(self, key: str) -> None:
         self.revision += 1
         if self.keys.pop(key, None) is None:
-            self.keys[key] = Entry("", self.revision, self.revision), 0
+            self.keys[key] = KeyValue("", self.revision, self.revision), 0
 
     def expire(self) -> None:
         """End all leases, as if no machine had renewed them."""
@@ -194,7 +194,7 @@ EVENTS = ("go",) * 12 + FAULTS
 
 
 def cluster(limit: int, size: int) -> tuple[Model, list[Machine]]:
-    model = Model({f"{turns.REBOOTS}groups/web/max": (Entry(str(limit), 1, 1), 0)})
+    model = Model({f"{turns.REBOOTS}groups/web/max": (KeyValue(str(limit), 1, 1), 0)})
     return model, [Machine(model, f"web-{number}") for number in range(size)]
 
 
@@ -244,7 +244,7 @@ def test_machines_that_start_at_the_same_moment_see_each_other() -> None:
     """They are in different groups, and run a service that cannot spare both."""
     model = Model()
     for name in ("a", "b"):
-        instance = Entry('{"keep": 1}', 1, 1)
+        instance = KeyValue('{"keep": 1}', 1, 1)
         model.keys[f"{services.SERVICES}shop/{name}:80"] = instance, 0
     machines = [Machine(model, "a", "web"), Machine(model, "b", "db")]
     together = [(number, "go") for number in (0, 1) * 50]

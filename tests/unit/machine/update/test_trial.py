@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from proa.machine.boot.entry import Entry
+from proa.machine.boot.entry import BootEntry
 from proa.machine.update import trial
 from proa.machine.update.state import Candidate, FailedBoot, Store, UpdaterState
 from proa.machine.update.trial import TRANSITIONS, Phase, Trial, Trigger
@@ -21,24 +21,24 @@ CANDIDATE = Candidate("1.1.0", "b", "1.0.0", 0)
 @pytest.mark.parametrize(
     ("candidate", "slot", "entries", "phase"),
     [
-        (None, "a", {"a": Entry(None, 0)}, Phase.COMMITTED),
-        (None, "a", {"a": Entry(2, 1)}, Phase.ON_TRIAL),
-        (CANDIDATE, "b", {"b": Entry(0, 3)}, Phase.ON_TRIAL),
-        (CANDIDATE, "b", {"b": Entry(None, 0)}, Phase.PASSED),
-        (replace(CANDIDATE, left_in="this boot"), "b", {"b": Entry(0, 3)}, Phase.ABANDONED),
-        (replace(CANDIDATE, left_in="last boot"), "b", {"b": Entry(2, 1)}, Phase.ON_TRIAL),
-        (replace(CANDIDATE, passed_in="this boot"), "b", {"b": Entry(3, 0)}, Phase.COMMITTED),
-        (replace(CANDIDATE, passed_in="last boot"), "b", {"b": Entry(2, 1)}, Phase.ON_TRIAL),
-        (CANDIDATE, "a", {"b": Entry(3, 0)}, Phase.STAGED),
-        (CANDIDATE, "a", {"b": Entry(0, 3)}, Phase.ROLLED_BACK),
+        (None, "a", {"a": BootEntry(None, 0)}, Phase.COMMITTED),
+        (None, "a", {"a": BootEntry(2, 1)}, Phase.ON_TRIAL),
+        (CANDIDATE, "b", {"b": BootEntry(0, 3)}, Phase.ON_TRIAL),
+        (CANDIDATE, "b", {"b": BootEntry(None, 0)}, Phase.PASSED),
+        (replace(CANDIDATE, left_in="this boot"), "b", {"b": BootEntry(0, 3)}, Phase.ABANDONED),
+        (replace(CANDIDATE, left_in="last boot"), "b", {"b": BootEntry(2, 1)}, Phase.ON_TRIAL),
+        (replace(CANDIDATE, passed_in="this boot"), "b", {"b": BootEntry(3, 0)}, Phase.COMMITTED),
+        (replace(CANDIDATE, passed_in="last boot"), "b", {"b": BootEntry(2, 1)}, Phase.ON_TRIAL),
+        (CANDIDATE, "a", {"b": BootEntry(3, 0)}, Phase.STAGED),
+        (CANDIDATE, "a", {"b": BootEntry(0, 3)}, Phase.ROLLED_BACK),
         (CANDIDATE, "a", {}, Phase.INTERRUPTED),
-        (CANDIDATE, "a", {"b": Entry(None, 0)}, Phase.INTERRUPTED),
+        (CANDIDATE, "a", {"b": BootEntry(None, 0)}, Phase.INTERRUPTED),
     ],
 )
 def test_the_phase_follows_from_the_record_and_the_boot_entries(
     candidate: Candidate | None,
     slot: str,
-    entries: dict[str, Entry],
+    entries: dict[str, BootEntry],
     phase: Phase,
 ) -> None:
     assert trial.phase_of(candidate, slot, entries, "this boot") is phase

@@ -18,7 +18,7 @@ _BACKUP_TABLE = 5 * 4096
 
 
 @dataclass(frozen=True)
-class Entry:
+class TableEntry:
     """A partition in a table. ``start`` and ``size`` are in bytes."""
 
     number: int
@@ -30,7 +30,9 @@ class Entry:
     attributes: str = ""
 
 
-def lay_out(wanted: Sequence[Partition], existing: Iterable[Entry], size: int) -> list[Entry]:
+def lay_out(
+    wanted: Sequence[Partition], existing: Iterable[TableEntry], size: int
+) -> list[TableEntry]:
     """Return the table that has the wanted partitions. Other existing partitions stay."""
     table = {entry.number: entry for entry in existing}
     missing = []
@@ -49,11 +51,11 @@ def lay_out(wanted: Sequence[Partition], existing: Iterable[Entry], size: int) -
         number = part.number or min({*range(1, 1000)} - table.keys() - reserved)
         start, length = _place(part, table.values(), size)
         kind = part.type_guid.upper() or _LINUX
-        table[number] = Entry(number, start, length, part.label, kind, part.guid.upper())
+        table[number] = TableEntry(number, start, length, part.label, kind, part.guid.upper())
     return [table[number] for number in sorted(table)]
 
 
-def _matches(part: Partition, entry: Entry) -> bool:
+def _matches(part: Partition, entry: TableEntry) -> bool:
     pairs = (
         (part.label, entry.label),
         (part.start_mib * MIB, entry.start),
@@ -64,7 +66,7 @@ def _matches(part: Partition, entry: Entry) -> bool:
     return all(not wanted or wanted == found for wanted, found in pairs)
 
 
-def _place(part: Partition, others: Iterable[Entry], size: int) -> tuple[int, int]:
+def _place(part: Partition, others: Iterable[TableEntry], size: int) -> tuple[int, int]:
     """Return the start and the size of a new partition, in whole MiB."""
     taken = sorted((entry.start, entry.start + entry.size) for entry in others)
     starts = (MIB, *(end + -end % MIB for _, end in taken))
@@ -78,7 +80,7 @@ def _place(part: Partition, others: Iterable[Entry], size: int) -> tuple[int, in
     return start, part.size_mib * MIB or room
 
 
-def script(table: Iterable[Entry], sector: int, table_id: str = "") -> str:
+def script(table: Iterable[TableEntry], sector: int, table_id: str = "") -> str:
     """Return the input for sfdisk(8), which takes a partition's number from the end of its name."""
     lines = ["label: gpt", f"first-lba: {2 + 16384 // sector}"]
     lines += [f"label-id: {table_id}"] if table_id else []
@@ -128,12 +130,12 @@ def set_up(devices: Devices, table: PartitionTable, first_time: bool) -> str:
     return f"partitioned {block.name}" if changes else ""
 
 
-def _read(devices: Devices, disk: Device) -> list[Entry]:
+def _read(devices: Devices, disk: Device) -> list[TableEntry]:
     _, output = devices.machine.ask(("sfdisk", "--json", "--", devices.node(disk.path)), b"")
     try:
         table = json.loads(output)["partitiontable"]
         return [
-            Entry(
+            TableEntry(
                 int(part["node"][len(part["node"].rstrip("0123456789")) :]),
                 part["start"] * table["sectorsize"],
                 part["size"] * table["sectorsize"],
@@ -148,7 +150,7 @@ def _read(devices: Devices, disk: Device) -> list[Entry]:
         raise FileProblem("sfdisk cannot read its partition table") from None
 
 
-def _write(devices: Devices, disk: Device, table: Sequence[Entry], table_id: str) -> None:
+def _write(devices: Devices, disk: Device, table: Sequence[TableEntry], table_id: str) -> None:
     machine, node = devices.machine, devices.node(disk.path)
     if not table_id:
         devices.erase(disk)
@@ -165,7 +167,7 @@ def _announce(
     devices: Devices,
     table: PartitionTable,
     disk: Device,
-    entry: Entry,
+    entry: TableEntry,
     *,
     is_new: bool,
     expendable: bool,

@@ -6,11 +6,11 @@ from proa.machine.cloudconfig.document import Refused
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.resource import Resource, data_url
 from proa.machine.cloudconfig.document.values import is_url
-from proa.machine.cloudconfig.ignition.entry import Entry, made
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry, made
 from proa.machine.cloudconfig.keys.write_files import BYTES, COMPRESSION, HASH, MAX_UNPACKED
 
 
-def content_of(resource: Entry) -> bytes | Value | None:
+def content_of(resource: ConfigEntry) -> bytes | Value | None:
     """Return embedded content, or for a download, a ``source`` of ``write_files``."""
     source, url = resource["source"], resource.text("source")
     scheme = url.partition(":")[0].lower()
@@ -37,7 +37,7 @@ def content_of(resource: Entry) -> bytes | Value | None:
     return None
 
 
-def _embedded(resource: Entry, url: str) -> bytes | None:
+def _embedded(resource: ConfigEntry, url: str) -> bytes | None:
     value = resource["inline" if "inline" in resource else "source"]
     compression = COMPRESSION.read(resource["compression"])
     packing = Resource("", (), HASH.read(resource["verification.hash"]), compression)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.ignition.content import content_of
-from proa.machine.cloudconfig.ignition.entry import Entry, is_empty, made, number
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry, is_empty, made, number
 from proa.machine.cloudconfig.ignition.load import Loader
 
 _SECTORS_IN_MIB = 2048
 
 
-def translate_disks(config: Entry, loader: Loader) -> dict[str, object]:
+def translate_disks(config: ConfigEntry, loader: Loader) -> dict[str, object]:
     return {
         "disks": [_disk(disk) for disk in config.each("storage.disks")],
         "raid": [_array(array) for array in config.each("storage.raid")],
@@ -18,12 +18,12 @@ def translate_disks(config: Entry, loader: Loader) -> dict[str, object]:
     }
 
 
-def _same(entry: Entry, names: str) -> dict[str, object]:
+def _same(entry: ConfigEntry, names: str) -> dict[str, object]:
     """Return the keys that cloud-config has, too."""
     return {name: entry[name] for name in names.split()}
 
 
-def _disk(disk: Entry) -> Value:
+def _disk(disk: ConfigEntry) -> Value:
     # Ignition creates the partitions without a number last.
     parts = sorted(disk.each("partitions"), key=lambda part: not part.text("number").strip("0"))
     partitions = [_partition(part) for part in parts]
@@ -31,7 +31,7 @@ def _disk(disk: Entry) -> Value:
     return made(disk.at, keys)
 
 
-def _partition(part: Entry) -> Value:
+def _partition(part: ConfigEntry) -> Value:
     if part.flag("resize"):
         part["resize"].reject("is not supported: use sfdisk to resize a partition")
     if part.flag("should_exist") is False:
@@ -43,12 +43,12 @@ def _partition(part: Entry) -> Value:
     return made(part.at, keys | {"overwrite": part["wipe_partition_entry"]})
 
 
-def _array(array: Entry) -> Value:
+def _array(array: ConfigEntry) -> Value:
     name = made(array["name"], array.text("name").removeprefix("/dev/md/"))
     return made(array.at, _same(array, "level devices spares options") | {"name": name})
 
 
-def _volume(volume: Entry, loader: Loader) -> Value:
+def _volume(volume: ConfigEntry, loader: Loader) -> Value:
     instead = "use clevis.tpm2 or key_file"
     for name in ("clevis.tang", "clevis.custom"):
         if not is_empty(volume[name].node):

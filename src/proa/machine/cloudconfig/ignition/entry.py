@@ -11,7 +11,7 @@ from proa.machine.cloudconfig.document.types import FLAG
 from proa.wire.record import replace
 
 
-class Entry:
+class ConfigEntry:
     """A config, or an item of one of its lists, without nulls.
 
     Mappings in it are flattened: a file has the value ``contents.source``.
@@ -20,7 +20,7 @@ class Entry:
     def __init__(self, at: Value, values: Mapping[str, Value] | None = None) -> None:
         self.at = at
         self.values = dict(values or {})
-        self.lists: dict[str, list[Entry]] = {}
+        self.lists: dict[str, list[ConfigEntry]] = {}
 
     def __getitem__(self, name: str) -> Value:
         return self.values.get(name) or self.at.below(None, name)
@@ -34,17 +34,17 @@ class Entry:
     def flag(self, name: str) -> bool | None:
         return FLAG.read(self[name])
 
-    def each(self, name: str) -> list[Entry]:
+    def each(self, name: str) -> list[ConfigEntry]:
         return self.lists.setdefault(name, [])
 
-    def put(self, name: str, part: Entry) -> None:
+    def put(self, name: str, part: ConfigEntry) -> None:
         """Add a mapping."""
         self.values |= {name: part.at} | {f"{name}.{k}": v for k, v in part.values.items()}
         self.lists |= {f"{name}.{k}": v for k, v in part.lists.items()}
 
-    def take(self, name: str) -> Entry:
+    def take(self, name: str) -> ConfigEntry:
         """Remove a mapping and return it."""
-        part, start = Entry(self.values.pop(name, self.at)), f"{name}."
+        part, start = ConfigEntry(self.values.pop(name, self.at)), f"{name}."
         for key in [key for key in self.values if key.startswith(start)]:
             part.values[key.removeprefix(start)] = self.values.pop(key)
         for key in [key for key in self.lists if key.startswith(start)]:

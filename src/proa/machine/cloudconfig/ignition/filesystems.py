@@ -10,7 +10,7 @@ import re
 
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.types import PATH, list_of, matching
-from proa.machine.cloudconfig.ignition.entry import Entry, made
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry, made
 from proa.machine.cloudconfig.keys.devices import SYSTEM_DEVICE
 
 # cloud-config also has short names, aliases and names that it skips.
@@ -26,7 +26,7 @@ _UUIDS = {
 }
 
 
-def translate_file_systems(config: Entry) -> dict[str, object]:
+def translate_file_systems(config: ConfigEntry) -> dict[str, object]:
     setups: list[Value] = []
     mounts: list[tuple[str, Value]] = []
     for system in config.each("storage.filesystems"):
@@ -65,7 +65,7 @@ def _uuid_option(value: Value, kind: str) -> tuple[str, ...]:
     return (option, uuid.replace("-", "") if kind == "vfat" else uuid) if uuid else ()
 
 
-def _mount_point(system: Entry, kind: str) -> str | None:
+def _mount_point(system: ConfigEntry, kind: str) -> str | None:
     unit, has_path = system.flag("with_mount_unit"), system.text("path")
     if kind == "swap":
         if has_path:

@@ -19,7 +19,7 @@ from proa.machine.cloudconfig.document.parse import (
 from proa.machine.cloudconfig.document.parts import Fetch
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.ignition.content import content_of
-from proa.machine.cloudconfig.ignition.entry import Entry
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry
 from proa.machine.cloudconfig.ignition.merge import merge
 from proa.machine.cloudconfig.ignition.spec import entry_of
 from proa.machine.cloudconfig.ignition.storage import check_modes
@@ -49,7 +49,9 @@ class Loader:
         self.children = 0
         self.weight = 0
 
-    def complete(self, root: Value, butane: bool = False, generation: int = 0) -> Entry | None:
+    def complete(
+        self, root: Value, butane: bool = False, generation: int = 0
+    ) -> ConfigEntry | None:
         """Return a config of version 3 with its children; ``None`` for an unsupported version."""
         version = _butane_version(root) if butane else _ignition_version(root)
         if version is None:
@@ -69,7 +71,7 @@ class Loader:
                 merge(config, child)
         return config
 
-    def _child(self, reference: Entry, generation: int) -> Entry | None:
+    def _child(self, reference: ConfigEntry, generation: int) -> ConfigEntry | None:
         """Return a child, which is empty until it can be downloaded; ``None`` if there is none."""
         at, content = reference.at, content_of(reference)
         if content is None or at.node is None:
@@ -80,7 +82,7 @@ class Loader:
             return None
         data = content if isinstance(content, bytes) else self.download(content)
         if data is None:
-            return Entry(at) if self.needs_network else None
+            return ConfigEntry(at) if self.needs_network else None
         try:
             if len(data) > MAX_BYTES:
                 raise Refused(f"it is larger than {MAX_BYTES // 1024} KiB")

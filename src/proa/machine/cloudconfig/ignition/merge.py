@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proa.machine.cloudconfig.document.parse import Items
 from proa.machine.cloudconfig.document.reader import Value
-from proa.machine.cloudconfig.ignition.entry import Entry, is_empty, made
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry, is_empty, made
 
 PATHS = ("storage.directories", "storage.files", "storage.links")
 """A path can be in only one of these lists."""
@@ -20,7 +20,7 @@ IDENTIFIED_BY = {
 }
 
 
-def merge(parent: Entry, child: Entry) -> None:
+def merge(parent: ConfigEntry, child: ConfigEntry) -> None:
     """Add the child to the parent."""
     for key in ("contents", "key_file"):
         _drop_replaced_content(parent, child, key)
@@ -47,13 +47,13 @@ def merge(parent: Entry, child: Entry) -> None:
                 parent.each(name).append(item)
 
 
-def _identity(kind: str, item: Entry) -> str:
+def _identity(kind: str, item: ConfigEntry) -> str:
     if kind == "partitions":
         return item.text("number").lstrip("0") or f"label {item.text('label')}"
     return item.text(IDENTIFIED_BY.get(kind, ""))
 
 
-def _drop_replaced_content(parent: Entry, child: Entry, key: str) -> None:
+def _drop_replaced_content(parent: ConfigEntry, child: ConfigEntry, key: str) -> None:
     """Forget the hash and compression of other content. Ignition would keep them, and fail."""
     source, digest = f"{key}.source", f"{key}.verification.hash"
     if source not in child or child[source].text() == parent[source].text():
@@ -64,7 +64,7 @@ def _drop_replaced_content(parent: Entry, child: Entry, key: str) -> None:
         parent.values.pop(name, None)
 
 
-def _drop_overruled_removals(parent: Entry, child: Entry) -> None:
+def _drop_overruled_removals(parent: ConfigEntry, child: ConfigEntry) -> None:
     """Let the child add a kernel argument that the parent removes."""
     name = "kernel_arguments.should_not_exist"
     if name in parent:

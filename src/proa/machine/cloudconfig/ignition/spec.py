@@ -12,7 +12,7 @@ from functools import cache
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.table import Ignored, Key, Section, look_up
 from proa.machine.cloudconfig.document.types import TEXT
-from proa.machine.cloudconfig.ignition.entry import Entry, is_empty, made
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry, is_empty, made
 from proa.machine.cloudconfig.keys.devices import FOR_THE_SYSTEM
 from proa.machine.cloudconfig.keys.links import DirectoryKeys
 from proa.machine.cloudconfig.keys.users import UserKeys
@@ -129,14 +129,14 @@ _FOREIGN = {
 }
 
 
-def entry_of(value: Value, form: str, under: str = "", above: str = "") -> Entry:
+def entry_of(value: Value, form: str, under: str = "", above: str = "") -> ConfigEntry:
     """Return the mapping ``under`` a key, and report its unknown and unsupported keys.
 
     ``form`` is "2", "3" or "butane". ``above`` is the key above that one.
     """
     keys = _FORMATS[form].get(f"{above}.{under}") or _FORMATS[form][under]
     section, words = _section(keys, form, top=not under)
-    entry = Entry(value)
+    entry = ConfigEntry(value)
     entries = look_up(value, section)
     found = {k: v for k, v in entries.items() if not (v.null or v.misspelt)}
     for name, item in entries.items():

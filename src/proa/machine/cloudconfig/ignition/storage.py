@@ -11,14 +11,14 @@ from proa.machine.cloudconfig.document.reader import Problems, Value
 from proa.machine.cloudconfig.document.types import matching
 from proa.machine.cloudconfig.document.values import NAME, clean_path, is_hostname
 from proa.machine.cloudconfig.ignition.content import content_of
-from proa.machine.cloudconfig.ignition.entry import Entry, made, number
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry, made, number
 from proa.machine.cloudconfig.ignition.merge import PATHS
 from proa.machine.cloudconfig.keys.write_files import is_usual
 
 _NAME = matching(NAME, "a valid name")
 
 
-def translate_storage(config: Entry) -> dict[str, object]:
+def translate_storage(config: ConfigEntry) -> dict[str, object]:
     _reject_overlaps(config)
     hostname: Value | None = None
     files: list[Value] = []
@@ -42,7 +42,7 @@ def translate_storage(config: Entry) -> dict[str, object]:
     return {"hostname": hostname, "write_files": listed, "proa": proa}
 
 
-def _common(entry: Entry) -> dict[str, object]:
+def _common(entry: ConfigEntry) -> dict[str, object]:
     mode = number(entry["mode"], 0o7777)
     owner = f"{_principal(entry, 'user')}:{_principal(entry, 'group')}"
     has_owner = "user" in entry or "group" in entry
@@ -54,14 +54,14 @@ def _common(entry: Entry) -> dict[str, object]:
     }
 
 
-def _principal(entry: Entry, kind: str) -> str | int:
+def _principal(entry: ConfigEntry, kind: str) -> str | int:
     name, numeric = _NAME.read(entry[f"{kind}.name"]), number(entry[f"{kind}.id"])
     if name and numeric is not None:
         entry[kind].reject("must have an id or a name, not both")
     return name if name and name != "root" else numeric or 0
 
 
-def _pieces(file: Entry) -> Iterator[dict[str, object]]:
+def _pieces(file: ConfigEntry) -> Iterator[dict[str, object]]:
     """Yield the keys of ``write_files`` for the content of a file and for what is appended."""
     contents = file.take("contents")
     if file.flag("overwrite") and "source" not in contents and "inline" not in contents:
@@ -98,13 +98,13 @@ def _hostname(pieces: list[dict[str, object]]) -> str | None:
     return None
 
 
-def _path(entry: Entry) -> str | None:
+def _path(entry: ConfigEntry) -> str | None:
     with contextlib.suppress(ValueError):  # the reader reports it
         return clean_path(entry.text("path"))
     return None
 
 
-def _reject_overlaps(config: Entry) -> None:
+def _reject_overlaps(config: ConfigEntry) -> None:
     """Reject duplicate paths, and paths below a file or link of the same config."""
     paths: dict[str, tuple[str, Value]] = {}
     for kind in PATHS:
@@ -123,7 +123,7 @@ def _reject_overlaps(config: Entry) -> None:
 # Modes.
 
 
-def check_modes(config: Entry, *, butane: bool, special_bits: bool) -> None:
+def check_modes(config: ConfigEntry, *, butane: bool, special_bits: bool) -> None:
     """Warn about modes in the wrong base, and remove the bits that this version ignores."""
     for kind in ("storage.files", "storage.directories"):
         for entry in config.each(kind):

@@ -9,7 +9,7 @@ from proa.machine.cloudconfig.document.assemble import Assembled, ConfigText
 from proa.machine.cloudconfig.document.parse import Items, Node, Table, Text, canonical, load
 from proa.machine.cloudconfig.document.parts import Fetch
 from proa.machine.cloudconfig.document.reader import Problems, Value
-from proa.machine.cloudconfig.ignition.entry import Entry, is_empty, made, number
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry, is_empty, made, number
 from proa.machine.cloudconfig.ignition.filesystems import translate_file_systems
 from proa.machine.cloudconfig.ignition.load import Loader, find, load_json
 from proa.machine.cloudconfig.ignition.merge import IDENTIFIED_BY
@@ -41,7 +41,7 @@ def with_translation(
     return replace(assembled, root=root, needs_network=waits), problems.sorted_problems()
 
 
-def _translate(config: Entry, disks: dict[str, object]) -> dict[str, object]:
+def _translate(config: ConfigEntry, disks: dict[str, object]) -> dict[str, object]:
     _check_identities(config)
     units = [_unit(unit) for unit in config.each("systemd.units")]
     keys = {
@@ -59,7 +59,7 @@ def _translate(config: Entry, disks: dict[str, object]) -> dict[str, object]:
     return keys | {"proa": others | own}
 
 
-def _disks(config: Entry, loader: Loader) -> dict[str, object]:
+def _disks(config: ConfigEntry, loader: Loader) -> dict[str, object]:
     if not any(config.each(f"storage.{name}") for name in ("disks", "raid", "luks")):
         return {}
     from proa.machine.cloudconfig.ignition.disks import translate_disks  # few configs have any
@@ -67,10 +67,10 @@ def _disks(config: Entry, loader: Loader) -> dict[str, object]:
     return translate_disks(config, loader)
 
 
-def _check_identities(entry: Entry) -> None:
+def _check_identities(entry: ConfigEntry) -> None:
     """Reject duplicate entries of lists. Reject and remove those without a name, path or device."""
     for name in entry.lists.keys() & IDENTIFIED_BY:
-        key, seen = IDENTIFIED_BY[name], dict[str, Entry]()
+        key, seen = IDENTIFIED_BY[name], dict[str, ConfigEntry]()
         for item in entry.each(name):
             _check_identities(item)
             first = seen.setdefault(item.text(key), item)
@@ -81,7 +81,7 @@ def _check_identities(entry: Entry) -> None:
         entry.lists[name] = [item for item in entry.each(name) if item.text(key)]
 
 
-def _check_download_settings(config: Entry, downloads: bool) -> None:
+def _check_download_settings(config: ConfigEntry, downloads: bool) -> None:
     """Report settings for downloads, which are an error only if the config needs one."""
     for file in config.each("storage.files"):
         sources = (file["contents.source"], *(piece["source"] for piece in file.each("append")))
@@ -105,7 +105,7 @@ def _check_download_settings(config: Entry, downloads: bool) -> None:
 _RENAMED = {"password_hash": "passwd", "home_dir": "homedir"}
 
 
-def _user(user: Entry) -> Value:
+def _user(user: ConfigEntry) -> Value:
     if user.flag("should_exist") is False:
         instead = 'users are never deleted; remove its SSH keys, and set the password hash "!"'
         user["should_exist"].reject(f"must not be false: {instead}")
@@ -115,7 +115,7 @@ def _user(user: Entry) -> Value:
     return made(user.at, {**keys, "uid": uid, "should_exist": None, "create_groups": False})
 
 
-def _group(group: Entry) -> Value:
+def _group(group: ConfigEntry) -> Value:
     if group.flag("should_exist") is False:
         group["should_exist"].reject("must not be false: groups are never deleted")
     if group.text("password_hash"):
@@ -138,7 +138,7 @@ _INSTALL = r"(?m)^[ \t]*\[Install\]"
 _WANTED_BY = r"(?m)^[ \t]*(?:WantedBy|RequiredBy|UpheldBy)[ \t]*=(.*)$"
 
 
-def _unit(unit: Entry) -> Value:
+def _unit(unit: ConfigEntry) -> Value:
     name, content = unit.text("name"), unit.text("contents")
     enabled, mask = unit.flag("enabled"), unit.flag("mask")
     if name.endswith((".network", ".netdev", ".link")):

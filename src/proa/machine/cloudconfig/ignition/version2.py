@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from proa.machine.cloudconfig.document.parse import Text
-from proa.machine.cloudconfig.ignition.entry import Entry, made
+from proa.machine.cloudconfig.ignition.entry import ConfigEntry, made
 from proa.machine.cloudconfig.ignition.merge import IDENTIFIED_BY, PATHS, merge
 
 MAX_DUPLICATES = 100
@@ -14,7 +14,7 @@ _BUILT_IN = {"root": "", "oem": "/oem"}
 """The mount points of file systems that need no declaration."""
 
 
-def upgrade(config: Entry) -> None:
+def upgrade(config: ConfigEntry) -> None:
     _drop_unset(config)
     for user in config.each("passwd.users"):
         user.values = user.take("create").values | user.values
@@ -36,7 +36,7 @@ def upgrade(config: Entry) -> None:
     _fold_duplicates(config)
 
 
-def _drop_unset(entry: Entry) -> None:
+def _drop_unset(entry: ConfigEntry) -> None:
     """Remove "" and false, which most keys of version 2 cannot tell from a missing value."""
     for name, value in list(entry.values.items()):
         unset = isinstance(value.node, Text) and value.word == ("false" if value.plain else "")
@@ -47,7 +47,7 @@ def _drop_unset(entry: Entry) -> None:
             _drop_unset(item)
 
 
-def _resolve_file_systems(config: Entry) -> None:
+def _resolve_file_systems(config: ConfigEntry) -> None:
     """Replace the names of file systems with mount points."""
     nodes = [node for kind in PATHS for node in config.each(kind)]
     used = {node.text("filesystem") for node in nodes} - {""}
@@ -83,8 +83,8 @@ def _resolve_file_systems(config: Entry) -> None:
                 node.values[key] = made(node[key], point.rstrip("/") + node.text(key))
 
 
-def _networkd_files(unit: Entry) -> list[Entry]:
-    files: list[Entry] = []
+def _networkd_files(unit: ConfigEntry) -> list[ConfigEntry]:
+    files: list[ConfigEntry] = []
     folder, ends = "/etc/systemd/network", [".network", ".netdev", ".link"]
     for part in (unit, *unit.each("dropins")):
         name = part.text("name")
@@ -92,16 +92,16 @@ def _networkd_files(unit: Entry) -> list[Entry]:
             part.at.reject(f"needs a file name that ends with {' or '.join(ends)}")
         elif "contents" in part:
             path = made(part["name"], f"{folder}/{name}")
-            files.append(Entry(part.at, {"path": path, "contents.inline": part["contents"]}))
+            files.append(ConfigEntry(part.at, {"path": path, "contents.inline": part["contents"]}))
         if part is unit:
             folder, ends = f"{folder}/{name}.d", [".conf"]
     return files
 
 
-def _fold_duplicates(entry: Entry) -> None:
+def _fold_duplicates(entry: ConfigEntry) -> None:
     """Combine entries with the same name, which version 2 applies one after another."""
     for name in entry.lists.keys() & IDENTIFIED_BY:
-        folded: dict[object, Entry] = {}
+        folded: dict[object, ConfigEntry] = {}
         for count, item in enumerate(entry.each(name)):
             if count - len(folded) > MAX_DUPLICATES:
                 item.at.reject(f"follows more than {MAX_DUPLICATES} duplicates; combine them")

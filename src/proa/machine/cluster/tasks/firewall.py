@@ -10,7 +10,7 @@ from ipaddress import ip_address
 from typing import Generic, TypeVar
 
 from proa.machine.cluster import members, services
-from proa.machine.cluster.etcd import Entry
+from proa.machine.cluster.etcd import KeyValue
 from proa.machine.cluster.node import Node
 from proa.machine.system import FIREWALL_STATE, UPDATE_FIREWALL
 from proa.machine.system.firewall import CLUSTER_PEERS, LAST_PORT
@@ -73,7 +73,7 @@ async def _follow(node: Node) -> None:
         follower.cancel()
 
 
-def addresses_in(entries: Mapping[str, Entry]) -> set[str]:
+def addresses_in(entries: Mapping[str, KeyValue]) -> set[str]:
     """Return the valid addresses in the descriptions of machines."""
     addresses = set()
     for entry in entries.values():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from proa.machine.cluster import members, upkeep
+from proa.machine.cluster import members, storage
 from proa.machine.cluster.node import Node
 
 _CHECK_SECONDS = 60.0
@@ -21,6 +21,6 @@ async def run(node: Node) -> None:
         if status.get("leader") == own_id:
             found = [one for one in await members.listed(node.etcd) if one.client_url]
             found.sort(key=lambda member: member.id == own_id)  # it pauses the cluster
-            await upkeep.shrink(node.etcd, found, node.etcd.context)
+            await storage.shrink(node.etcd, found, node.etcd.context)
         size = int(status.get("dbSize", 0))
-        await asyncio.to_thread(upkeep.save_snapshot, node.system, node.own_url, size)
+        await asyncio.to_thread(storage.save_snapshot, node.system, node.own_url, size)

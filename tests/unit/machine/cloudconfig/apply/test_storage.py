@@ -13,7 +13,7 @@ import pytest
 
 from proa.machine.cloudconfig.apply import blocks
 from proa.machine.cloudconfig.apply.devices import MIB
-from proa.machine.cloudconfig.apply.partitions import Entry, lay_out
+from proa.machine.cloudconfig.apply.partitions import TableEntry, lay_out
 from proa.machine.cloudconfig.apply.updated import hold_back
 from proa.machine.cloudconfig.changes import Partition
 from proa.machine.cloudconfig.history import History
@@ -218,7 +218,7 @@ def test_an_update_holds_back_what_an_earlier_release_rejected(option, held, tmp
 
 
 def test_a_new_partition_gets_the_largest_free_space() -> None:
-    old = [Entry(2, 10 * MIB, 5 * MIB + 512, "old")]
+    old = [TableEntry(2, 10 * MIB, 5 * MIB + 512, "old")]
     wanted = [Partition("old"), Partition("a", size_mib=4), Partition("b", 1), Partition("c")]
     table = lay_out(wanted, old, 100 * MIB)
     assert [(e.number, e.label, e.start // MIB, e.size // MIB) for e in table] == [
@@ -239,4 +239,4 @@ def test_a_new_partition_gets_the_largest_free_space() -> None:
 )
 def test_a_partition_never_replaces_or_overlaps_another(part: Partition, problem: str) -> None:
     with pytest.raises(FileProblem, match=problem):
-        lay_out([part], [Entry(1, MIB, 9 * MIB, "old")], 100 * MIB)
+        lay_out([part], [TableEntry(1, MIB, 9 * MIB, "old")], 100 * MIB)
