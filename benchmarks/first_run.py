@@ -1,4 +1,4 @@
-"""How long the first `./proa up` takes with an empty cache, and then `proactl status`."""
+"""How long the first `./proa up` and `./proa test` take with an empty cache."""
 
 from __future__ import annotations
 
@@ -6,17 +6,19 @@ import os
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
-
-from proa import paths
-from proa.factory import cache
 
 RELEASED = "4f5d4ec"
 CHECKOUT = Path(__file__).resolve().parents[1]
 UP = "./proa up"
 STATUS = "proactl status"
+TEST = "./proa test"
+
+Say = Callable[[str], None]
+Figures = dict[str, float]
 
 _TIME_STATUS = """
 until systemctl is-active --quiet proa-health; do sleep 4; done
@@ -25,27 +27,45 @@ for _ in 1 2 3; do time proactl status > /dev/null || exit; done 2>&1
 """
 
 
-def measure(say: Callable[[str], None]) -> dict[str, dict[str, float]]:
-    """Return the seconds of this checkout and of the released commit."""
-    with cache.scratch(paths.cache_dir()) as work:
+def measure(run: Callable[[Path, Path, Say], Figures], say: Say) -> dict[str, Figures]:
+    """Return the seconds that ``run`` measures for this checkout and for the released commit."""
+    # The tests also run programs as other users, who must be able to reach this directory.
+    with tempfile.TemporaryDirectory(prefix="proa-", dir="/var/tmp") as directory:
+        work = Path(directory)
+        work.chmod(0o755)
         sources = work / "sources"
-        sources.mkdir()
-        files = subprocess.check_output(["git", "-C", CHECKOUT, "archive", RELEASED])
-        subprocess.run(["tar", "-x", "-C", sources], input=files, check=True)
+        subprocess.run(["git", "clone", "--quiet", "--no-checkout", CHECKOUT, sources], check=True)
+        subprocess.run(["git", "-C", sources, "checkout", "--quiet", RELEASED], check=True)
         return {
-            "proa": first_up(CHECKOUT, work / "proa", say),
-            RELEASED: first_up(sources, work / RELEASED, say),
+            "proa": run(CHECKOUT, work / "proa", say),
+            RELEASED: run(sources, work / RELEASED, say),
         }
 
 
-def first_up(sources: Path, work: Path, say: Callable[[str], None]) -> dict[str, float]:
-    """Return the seconds of both commands, with a new cache in ``work``."""
+def _environment(work: Path) -> dict[str, str]:
     inherited = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
-    environment = inherited | {
+    return inherited | {
         "PROA_CACHE": str(work / "cache"),
         "PROA_HOME": str(work / "home"),
         "PIP_NO_CACHE_DIR": "1",
     }
+
+
+def first_test(sources: Path, work: Path, say: Say) -> Figures:
+    """Return the seconds of the default tests, with a new cache in ``work``."""
+    os.sync()
+    started = time.monotonic()
+    command = [sys.executable, sources / "proa", "test"]
+    if subprocess.run(command, env=_environment(work), stdout=sys.stderr).returncode:
+        print(f"Tests of {work.name} have failed, which can change their time.")
+    seconds = time.monotonic() - started
+    say(f"{work.name}: {seconds:.0f} s")
+    return {TEST: seconds}
+
+
+def first_up(sources: Path, work: Path, say: Say) -> Figures:
+    """Return the seconds of `up` and then `proactl status`, with a new cache in ``work``."""
+    environment = _environment(work)
     proa = [sys.executable, str(sources / "proa")]
     os.sync()
     started = time.monotonic()

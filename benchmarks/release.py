@@ -5,6 +5,7 @@
         > benchmarks/results/autopilot.txt
     sudo env PYTHONPATH=src python -m benchmarks.release --only first-run \
         > benchmarks/results/first-run.txt
+    sudo env PYTHONPATH=src python -m benchmarks.release --only tests > benchmarks/results/tests.txt
 
 Compares this checkout with commit d5325f6, each with the commands of its README, and the build with
 mkosi. All start with the build tools installed, and with Proa's own packages downloaded.
@@ -164,8 +165,7 @@ def show_autopilot(results: dict[str, Figures]) -> None:
 def show_first_run(results: dict[str, Figures]) -> None:
     print(f"{os.cpu_count()} processors, pace {progress.pace():.2f}; empty cache; seconds")
     print(f"{'':28}" + "".join(f"{name:>10}" for name in (*results, "ratio")))
-    for row in (first_run.UP, first_run.STATUS):
-        ours = results["proa"][row]
+    for row, ours in results["proa"].items():
         theirs = results[first_run.RELEASED][row]
         print(f"{row:28}{ours:10.1f}{theirs:10.1f}{ours / theirs:10.2f}")
 
@@ -173,15 +173,16 @@ def show_first_run(results: dict[str, Figures]) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument(
-        "--only", choices=("qemu", "nspawn", "mkosi", RELEASED, "autopilot", "first-run")
+        "--only", choices=("qemu", "nspawn", "mkosi", RELEASED, "autopilot", "first-run", "tests")
     )
     only, packages = parser.parse_args().only, recipe.load(recipe.DEFAULT).packages
     progress.pace()
     if only == "autopilot":
         show_autopilot(autopilot.measure(say))
         return
-    if only == "first-run":
-        show_first_run(first_run.measure(say))
+    if only in ("first-run", "tests"):
+        run = first_run.first_test if only == "tests" else first_run.first_up
+        show_first_run(first_run.measure(run, say))
         return
     build.prepare(packages, paths.cache_dir(), say)
     with cache.scratch(paths.cache_dir()) as work:

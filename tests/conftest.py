@@ -53,9 +53,12 @@ ORDER = (
     "unit/test_static.py",
     "unit/machine/",
     "integration/test_cluster.py",
-    "unit/",
-    *(f"integration/test_{n}.py" for n in ("released", "reboots", "containers")),
+    *(f"integration/test_{n}.py" for n in ("released", "documents")),
+    "unit/server/",
+    *(f"integration/test_{n}.py" for n in ("reboots", "containers", "apps", "dashboard")),
+    *(f"integration/test_{n}.py" for n in ("server_faults", "reboot_lock", "networkd", "etcd")),
     "machine/",
+    "integration/",
     "",
 )
 
