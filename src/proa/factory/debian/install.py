@@ -10,11 +10,16 @@ from proa.factory.debian import apt, archive, deb, store
 from proa.factory.debian.lock import Locked
 from proa.wire.errors import UserError
 
-# With --dpkgopt, mmdebstrap would start a slow filter for each essential package.
+# With --dpkgopt, mmdebstrap would start a slow filter for each essential package. The directories
+# keep their time stamps, which reach the image.
 _NO_DOCUMENTATION = """
 for name in doc info locale man; do
-    rm -rf "$1"/usr/share/$name/*
     echo "path-exclude=/usr/share/$name/*"
+    directory=$1/usr/share/$name
+    [ -d "$directory" ] || continue
+    modified=$(stat -c %y "$directory")
+    rm -rf "$directory"/*
+    touch -d "$modified" "$directory"
 done > "$1"/etc/dpkg/dpkg.cfg.d/99mmdebstrap
 """
 
