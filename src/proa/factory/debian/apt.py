@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
 import subprocess
@@ -13,6 +14,9 @@ from proa.wire.errors import UserError
 
 # A source for packages that are on this host. Only its index exists: apt never downloads from it.
 LOCAL_SOURCE = f"deb [trusted=yes] copy:/proa {archive.SUITE} main\n"
+
+_CONNECTIONS = 4
+"""How many processes download at once. Each one mostly waits for the mirror."""
 
 
 def run(
@@ -34,14 +38,31 @@ def run(
         raise UserError("apt-get is not installed", hint=hint) from None
 
 
-def download(
-    files: Iterable[tuple[str, Path, str]], mirrors: archive.Mirrors, work: Path
-) -> subprocess.CompletedProcess[str]:
-    """Download files from these mirrors. Each is given as its URL, its target and its sha256."""
+def download(files: Sequence[tuple[str, Path, str]], mirrors: archive.Mirrors, work: Path) -> str:
+    """Download files from these mirrors, and return apt's messages.
+
+    Each file is given as its URL, its target and its sha256.
+    """
     # apt resolves a URL such as mirror+file:/etc/apt/mirrors/debian.list only through its source.
     (work / "sources.list").write_text(mirrors.sources_list())
-    words = (word for url, target, sha256 in files for word in (url, target, f"SHA256:{sha256}"))
-    return run(["/usr/lib/apt/apt-helper", "-qq", "download-file", *words], work, {})
+    environment = _environment(work, {})
+    with contextlib.ExitStack() as cleanup:
+        helpers = []
+        for first in range(min(_CONNECTIONS, len(files))):
+            command = ["/usr/lib/apt/apt-helper", "-qq", "download-file"]
+            for url, target, sha256 in files[first::_CONNECTIONS]:
+                command += [url, str(target), f"SHA256:{sha256}"]
+            helper = subprocess.Popen(
+                command,
+                env=environment,
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.PIPE,
+            )
+            cleanup.enter_context(helper)
+            cleanup.callback(helper.kill)
+            helpers.append(helper)
+        return b"".join(helper.communicate()[1] for helper in helpers).decode(errors="replace")
 
 
 def write_local_index(lists: Path, stanzas: Iterable[str]) -> None:

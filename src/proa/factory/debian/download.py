@@ -6,7 +6,6 @@ therefore download each package once, and share its disk space.
 
 from __future__ import annotations
 
-import itertools
 import re
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -21,10 +20,8 @@ from proa.wire.errors import UserError
 
 STAGE = "downloading the packages"
 
-# How many files one process of apt downloads. It reports no progress by itself.
-_BATCH = 24
-# How many of these processes run at once. Each one mostly waits for the mirror.
-_CONNECTIONS = 4
+# How many files apt downloads in one call. It reports no progress by itself.
+_BATCH = 96
 
 # apt's errors about files that the mirror no longer has, or has with other content.
 _MISSING = re.compile(r" 40[34] | 410 |File not found|Hash Sum mismatch|unexpected size")
@@ -71,31 +68,22 @@ def _download(
     located = [index.find(package) or package for package in packages]
     mirrors = archive.find_mirrors()
     urls = {suite: url for url, suite in mirrors.suites()}
-
-    def download_batch(batch: Sequence[Locked]) -> int:
-        with cache.scratch(caches) as work:
-            files = []
-            for package in batch:
-                url = f"{urls.get(package.suite, mirrors.archive)}/{package.filename}"
-                files.append((url, store.path(work, package), package.sha256))
-            output = apt.download(files, mirrors, work).stderr
-            failed = _lacking(batch, lambda package: store.path(work, package))
-            for package in {*batch} - {*failed}:
-                file = store.path(work, package)
-                deb.place(file, caches / "downloads/apt" / deb.file_name(package))
-                deb.place(file, store.path(directory, package))
-        if failed:
-            raise _failure(failed, output, index, directory)
-        return len(batch)
-
     report(STAGE)
-    batches = [located[start : start + _BATCH] for start in range(0, len(located), _BATCH)]
-    pool = ThreadPoolExecutor(_CONNECTIONS)
-    try:
-        for count in itertools.accumulate(pool.map(download_batch, batches)):
-            report(f"{STAGE}: {count} of {len(located)}")
-    finally:
-        pool.shutdown(cancel_futures=True)
+    with cache.scratch(caches) as work:
+        for start in range(0, len(located), _BATCH):
+            batch = located[start : start + _BATCH]
+            files = []
+            for one in batch:
+                url = f"{urls.get(one.suite, mirrors.archive)}/{one.filename}"
+                files.append((url, store.path(work, one), one.sha256))
+            output = apt.download(files, mirrors, work)
+            failed = _lacking(batch, lambda one: store.path(work, one))
+            for one in {*batch} - {*failed}:
+                deb.place(store.path(work, one), caches / "downloads/apt" / deb.file_name(one))
+                deb.place(store.path(work, one), store.path(directory, one))
+            if failed:
+                raise _failure(failed, output, index, directory)
+            report(f"{STAGE}: {start + len(batch)} of {len(located)}")
 
 
 def _failure(failed: Sequence[Locked], output: str, index: Index, directory: Path) -> UserError:

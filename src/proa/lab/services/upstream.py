@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 
-from proa.factory import atomic, cache
+from proa.factory import atomic, cache, digest
 from proa.factory.debian import apt, archive, snapshot
 from proa.lab.services.repack import field
 from proa.wire.errors import UserError
@@ -76,9 +76,9 @@ class Upstream:
                 return file
         with cache.scratch(self._caches) as work:
             file = work / target.name
-            result = apt.download([(f"{binary.mirror}/{path}", file, sha256)], self.mirrors, work)
-            if result.returncode != 0:
-                message = f"cannot download {target.name}:\n{apt.tail(result.stderr)}"
+            output = apt.download([(f"{binary.mirror}/{path}", file, sha256)], self.mirrors, work)
+            if not file.exists() or digest.of_file(file) != sha256:
+                message = f"cannot download {target.name}:\n{apt.tail(output)}"
                 raise UserError(message, hint=snapshot.FETCH_HINT)
             target.parent.mkdir(parents=True, exist_ok=True)
             # For a mirror on this host, apt only makes a link.
