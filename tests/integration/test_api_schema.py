@@ -44,7 +44,7 @@ versions.values = ["1.0.0", "1.1.0", "1.2.0", "1.3.0"]
 [[operations]]
 include-operation-id = [
     "list_machines", "label_machine", "create_token", "upload", "submit_draft", "add_user",
-    "label_machines", "remove_missing",
+    "label_machines", "remove_missing", "list_app_instances",
 ]
 checks.positive_data_acceptance.expected-statuses = ["2xx", "404", "409", "422"]
 """
