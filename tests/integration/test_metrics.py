@@ -145,12 +145,12 @@ def test_a_damaged_repository_is_shown_with_the_other_metrics(node):
     assert (shown, total(node, "repository_up")) == ((0, 1), 1)
 
 
-def test_the_rules_and_the_guide_name_only_metrics_that_exist(node):
+def test_the_rules_and_the_reference_name_only_metrics_that_exist(node):
     shown = {one.name for one in samples(node)}
     assert set(re.findall(r"proa_\w+", RULES.read_text())) <= shown
-    guide = (DOCS / "guides/monitoring.md").read_text()
-    assert set(re.findall(r"proa_\w+", guide)) == shown
-    assert set(re.findall(r"`(Proa[A-Z]\w+)`", guide)) == set(ALERTS)
+    page = (DOCS / "reference/monitoring.md").read_text()
+    assert set(re.findall(r"proa_\w+", page)) == shown
+    assert set(re.findall(r"`(Proa[A-Z]\w+)`", page)) == set(ALERTS)
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,4 @@
-"""The examples in docs/guides/cloud-config-examples.md work as described.
+"""The examples in docs/reference/cloud-config-examples.md work as described.
 
 A release's cloudinit program applies them in a guest, one after another, as NoCloud data sources.
 Then each command on the page must print the output on the page. Running units and network addresses

@@ -1,4 +1,4 @@
-"""Read the examples in docs/guides/cloud-config-examples.md."""
+"""Read the examples in docs/reference/cloud-config-examples.md."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-PAGE = Path(__file__).parents[2] / "docs/guides/cloud-config-examples.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/cloud-config-examples.md"
 
 _BLOCK = re.compile(r"^```(\w+)(?: ([a-z-]+))?\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 _HEADING = re.compile(r"^## (\d+)\. (.*)$", re.MULTILINE)

@@ -1,4 +1,4 @@
-"""The examples in docs/guides/cloud-config-examples.md make the changes that the page lists."""
+"""The examples in docs/reference/cloud-config-examples.md make the changes that the page lists."""
 
 from __future__ import annotations
 

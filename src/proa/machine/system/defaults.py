@@ -1,7 +1,7 @@
 """Defaults of the first release, which the machines that update from it keep.
 
 /usr/lib/proa/keep-defaults creates a file for each of them. The owner deletes a file to get the
-current default (docs/guides/defaults.md).
+current default (docs/reference/defaults.md).
 """
 
 from __future__ import annotations

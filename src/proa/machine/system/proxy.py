@@ -1,4 +1,4 @@
-"""The machine's proxy: where it is set, and which requests use it (docs/guides/proxy.md).
+"""The machine's proxy: where it is set, and which requests use it (docs/reference/proa-section.md).
 
 The settings are curl's variables. Where Docker understands more than curl, so does Proa.
 """

@@ -168,7 +168,7 @@ class ContainerKeys(Section):
         "",
         "when to download the image; `always` uses the local copy without a network. `missing` is"
         " the default on"
-        " [new machines](../guides/defaults.md#defaults-that-installed-machines-keep)",
+        " [new machines](defaults.md#defaults-from-earlier-releases)",
     )
     service = Key(
         _SERVICE,

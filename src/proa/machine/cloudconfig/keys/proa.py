@@ -314,11 +314,11 @@ class ProaKeys(Section):
         mistaken=("applications", "compose"),
         strict=True,
     )
-    extensions = Key(_EXTENSIONS, (), "names of [system extensions](../guides/extensions.md)")
+    extensions = Key(_EXTENSIONS, (), "names of [system extensions](extensions.md)")
     kernel_arguments = Key(
         table(KernelArgumentKeys, _kernel_arguments),
         (),
-        "[kernel arguments](../guides/kernel-arguments.md) of this machine",
+        "[kernel arguments](booting.md#kernel-arguments) of this machine",
         mistaken=("cmdline", "kargs"),
     )
     directories = Key(DIRECTORIES, (), "directories to create")

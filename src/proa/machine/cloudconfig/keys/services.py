@@ -48,7 +48,7 @@ class UpdateKeys(Section):
         one_of("reboot", "off", "etcd-lock", "best-effort", "fleet-lock", "quiet"),
         None,
         "[how an update starts](update-conf.md#reboots); by default "
-        "[`quiet`](../guides/quiet-updates.md)",
+        "[`quiet`](../guides/updating.md#update-without-stopping-containers)",
     )
     server = Key(_SERVER, None, "URL of the update server; `disabled` turns updates off")
 

@@ -185,7 +185,7 @@ class SettingKeys(Section):
     packages = Key(
         PACKAGES,
         (),
-        "packages of the system are accepted, and those of an [extension](../guides/extensions.md)"
+        "packages of the system are accepted, and those of an [extension](extensions.md)"
         " enable it. For others, use a container or [your recipe](../guides/building.md)",
     )
 

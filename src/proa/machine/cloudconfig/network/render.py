@@ -20,7 +20,7 @@ Settings = dict[str, object]
 Block = tuple[str, Mapping[str, object]]
 """A section of a file."""
 
-# The page is docs/guides/network.md. Another text here would change every machine's network files.
+# See docs/reference/network.md. Another text here would change every machine's network files.
 _HEAD = (
     "# From this machine's network description (docs/network.md), written anew when it changes.\n"
 )

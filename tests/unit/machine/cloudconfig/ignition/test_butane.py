@@ -388,7 +388,7 @@ systemd:
     ]
 
 
-DOCS = Path(__file__).parents[5] / "docs/guides/ignition.md"
+DOCS = Path(__file__).parents[5] / "docs/reference/ignition.md"
 
 
 def test_the_examples_of_the_guide_have_no_problems() -> None:
