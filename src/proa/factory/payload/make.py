@@ -12,18 +12,19 @@ from __future__ import annotations
 
 import contextlib
 import hashlib
-import signal
+import itertools
 import tempfile
 import time
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, as_completed
+from concurrent.futures import Future, ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
 from proa.factory.cache import prune_patches
 from proa.factory.image import frames
-from proa.factory.payload import boot_payload, compare, patch, patches
+from proa.factory.payload import boot_payload, compare, patch, patches, workers
 from proa.factory.payload import file as payload_file
 from proa.factory.payload.boot_recipe import RecipeError
 from proa.factory.payload.compare import File, Region, Usr
@@ -38,6 +39,7 @@ from proa.factory.payload.layout import (
     make_groups,
     pack_group,
 )
+from proa.factory.payload.workers import Workers
 from proa.wire import manifest
 from proa.wire.errors import UserError
 from proa.wire.manifest import Manifest
@@ -119,15 +121,20 @@ def make(old: Release | None, new: Release, out: Path, tools: Tools, report: Rep
     parts = lay_out(old_usr, new_usr, encoding)
     out.parent.mkdir(parents=True, exist_ok=True)
     with (
-        _pool(tools.workers) as pool,
         tempfile.TemporaryDirectory(dir=out.parent, prefix=f".{out.name}.") as scratch,
+        workers.started(tools.workers, Path(scratch)) as pool,
     ):
         source = _Patches(old_usr, new_usr, tools, pool, report)
         source.prepare(parts)
         blobs = Path(scratch) / "blobs"
         with blobs.open("w+b") as body:
-            groups = list(_with_meta(parts, source))
-            usr = _pack_all(groups, encoding, pool, body, report, old is None)
+            usr: list[form.GroupEntry] = []
+            usr_room = 0
+            total = len(new_usr.data) >> 20
+            for group, blob in _pack_all(_with_meta(parts, source), encoding, pool, old is None):
+                usr.append(_write_blob(body, form.written(group.steps), blob))
+                usr_room = max(usr_room, group.scratch)
+                report(f"compressing: {sum(entry.length for entry in usr) >> 20} of {total} MiB")
             uki, room = [], 0
             if new.uki.stat().st_size:  # extensions have no boot image
                 report("comparing the boot images")
@@ -138,7 +145,7 @@ def make(old: Release | None, new: Release, out: Path, tools: Tools, report: Rep
                 except RecipeError as error:
                     raise UserError(f"the boot image of {new.directory}: {error}") from None
                 uki.append(_write_blob(body, length, blob))
-            scratch_size = max([room, *(group.scratch for group in groups)])
+            scratch_size = max(room, usr_room)
             encoder = tools.encoder if encoding.algorithm == "zstd" else ""
             head = _head(old, new, encoder, usr, uki, scratch_size)
             report("verifying the payload")
@@ -155,28 +162,6 @@ def make(old: Release | None, new: Release, out: Path, tools: Tools, report: Rep
     return head
 
 
-@contextlib.contextmanager
-def _pool(workers: int) -> Iterator[ProcessPoolExecutor]:
-    """Start worker processes, and kill them if the body is interrupted."""
-    pool = ProcessPoolExecutor(workers, initializer=_reset_signals)
-    try:
-        yield pool
-    except BaseException:
-        # There is no public method to stop without waiting for running tasks.
-        for process in list((pool._processes or {}).values()):
-            process.kill()
-        pool.shutdown(cancel_futures=True)
-        raise
-    finally:
-        pool.shutdown()
-
-
-def _reset_signals() -> None:
-    # A terminal sends Ctrl-C to all processes, and each would print a traceback.
-    signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.signal(signal.SIGTERM, signal.SIG_DFL)
-
-
 def _encoding(release: Release) -> Encoding:
     compression = release.manifest.inputs.get("compression", "zstd")
     return Encoding("zstd", 3) if compression == "zstd" else Encoding("lz4", 0)
@@ -186,12 +171,13 @@ class _Patches:
     """The patches between two images. They are made in parallel before groups need them."""
 
     def __init__(
-        self, old: Usr | None, new: Usr, tools: Tools, pool: ProcessPoolExecutor, report: Report
+        self, old: Usr | None, new: Usr, tools: Tools, pool: Workers, report: Report
     ) -> None:
         self.old, self.new, self._tools, self._pool = old, new, tools, pool
         self._report = report
         self._counterparts = compare.counterparts(old, new) if old else {}
-        self._made: dict[tuple[bytes, int], patches.SizedPatch] = {}
+        self._unused: dict[bytes, dict[range, patches.SizedPatch | None]] = {}
+        """The patches of each file by their extents. Those of new files are made when needed."""
         self._kernels: dict[bytes, Kernel] = {}
         self.old_meta = _meta_source(old) if old else None
         self.old_meta_bytes = (
@@ -211,36 +197,42 @@ class _Patches:
                 del files[digest]
         missing: dict[bytes, File] = {}
         for digest, file in files.items():
-            cached = patches.load(self._tools.store, self._key(file))
-            if cached is not None:
+            if digest not in self._counterparts:
+                counts = patches.literal_counts([extent.plain for extent in file.extents])
+                self._unused[digest] = dict.fromkeys(_ranges(counts))
+            elif (cached := patches.load(self._tools.store, self._key(file))) is not None:
                 self._take(file, cached)
             else:
                 missing[digest] = file
         kernel_steps = self._learn(missing.values())
-        futures = {self._start(file, kernel_steps): file for file in missing.values()}
-        for done, future in enumerate(as_completed(futures), start=1):
-            file = futures[future]
-            sized_patches = future.result()
-            # Patches of files without an old version are large, and quick to make again.
-            if file.sha256 in self._counterparts:
-                patches.save(self._tools.store, self._key(file), sized_patches)
+        made = self._make_all(missing.values(), kernel_steps)
+        for done, (file, sized_patches) in enumerate(made, start=1):
+            patches.save(self._tools.store, self._key(file), sized_patches)
             self._take(file, sized_patches)
             self._report(f"making patches: {done} of {len(missing)} ({file.paths[0]})")
         for digest, finish in kernels.items():
             self._report("comparing the kernels")
             self._kernels[digest] = finish()
 
+    def _make_all(
+        self, files: Iterable[File], kernel_steps: patch.Steps | None
+    ) -> Iterator[tuple[File, list[patches.SizedPatch]]]:
+        """Yield each file with its patch as soon as that is made."""
+        started = {}
+        for file in files:
+            started[self._start(file, kernel_steps)] = file
+            for future in [future for future in started if future.done()]:
+                yield started.pop(future), future.result()
+        for future in as_completed(started):
+            yield started[future], future.result()
+
     def _learn(self, files: Iterable[File]) -> patch.Steps | None:
         """Return what has changed in all modules of the kernel, if there are several."""
-        pairs = [
-            (self._before(file), self.new.plain(file.extents))
-            for file in files
-            if file.paths[0].endswith(".ko") and file.sha256 in self._counterparts
-        ]
-        if len(pairs) < 2:
+        modules = [file for file in files if file.paths[0].endswith(".ko")]
+        if len(modules) < 2:
             return None
         self._report("comparing the kernel modules")
-        return self._pool.submit(patch.learn, pairs).result()
+        return self._pool.learn([self._save_versions(module) for module in modules])
 
     def _kernel(self, file: File) -> Callable[[], Kernel] | None:
         """Start to compare the uncompressed kernels, if a machine can compress the new one."""
@@ -272,11 +264,12 @@ class _Patches:
             patch.make_from_part(old[: old_payload.offset], 0, head), 1, len(head)
         )
         inner_patch = self._start_one(old_inner, new_inner)
+        frame = Frame(INNER, len(new_inner), new_payload.frame_size, frames.PARAMETERS)
         return lambda: Kernel(
             head=(head_patch, source),
             inner=(inner_patch(), inner),
             tail=(tail_patch, source),
-            frame=Frame(INNER, len(new_inner), new_payload.frame_size, frames.PARAMETERS),
+            frame=frame,
             extents=len(file.extents),
         )
 
@@ -289,7 +282,9 @@ class _Patches:
         cached = patches.load(self._tools.store, key)
         if cached is not None and len(cached) == 1:
             return lambda: cached[0]
-        future = self._pool.submit(patches.make_whole, old, new)
+        future = self._pool.compare(
+            patches.make_whole, self._pool.save([old]), self._pool.save([new])
+        )
 
         def finish() -> patches.SizedPatch:
             sized_patch = future.result()
@@ -312,14 +307,16 @@ class _Patches:
     ) -> Future[list[patches.SizedPatch]]:
         sizes = [extent.plain for extent in file.extents]
         kernel = kernel_steps if file.paths[0].endswith(".ko") else None
-        new = self.new.plain(file.extents)
-        return self._pool.submit(patches.make, self._before(file), new, sizes, kernel)
+        return self._pool.compare(patches.make, *self._save_versions(file), sizes, kernel)
+
+    def _save_versions(self, file: File) -> tuple[Path, Path]:
+        """Save the old and the new content of a file for a worker."""
+        old = self._pool.save([self._before(file)])
+        return old, self._pool.save(self.new.plain([extent]) for extent in file.extents)
 
     def _take(self, file: File, sized_patches: Sequence[patches.SizedPatch]) -> None:
-        index = 0
-        for part in sized_patches:
-            self._made[file.sha256, index] = part
-            index += part.extents
+        ranges = _ranges(part.extents for part in sized_patches)
+        self._unused[file.sha256] = dict(zip(ranges, sized_patches, strict=True))
 
     def find(
         self, file: File, index: int
@@ -330,16 +327,24 @@ class _Patches:
         source = Source(Image.OLD_USR, old.extents) if old else None
         if file.sha256 in self._kernels and index == 0:
             return 0, self._kernels.pop(file.sha256), source
-        for (digest, first), sized_patch in self._made.items():
-            if digest == file.sha256 and first <= index < first + sized_patch.extents:
-                before = sum(extent.plain for extent in file.extents[first:index])
-                if before <= _MAX_HELD_BACK:
-                    del self._made[digest, first]
-                    return first, sized_patch, source
+        unused = self._unused.get(file.sha256, {})
+        for numbers in unused:
+            before = sum(extent.plain for extent in file.extents[numbers.start : index])
+            if index in numbers and before <= _MAX_HELD_BACK:
+                return numbers.start, unused.pop(numbers) or self._make_now(file, numbers), source
         # The group has ended within this file, or the tail of a large file comes first.
-        extent = file.extents[index]
-        (sized_patch,) = patches.make(self._before(file), self.new.plain([extent]), [extent.plain])
-        return index, sized_patch, source
+        return index, self._make_now(file, range(index, index + 1)), source
+
+    def _make_now(self, file: File, numbers: range) -> patches.SizedPatch:
+        extents = file.extents[numbers.start : numbers.stop]
+        sizes = [extent.plain for extent in extents]
+        (sized_patch,) = patches.make(self._before(file), self.new.plain(extents), sizes)
+        return sized_patch
+
+
+def _ranges(counts: Iterable[int]) -> list[range]:
+    """Return consecutive ranges of these lengths."""
+    return [range(*ends) for ends in itertools.pairwise(itertools.accumulate(counts, initial=0))]
 
 
 def _meta_source(old: Usr) -> Source:
@@ -372,22 +377,17 @@ def _with_meta(parts: Sequence[Part], source: _Patches) -> Iterator[Group]:
 
 
 def _pack_all(
-    groups: Sequence[Group],
-    encoding: Encoding,
-    pool: ProcessPoolExecutor,
-    body: BinaryIO,
-    report: Report,
-    fast: bool,
-) -> list[form.GroupEntry]:
-    futures = [
-        (form.written(group.steps), pool.submit(pack_group, group, encoding, fast))
-        for group in groups
-    ]
-    entries = []
-    for number, (length, future) in enumerate(futures, start=1):
-        entries.append(_write_blob(body, length, future.result()))
-        report(f"compressing: {number} of {len(futures)} groups")
-    return entries
+    groups: Iterable[Group], encoding: Encoding, pool: Workers, fast: bool
+) -> Iterator[tuple[Group, bytes]]:
+    """Yield each group with its compressed form. Only a few are in memory at a time."""
+    started = deque[tuple[Group, Future[bytes]]]()
+    for group in groups:
+        started.append((group, pool.pool.submit(pack_group, group, encoding, fast)))
+        if len(started) > 2 * pool.count:
+            oldest, future = started.popleft()
+            yield oldest, future.result()
+    for group, future in started:
+        yield group, future.result()
 
 
 def _write_blob(body: BinaryIO, length: int, blob: bytes) -> form.GroupEntry:

@@ -1,6 +1,6 @@
 """Make the patch of one file: the encoder of :mod:`proa.wire.payload.patch`.
 
-bsdiff (the C core of ``bsdiff4``) finds the parts that two files have in common. In programs, many
+bsdiff finds the parts that two files have in common. In programs, many
 bytes differ only because code has moved and addresses have changed. bsdiff therefore compares
 *shadows* of the files, in which each reference is replaced by a label of its target. In a first
 pass, the label is a hash of the bytes at the target. In a second pass, it is the target's address
@@ -19,10 +19,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-import bsdiff4.core
 import numpy as np
 from numpy.typing import NDArray
 
+from proa.factory.payload import bsdiff
 from proa.wire.payload import patch as wire
 from proa.wire.payload.bytecode import Writer
 
@@ -94,7 +94,7 @@ def from_copies(old: bytes, new: bytes, copies: wire.Copies) -> Patch:
 
 
 def _verified(patch: Patch, old: bytes, new: bytes) -> Patch:
-    if apply(patch, old, len(new)) != new:
+    if apply(patch, old, len(new)) != bytes(new):
         raise AssertionError("a patch does not give the new file")
     return patch
 
@@ -119,16 +119,7 @@ def match(old: bytes, new: bytes) -> wire.Copies:
         return wire.Copies([0], [0], [0], [len(new)])
     if old == new:
         return wire.Copies([len(new)], [0], [0], [0])
-    control, _, _ = bsdiff4.core.diff(old, new)
-    # The numbers have 64 bits: little-endian, with the sign only in the top bit.
-    raw = np.frombuffer(control, "<i8")
-    triples = np.where(raw < 0, -(raw & np.int64(2**63 - 1)), raw).reshape(-1, 3)
-    copies = []
-    at = position = 0
-    for count, more, seek in triples.tolist():
-        copies.append((count, at, position, more))
-        at += count + seek
-        position += count + more
+    copies = list(bsdiff.matches(old, new))
     floor = HIGH_FLOOR if len(copies) > MANY else FLOOR
     return _prune(copies, old, new, floor)
 
@@ -390,9 +381,8 @@ def _content_labels(
     blank = np.concatenate([np.zeros(16, np.uint8), shadow, np.zeros(32, np.uint8)])
     offsets = _offsets(fields.target, layout.segments, len(data))
     # Symbols and section headers are identified by their name, which is the first field.
-    names = np.full(len(data) + 1, -1, np.int64)
     chosen = fields.form == wire.WORD
-    names[fields.at[chosen]] = np.where(offsets[chosen] < 0, -1, offsets[chosen])
+    names = offsets[chosen]
     indirect = np.isin(fields.form, (wire.INDEX, wire.SECTION)) & (offsets >= 0)
     if btf is not None:
         number = fields.target - wire.BTF_TYPES - btf.kernel_types - 1
@@ -400,17 +390,27 @@ def _content_labels(
         records = np.array(btf.btf.records, np.int64) + btf.offset
         offsets[own] = records[number[own]]
         indirect |= own
-    named = np.where(indirect, names[offsets], -1)
+    named = np.where(indirect, _look_up(offsets, fields.at[chosen], names), -1)
     offsets = np.where(named >= 0, named, offsets)
     hashes = np.zeros(len(offsets), np.uint64)
     for byte in range(-8, 12):
         hashes = hashes * np.uint64(0x9E3779B97F4A7C15) + blank[offsets + 16 + byte] + np.uint64(1)
+    del blank  # for a large program, this is the peak of the memory
     labels = np.where(offsets >= 0, hashes >> np.uint64(32), np.uint64(0)).astype(np.int64)
     if layout.segments.loads:
         labels = _relocated_labels(fields, labels)
     _write(shadow, fields, labels)
     _write_words(shadow, layout, fields, labels)
     return shadow.tobytes()
+
+
+def _look_up(wanted: Ints, keys: Ints, values: Ints) -> Ints:
+    """Return the last value of each wanted key, or -1."""
+    if not len(keys):
+        return np.full(len(wanted), -1, np.int64)
+    order = np.argsort(keys, kind="stable")
+    found = order[np.searchsorted(keys[order], wanted, side="right") - 1]
+    return np.where(keys[found] == wanted, values[found], -1)
 
 
 def _relocations(fields: _Fields) -> tuple[Ints, Ints]:
@@ -519,7 +519,7 @@ def _encode(
     mark = np.zeros(len(difference) + 1, np.int8)
     mark[starts] += 1
     np.subtract.at(mark, ends, 1)
-    diff = difference[np.cumsum(mark[:-1]).astype(bool)].tobytes()
+    diff = difference[np.cumsum(mark[:-1], dtype=np.int8).view(bool)].tobytes()
     gap_column = Writer()
     gap_column.number(*gaps.tolist())
     out = Writer()

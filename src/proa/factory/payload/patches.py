@@ -120,6 +120,11 @@ def make(
     ]
 
 
+def literal_counts(extents: Sequence[int]) -> list[int]:
+    """Return how many extents each part of a file without an old version has."""
+    return [count for count, _, _ in _cuts(extents, LITERAL)]
+
+
 def _literal(data: bytes, extents: int) -> SizedPatch:
     # A full payload has hundreds of megabytes of these, too much for zlib.
     return SizedPatch(extents, len(data), patch.make(b"", data), len(zstandard.compress(data, 1)))
