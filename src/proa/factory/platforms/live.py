@@ -84,7 +84,19 @@ def write_boot_image(
     (work / "out").mkdir()
     (work / "out/vmlinuz").hardlink_to(release / "vmlinuz")
     (work / "out/initrd").hardlink_to(initrd)
-    return images.make_uki(work, work / "out", tools, kernel, command_line(release), epoch)
+    image = images.make_uki(work, work / "out", tools, kernel, command_line(release), epoch)
+    _hide_os_release(image)
+    return image
+
+
+def _hide_os_release(image: Path) -> None:
+    """Rename the section that ukify always adds, so that the image boots with 1 GiB of memory.
+
+    To add that file to the initrd, systemd-stub would make a fourth copy of the whole system.
+    """
+    with image.open("r+b") as file:
+        file.seek(file.read(4096).index(b".osrel\0\0"))
+        file.write(b".release")
 
 
 def command_line(release: Path) -> str:
