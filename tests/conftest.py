@@ -40,7 +40,7 @@ settings.register_profile(
 settings.load_profile("proa")
 # Hypothesis also draws from the literals of all imported modules, so a seed would give other
 # examples after each edit and in each worker. It has no setting for this.
-providers._get_local_constants = providers.Constants
+providers._get_local_constants = getattr(providers, "Constants", None)  # Debian's does not do it
 
 # Long files start early, so that all processes end at about the same time. Files that keep a
 # processor busy alternate with those that mostly wait. Unit tests run during the first build.
@@ -175,10 +175,10 @@ def namespace() -> Iterator[str]:
 
 @pytest.fixture(scope="session")
 def postgres():
-    from support import postgres
-
     if not Path("/usr/lib/postgresql").is_dir():
         pytest.skip("needs PostgreSQL, which `proa test` installs unless it has --quick")
+    from support import postgres
+
     with postgres.running() as server:
         yield server
 

@@ -167,6 +167,19 @@ def test_a_token_that_is_not_accepted_is_explained_and_not_saved(proa, remote, t
     assert done.status == 15 and "needs the scope operate, but the token bob has view" in done.err
 
 
+def test_a_token_that_got_lost_can_be_replaced(proa, remote):
+    assert proa(f"login {remote.url}", remote.token).status == 0
+    lost, new = (proa("token create bob --scope view --replace").out for _ in range(2))
+    assert "--replace" in proa("token create bob --scope view").err
+    assert "was revoked" in proa(f"login {remote.url}", lost).err
+    assert proa(f"login {remote.url}", new).status == 0
+
+
+def test_a_build_machine_that_cannot_sign_is_not_told_to_ship(proa, tmp_path):
+    assert proa(f"keys init --dir {tmp_path}/own").status == 0
+    assert "--scope publish" in proa(f"keys builder --dir {tmp_path}/own --out {tmp_path}/b").out
+
+
 def test_the_token_of_a_script_goes_only_to_its_server(proa, remote, monkeypatch):
     monkeypatch.setenv("PROA_SERVER", remote.url)
     monkeypatch.setenv("PROA_TOKEN", remote.token)
@@ -222,6 +235,7 @@ def test_a_server_can_be_below_a_path_of_a_proxy_with_a_private_authority(
         done = proa(f"login {proxy.url.removesuffix('/proa')}", remote.token)
         assert done.status == 16 and "Check the URL" in done.err
         assert proa(f"login {proxy.url}/", remote.token).status == 0
+        monkeypatch.delenv("SSL_CERT_FILE")  # the login remembers it
         assert f"Changed the server {proxy.url}." in proa("channel set alpha 1.1.0").err
         assert proa("why nobody").status == 7
         unused.bind(("127.0.0.1", 0))

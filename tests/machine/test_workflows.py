@@ -106,6 +106,7 @@ def test_the_autopilot_ships_a_fix_with_the_key_from_a_secret(owner, tmp_path):
     state = "autopilot/stable/state.json"
     assert "expat" in (second.temp / "proa" / state).read_text()
     assert (owner.caches / state).read_text() != (first.temp / "proa" / state).read_text()
+    assert list(owner.caches.rglob("usr.erofs")) and not list(owner.caches.rglob("disk.raw"))
     assert not list(first.temp.glob("keys.*")) + list(second.temp.glob("keys.*"))
     for secret in (key.splitlines()[1], secrets["PROA_TOKEN"]):
         assert secret not in first.log + second.log

@@ -87,6 +87,8 @@ class FakeBuilder:
     """The fields of the outcomes of the next deployments."""
     without_apps: set[str] = field(default_factory=set)
     """The versions that are too old for applications."""
+    isolated_after: list[int] = field(default_factory=list)
+    """How many deployments there were when containers lost their network."""
     deployments: list[tuple[str, Task]] = field(default_factory=list)
     """Each with the version that the machine ran."""
     builds: list[Lock] = field(default_factory=list)
@@ -152,6 +154,9 @@ class FakeMachine:
     def image(self) -> Image:
         has_apps = self._boot.version not in self._builder.without_apps
         return Image(has_server=True, knows_variants=True, has_apps=has_apps)
+
+    def isolate_containers(self) -> None:
+        self._builder.isolated_after.append(len(self._builder.deployments))
 
     def deploy(self, task: Task, bundle) -> Outcome:
         assert bundle.archive.exists()

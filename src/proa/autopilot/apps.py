@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import dataclasses
-import hashlib
-import tarfile
 import tempfile
-from collections.abc import Sequence
-from dataclasses import replace
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -44,31 +41,22 @@ def check(apps: Sequence[AppSettings]) -> None:
 def options(app: AppSettings, found: Project) -> dict[str, Any]:
     """Return the settings that override ``x-proa`` on the test machine."""
     own = {"domain": app.domain, "check": app.check, "timeout": app.timeout}
+    return harmless_options({key: value for key, value in own.items() if value}, found)
+
+
+def harmless_options(given: Mapping[str, Any], found: Project) -> dict[str, Any]:
+    """Return the ``given`` settings, with everything switched off that would reach production."""
     known = {field.name for field in dataclasses.fields(Settings)}
     # An older release would reject a key that it does not know, so not all are named.
-    present = known.intersection([*found.x_proa, "backup", "auto_update"])
+    present = known.intersection([*found.x_proa, *given, "backup", "auto_update"])
     switched_off = sorted(present.difference(_HARMLESS_KEYS))
-    return {
-        **{key: value for key, value in own.items() if value},
-        **dict.fromkeys(switched_off, ""),
-        "acme_directory": NO_AUTHORITY,
-    }
+    return {**given, **dict.fromkeys(switched_off, ""), "acme_directory": NO_AUTHORITY}
 
 
 def fingerprint(app: AppSettings) -> str:
     """Return a hash of what the test machine gets, without the data in writable mounts."""
     found = _load(app)
-    fixed = tuple(reference for reference in found.references if not reference.is_writable)
-    digest = hashlib.sha256(repr((found.name, found.variables, options(app, found))).encode())
-    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
-        packed = bundle.pack(replace(found, references=fixed), Path(directory, "files"), _ignore)
-        with tarfile.open(packed.archive) as archive:
-            for entry in archive:  # a new checkout has other times and owners
-                digest.update(repr((entry.name, entry.size, entry.linkname)).encode())
-                content = archive.extractfile(entry) if entry.isfile() else None
-                while content and (chunk := content.read(1 << 20)):
-                    digest.update(chunk)
-    return digest.hexdigest()
+    return bundle.fingerprint(bundle.without_data(found), options(app, found))
 
 
 def deploy_all(

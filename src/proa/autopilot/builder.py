@@ -32,7 +32,8 @@ class HostBuilder:
     """The real :class:`Builder`, which works on this host."""
 
     def lock(self, options: LockOptions, report: Report) -> LockResult:
-        return lock_file.write(options, report)
+        # The memory for the package lists must be free when the test machine starts.
+        return worker.call_as_root(lock_file.write, options, report)
 
     def build(self, options: BuildOptions, report: Report) -> Path:
         return worker.call_as_root(build.build, options, report)

@@ -14,7 +14,7 @@ from pydantic import AfterValidator, BeforeValidator, Field, PlainValidator, Val
 
 from proa.autopilot import apps
 from proa.autopilot.state import UpdateKind
-from proa.factory import digest, recipe, toml
+from proa.factory import digest, memory, recipe, toml
 from proa.server.model import Rules
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import CHANNEL_NAME
@@ -37,6 +37,7 @@ tracker = "debian"
 
 [test]
 # The test machine's containers and health checks. What does not run there is not tested.
+# Without these keys, a fleet's first machine tests copies of what `proa deploy` has sent.
 # apps = ["shop/compose.yaml"]
 # config = "test.yaml"
 
@@ -103,6 +104,11 @@ def _tracker(source: str, info: ValidationInfo) -> str:
     return str((info.context or Path()) / source) if is_file else source
 
 
+def _default_memory() -> int:
+    """Return 1 GiB, or what QEMU, the test server and the autopilot leave of a small host."""
+    return max(512, min(1024, (memory.limit() >> 20) - 600))
+
+
 def _as_list(value: object) -> object:
     return [value] if isinstance(value, str) else value
 
@@ -142,7 +148,7 @@ class MachineSettings(_Table, frozen=True):
     apps: tuple[Annotated[AppSettings, BeforeValidator(_as_app)], ...] = ()
     """The applications to deploy after that."""
     machine: Literal["auto", "qemu"] = "auto"
-    memory: int = Field(default=1024, ge=512, le=1 << 20)
+    memory: int = Field(default_factory=_default_memory, ge=512, le=1 << 20)
     """In MiB."""
     versions: int = Field(default=4, ge=1, le=100)
     """How many of the fleet's versions to test from."""

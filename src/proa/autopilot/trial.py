@@ -14,14 +14,14 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
-from proa.autopilot import apps, blame, build
+from proa.autopilot import apps, blame, build, deployed
 from proa.autopilot import channel as channels
 from proa.autopilot.channel import ChannelStatus
 from proa.autopilot.context import Autopilot, manifest_of
 from proa.autopilot.errors import StepError, explained
 from proa.autopilot.machine import MachineSpec
-from proa.autopilot.settings import AppSettings
 from proa.autopilot.state import Attempt, Job
+from proa.factory.image import assemble
 from proa.factory.publish import extensions
 from proa.factory.signing import keys
 from proa.factory.signing.targets import variant_directory
@@ -72,7 +72,13 @@ def run(pilot: Autopilot, job: Job, sources: blame.Sources) -> Job:
     releases = {version: pilot.release(version) for version in versions}
     cases, skipped_variants = plan(releases, job.base, folder / "release")
     with _test_site(pilot, folder, versions) as site:
-        failure, tested = _try_cases(pilot, job, site, cases)
+        try:
+            failure, tested = _try_cases(pilot, job, site, cases)
+        except UserError as error:  # the copies may have used up the machine's memory
+            deployed.suspend(pilot.site.home, error.message)
+            raise
+    if failure and not sources and not job.new_recipe:  # they fail without any change
+        deployed.suspend(pilot.site.home, failure)
     if failure:
         pilot.check_space()
         shutil.rmtree(folder)
@@ -116,7 +122,7 @@ def try_case(pilot: Autopilot, job: Job, site: Site, case: UpdateCase) -> TrialR
     try:
         with pilot.step(title) as progress, pilot.builder.machine(spec, progress.report) as machine:
             progress.text += f" in {machine.platform}"
-            result = _try_on(machine, job, site, case, spec.settings.apps)
+            result = _try_on(pilot, machine, job, site, case)
             if result.outcome is not Outcome.PASSED:
                 progress.text += f": {result.outcome}"
                 spec.failure_log.write_text(machine.log())
@@ -126,15 +132,14 @@ def try_case(pilot: Autopilot, job: Job, site: Site, case: UpdateCase) -> TrialR
 
 
 def _try_on(
-    machine: TrialMachine,
-    job: Job,
-    site: Site,
-    case: UpdateCase,
-    applications: Sequence[AppSettings],
+    pilot: Autopilot, machine: TrialMachine, job: Job, site: Site, case: UpdateCase
 ) -> TrialResult:
-    deployed = apps.deploy_all(machine, applications, case.origin, is_base=case.origin == job.base)
+    test = pilot.settings.test
+    has_own_test = test.apps or test.config
+    copies = [] if has_own_test else deployed.deploy_all(machine, pilot.site.home)
+    listed = apps.deploy_all(machine, test.apps, case.origin, is_base=case.origin == job.base)
     baseline = observe(machine)
-    if baseline.problems and case.origin == job.base:
+    if baseline.problems and case.origin == job.base and not copies:
         problem = baseline.problems[0]
         raise UserError(
             f"the test machine is unhealthy before the update, on {case.origin}: {problem}",
@@ -145,7 +150,7 @@ def _try_on(
     _offer(site, job.version)
     result = try_update(machine, up.CHANNEL, job.version, return_to=baseline)
     if result.outcome is Outcome.PASSED:
-        notes = [_describe_test(case, machine, baseline), *deployed]
+        notes = [_describe_test(case, machine, baseline), *copies, *listed]
         return replace(result, reason="; ".join(notes))
     return result
 
@@ -227,11 +232,14 @@ def origins(pilot: Autopilot, channel: ChannelStatus, job: Job) -> tuple[list[st
 def _fetch(pilot: Autopilot, version: str) -> str:
     """Download a release. Return why no machine can be made from it, or ""."""
     try:
-        has_disk = (pilot.release(version) / "disk.raw").exists()
+        release = pilot.release(version)
     except StepError as error:
         if error.cause.kind.may_retry or error.cause.kind is ErrorKind.CANNOT_WRITE:
             raise
         return error.reason
+    for directory in _variants(release).values():
+        assemble.restore_disk(directory)
+    has_disk = (release / assemble.DISK).exists()
     return "" if has_disk else "the release is too old to have a disk image"
 
 

@@ -138,6 +138,10 @@ def restore(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
         _vault(args.app).keep(outcome.repository, credentials)
         if not answer.previous:
             machine_options.remember(args.app, addresses)
+            if paths.fleet_file():
+                from proa.cli import fleet_deploy
+
+                fleet_deploy.after_restore(args.app, addresses)
     if args.json:
         snapshots = list(map(asdict, outcome.snapshots))
         options.show_json({**printer.as_document([result]), "snapshots": snapshots})

@@ -208,6 +208,10 @@ def _remove(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
         if result.outcome.is_good or not result.outcome.previous
     ]
     machine_options.remember(args.app, gone, is_removed=True)
+    if paths.fleet_file():
+        from proa.cli import fleet_deploy
+
+        fleet_deploy.after_removal(args.app, gone)
     if args.json:
         options.show_json(printer.as_document(results))
     return app_output.exit_status(results)

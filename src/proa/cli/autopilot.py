@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import json
 import os
+import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -28,6 +29,8 @@ crash, the next run continues with the step that was interrupted.
 
 If --keys has no key that signs releases, a release waits for `proa sign` on your computer. To get
 the message in a chat, set PROA_AUTOPILOT_WEBHOOK to its URL.
+
+In a fleet's directory, the command runs on the first machine, with what `proa deploy` has sent.
 
 examples:
   proa autopilot run                  one run, with autopilot.toml in this directory
@@ -100,6 +103,8 @@ def run(args: argparse.Namespace) -> int:
 
     if args.action == "forget":
         return _forget(args)
+    if paths.fleet_file() and not _names_another(args):
+        return _on_first_machine(args)
     if args.every:
         return _serve(args)
     with _pilot(args) as pilot:
@@ -110,6 +115,25 @@ def run(args: argparse.Namespace) -> int:
             if args.action == "retry":
                 return _retry(pilot, args)
             return _run(pilot, args) if args.action in ("run", "tell") else _step(pilot, args)
+
+
+def _names_another(args: argparse.Namespace) -> bool:
+    """Return whether options choose another autopilot than that of the fleet's first machine."""
+    keys = ("config", "server", "keys")
+    return any(getattr(args, key) != args.parser.get_default(key) for key in keys)
+
+
+def _on_first_machine(args: argparse.Namespace) -> int:
+    from proa.fleet import access, builder, directory
+
+    if args.every:
+        raise UserError("the first machine runs the autopilot by itself", kind=ErrorKind.USAGE)
+    flags = [f"--{name}" for name in ("all", "wait", "json") if getattr(args, name)]
+    words = ["autopilot", *filter(None, [args.action]), *getattr(args, "sources", ()), *flags]
+    fleet = directory.load()
+    with access.connected(fleet, fleet.first) as first:
+        command = first.command(builder.command(words))
+        return subprocess.run(command, stdin=subprocess.DEVNULL, check=False).returncode
 
 
 @contextlib.contextmanager

@@ -106,7 +106,7 @@ def _options(args: argparse.Namespace) -> BuildOptions:
     plan = recipe.load(recipe_file)
     return BuildOptions(
         version=_version(args, plan),
-        root_json=args.root or paths.data_dir() / "keys" / "root.json",
+        root_json=args.root or paths.fleet_data_dir() / "keys" / "root.json",
         out=args.out.absolute(),
         cache=paths.cache_dir(),
         recipe=recipe_file,

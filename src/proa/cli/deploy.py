@@ -17,6 +17,7 @@ from proa.wire.errors import ErrorKind, UserError
 if TYPE_CHECKING:
     from proa.remote.deploy import Result
     from proa.remote.machines import Machine
+    from proa.remote.project import Project
     from proa.remote.reachability import Reachability
 
 EPILOG = """\
@@ -29,7 +30,11 @@ server knows. Without one, Proa uses those of the last deployment, or else the m
 
 Later deployments keep the settings. Each is also a key of `x-proa` in the Compose file.
 
+In a fleet's directory, a new application goes to the first machine. Without arguments, the command
+sends what has changed there: the cloud-config, applications, the recipe, and Proa itself.
+
 examples:
+  proa deploy
   proa deploy compose.yaml 192.0.2.10 --domain shop.example.org
   proa deploy compose.yaml web-1 web-2 --domain shop.example.org --beside
   proa deploy compose.yaml web-1 --domain shop.example.org=web:8080 --domain api.example.org=api
@@ -47,6 +52,7 @@ EXITS = {
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 
+_NEED_FILE = ("name", "profile", "env_file", "only_secrets", "group", "label", "machines", "ssh")
 _SETTINGS = ("domain", "check", "beside", "timeout", "acme_directory", "auto_update", "backup")
 
 
@@ -89,6 +95,13 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.set_defaults(trailing_names="machines")
     _add_settings(parser.add_argument_group("settings"))
+    fleet = parser.add_argument_group("in a fleet's directory, without FILE")
+    fleet.add_argument(
+        "--rescue",
+        action="store_true",
+        help="give the first machine a new release although its update server does not work",
+    )
+    options.add(fleet, "--signing", "--passphrase-file")
     machine_options.add_selectors(parser)
     machine_options.add_ssh_options(parser)
 
@@ -139,8 +152,11 @@ def check(args: argparse.Namespace) -> None:
         # As in `docker compose -f FILE`, so the first argument is a machine.
         args.machines = [*filter(None, [args.file]), *args.machines]
         args.file = args.more_files.pop(0)
-    if args.file is None:
+    is_about_app = _given_settings(args) or any(getattr(args, key) for key in _NEED_FILE)
+    if args.file is None and (is_about_app or not paths.fleet_file()):
         args.parser.error("the following arguments are required: FILE")
+    if (args.rescue or args.signing) and (args.file or args.dry_run or args.json):
+        args.parser.error("--rescue and --signing work without FILE, --dry-run and --json")
     app_settings.read(_given_settings(args))
     if args.only_secrets and _given_settings(args):
         hint = "put the settings into the entry of proa.apps"
@@ -155,14 +171,24 @@ def _given_settings(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def run(args: argparse.Namespace) -> int:
-    from proa.remote import bundle, deploy, machines, project
+    from proa.remote import project
 
+    if args.file is None:
+        from proa.cli import fleet_deploy
+
+        return fleet_deploy.run(args, _deploy)
     found = project.load(
         [Path(args.file), *args.more_files],
         name=args.name,
         profiles=args.profile,
         env_files=args.env_file,
     )
+    return _deploy(args, found)
+
+
+def _deploy(args: argparse.Namespace, found: Project) -> int:
+    from proa.remote import bundle, deploy, machines
+
     addresses = machine_options.choose(args, args.machines, found.name)
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
     if inherited := sorted(found.variables.keys() - {"COMPOSE_PROFILES"}):
@@ -185,6 +211,10 @@ def run(args: argparse.Namespace) -> int:
                 send = deploy.send_secrets if args.only_secrets else deploy.deploy
                 results = results or send(connected, task, packed, printer)
     status = app_output.exit_status(results)
+    if status == 0 and paths.fleet_file() and not (args.dry_run or args.only_secrets):
+        from proa.cli import fleet_deploy
+
+        fleet_deploy.after_deployment(found, addresses, _given_settings(args))
     urls = _check_urls(connected, results) if status == 0 and not args.dry_run else []
     if args.json:
         options.show_json({**printer.as_document(results), "urls": list(map(asdict, urls))})

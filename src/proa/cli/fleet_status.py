@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Iterator
 
+from proa import paths
 from proa.cli import options, target
 from proa.server.fleet import autopilot
 from proa.server.fleet.autopilot import Autopilot
@@ -26,6 +27,11 @@ def show(args: argparse.Namespace) -> int:
     else:
         facts = [*_machines(fleet), *(line for pilot in autopilots for line in _autopilot(pilot))]
         print(*_problems(fleet), "", options.facts(facts), sep="\n")
+    if paths.fleet_file():
+        from proa.cli import fleet_deploy
+        from proa.fleet import directory
+
+        fleet_deploy.remind(directory.load())
     return PROBLEM_EXIT if fleet.issues else 0
 
 

@@ -13,6 +13,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 
+from proa import paths
 from proa.wire.errors import ErrorKind, UserError
 
 _APT = (
@@ -35,6 +36,7 @@ NEEDS = {
     "apps": _SSH,
     "autopilot": _BUILD | _SSH,
     "build": _BUILD,
+    "dashboard": _SSH,
     "deploy": _SSH,
     "image": _BUILD,
     "install": _SSH,
@@ -50,6 +52,8 @@ NEEDS = {
 def missing(args: argparse.Namespace) -> list[str]:
     """Return the packages that a command needs and that are not installed."""
     needs = {} if args.command == "test" and args.quick else NEEDS.get(args.command, {})
+    if args.command == "autopilot" and paths.fleet_file():  # it runs on the first machine
+        needs = _SSH
     # Other users than root build in a user namespace.
     if "util-linux" in needs and os.geteuid() != 0:
         needs = needs | {"uidmap": "newuidmap"}
@@ -69,7 +73,8 @@ def provide(packages: Sequence[str]) -> None:
     if "apt" in packages:
         raise UserError(
             "this command needs Debian 12, Debian 13 or Ubuntu 24.04, because it uses their apt",
-            hint="Run it in a virtual machine or in a privileged container with one of them.",
+            hint="Run it in a virtual machine or in a privileged container with one of them.\n"
+            "  Or let a server build: `proa init`, `proa install` and `proa deploy` work here.",
             kind=ErrorKind.MISSING_PACKAGE,
         )
     message = f"these system packages are missing: {', '.join(packages)}"

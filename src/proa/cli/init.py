@@ -1,4 +1,4 @@
-"""Start your own operating system: write a recipe and a cloud-config to keep in git."""
+"""Start a fleet: write a recipe and a cloud-config to keep in git."""
 
 from __future__ import annotations
 
@@ -18,11 +18,14 @@ EPILOG = """\
 This writes recipe.toml, cloud-config.yaml, autopilot.toml, README.md and .gitignore. It never
 changes a file that exists, so you can run it again to add --github.
 
+The first machine of `proa install` builds and serves the fleet's updates. With --server or
+--github, you run the update server yourself instead.
+
 --github adds two workflows for GitHub Actions: one shows what a pull request does to packages and
 size, and one runs the autopilot. Proa is not on PyPI, so they install it from --source.
 
 examples:
-  proa init my-os
+  proa init my-fleet
   proa init my-os --server https://updates.example.org
   proa init --ssh-key ~/.ssh/work.pub
   proa init --github --source git+https://git.example.org/proa.git@COMMIT
@@ -34,6 +37,8 @@ EXITS = {
 }
 
 _TEMPLATES = Path(__file__).parent / "templates"
+_HOSTED = "# Include the update server, which runs on the first machine.\nupdate_server = true"
+_OWN_SERVER = "# Where machines reach your `proa serve`. Without it, only the test machine updates."
 _REQUIREMENTS = ".github/proa/requirements.txt"
 # A bare name would make pip install whatever has that name on PyPI.
 _SOURCE = re.compile(
@@ -76,7 +81,8 @@ def run(args: argparse.Namespace) -> int:
     keys = _public_keys([args.ssh_key]) if args.ssh_key else _own_keys()
     if args.ssh_key and not keys:
         raise UserError(f"{args.ssh_key} has no public SSH key", hint="use the file ending in .pub")
-    files = _files(args.server, keys) | (_workflows(args.source) if args.github else {})
+    is_hosted = not (args.server or args.github)
+    files = _files(args.server, keys, is_hosted) | (_workflows(args.source) if args.github else {})
     for name in files:
         options.writable_directory((args.directory / name).parent)
     for name, text in files.items():
@@ -86,23 +92,27 @@ def run(args: argparse.Namespace) -> int:
             "warning: found no SSH key in ~/.ssh/id_*.pub\n"
             "  Add your public key to cloud-config.yaml. `ssh-keygen` creates one."
         )
-    _show_next(args.directory)
+    ignored = args.directory / ".gitignore"
+    if is_hosted and ignored.is_file() and b"server.env" not in ignored.read_bytes():
+        progress.warn(f"warning: add server.env and *.backup to {ignored}; they will have secrets")
+    _show_next(args.directory, is_hosted)
     if args.github:
         _show_github(args.directory, args.source)
     return 0
 
 
-def _files(server: str | None, keys: Sequence[str]) -> dict[str, str]:
+def _files(server: str | None, keys: Sequence[str], is_hosted: bool) -> dict[str, str]:
     from proa.autopilot import settings  # the launcher imports this module without libraries
 
     example = '# server = "https://updates.example.org/v1/update/"'
     setting = f'server = "{server}"' if server else example
+    setting = _HOSTED if is_hosted else f"{_OWN_SERVER}\n{setting}"
     listed = "".join(f"\n  - {json.dumps(key, ensure_ascii=False)}" for key in keys)
     return {
         "recipe.toml": _template("recipe.toml.in").format(server=setting),
         "cloud-config.yaml": _template("cloud-config.yaml.in").format(keys=listed or " []"),
         settings.FILE: settings.EXAMPLE,
-        "README.md": _template("README.md"),
+        "README.md": _template("README.fleet.md" if is_hosted else "README.md"),
         ".gitignore": _template("gitignore"),
     }
 
@@ -159,13 +169,18 @@ def _create(path: Path, text: str) -> None:
         print(f"Wrote {path}")
 
 
-def _show_next(directory: Path) -> None:
+def _show_next(directory: Path, is_hosted: bool) -> None:
     proa = paths.command()
     print("\nNext:")
     if not directory.samefile("."):
         print(f"  cd {shlex.quote(str(directory))}")
         if os.sep in proa:
             proa = shlex.quote(str(Path(proa).absolute()))
+    if is_hosted:
+        print(f"  {proa} install root@ADDRESS    # erase a rented server, and install Proa")
+        print(f"  {proa} deploy COMPOSE-FILE --domain NAME")
+        print(f"\nTo try the recipe on this computer first: {proa} try")
+        return
     print(f"  {proa} try    # build recipe.toml, update the test machine and print the verdict")
     print(f"  {proa} ssh    # open a shell on the test machine")
     print("\nREADME.md has the commands that ship a release.")

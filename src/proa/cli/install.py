@@ -3,28 +3,26 @@
 from __future__ import annotations
 
 import argparse
-import shlex
-import tempfile
-from collections.abc import Mapping, Sequence
-from datetime import UTC, datetime
+import contextlib
+from collections.abc import Sequence
 from pathlib import Path
 
 from proa import paths
-from proa.cli import machine_options, options, progress
-from proa.factory.signing import repository
-from proa.factory.takeover import disks, look, recovery
-from proa.factory.takeover import run as takeover
-from proa.factory.takeover.look import Server
-from proa.factory.takeover.remote import Remote, Unreachable
-from proa.factory.takeover.run import Rebooting, Release
+from proa.cli import exits, machine_options, options, progress
+from proa.factory.takeover.remote import Remote
+from proa.fleet import directory
+from proa.fleet.directory import Fleet
 from proa.machine.cloudconfig import seed
-from proa.machine.disks.status import can_open
-from proa.machine.system.machine import size_words
-from proa.wire import manifest, variant
+from proa.release.progress import Progress
+from proa.remote import install
+from proa.remote.install import InstallOptions
 from proa.wire.errors import ErrorKind, UserError
-from proa.wire.recovery import new as new_recovery_key
 
 EPILOG = """\
+In a directory from `proa init`, the first server builds the release. It then runs the update server
+and the autopilot, and needs 2 GB of memory. Each further server joins this fleet. If the command is
+interrupted, repeat it. With --config, the release comes from your own repository instead.
+
 The server must run Debian, Ubuntu or a similar system. It keeps its name, addresses and SSH host
 keys, and the SSH keys of USER work for `core`. Everything on its disk is lost.
 
@@ -34,9 +32,9 @@ the server reboots into its old system. With --rehearse, nothing is written, and
 If the old system is on software RAID 1, both disks are erased, and Proa is mirrored on them. With
 --encrypt, the recovery key is saved in recovery-keys/ in Proa's data directory (PROA_HOME) first.
 
-The release comes from your repository, through the SSH connection.
-
 examples:
+  proa install root@192.0.2.10
+  proa install root@192.0.2.12 --restore proa.backup    replace the first machine
   proa install root@192.0.2.10 --config user-data
   proa install root@192.0.2.10 --config user-data --rehearse
   proa install root@192.0.2.10 --config user-data --mirror /dev/sdb --encrypt
@@ -46,7 +44,9 @@ examples:
 EXITS = {
     0: "installed",
     ErrorKind.FAILED: "failed (the message says what runs on the server now)",
+    **exits.usual(ErrorKind.UNREACHABLE),
 }
+_PROGRESS = Progress(step=progress.step, announce=progress.announced, warn=progress.warn)
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -54,9 +54,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--config",
         type=Path,
-        required=True,
         metavar="PATH",
-        help="the cloud-config of the new system, or a directory like a cidata disk",
+        help="without a fleet: the cloud-config, or a directory like a cidata disk",
     )
     parser.add_argument("--version", metavar="V", help="a published version (default: the newest)")
     parser.add_argument(
@@ -75,196 +74,133 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     options.add(parser, "--repo")
     machine_options.add_ssh_options(parser)
+    fleet = parser.add_argument_group("in a directory from `proa init`")
+    fleet.add_argument(
+        "--restore",
+        type=Path,
+        metavar="BACKUP",
+        help="make it the new first machine, with a file of `proa backup`",
+    )
+    fleet.add_argument(
+        "--address",
+        help="the IP address at which you and other machines reach the first one (default: HOST's)",
+    )
+    options.add(fleet, "--signing", "--passphrase-file")
+
+
+def check(args: argparse.Namespace) -> None:
+    if args.config and (args.restore or args.address or args.signing):
+        args.parser.error("--restore, --address and --signing do not work with --config")
+    if not args.config and (args.version or args.repo != args.parser.get_default("repo")):
+        args.parser.error("--version and --repo need --config")
 
 
 def run(args: argparse.Namespace) -> int:
-    given = seed.read(args.config, progress.warn)
-    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
-        work = Path(directory)
-        with progress.step("Checking the release") as step:
-            release = _release(args.repo, args.version, work / "release")
-            step.text = f"Release {release.version}"
-        old = Remote(args.server, args.ssh or (), work / "ssh")
-        old.connect()
-        try:
-            _install(args, old, release, given, work)
-        finally:
-            old.close()
+    if args.config:
+        _from_repository(args)
+    else:
+        _into_fleet(args)
     return 0
 
 
-def _release(repo: Path, version: str | None, directory: Path) -> Release:
-    if min(vars(repository.signatures(repo)).values()) < datetime.now(UTC):
-        hint = "renew them with `proa repo refresh` or `proa repo resign`"
-        raise UserError(f"signatures in {repo} have expired", hint=hint)
-    published = [entry.version for entry in repository.list_versions(repo) if not entry.withdrawn]
-    if not published:
-        raise UserError(f"{repo} has no releases", hint="publish one with `proa publish`")
-    chosen = version or published[-1]
-    files = repository.find_release(repo, chosen, directory)
-    if manifest.BOOT not in manifest.load((files / manifest.MANIFEST).read_bytes()).files:
-        raise UserError(f"{chosen} is too old", hint="build and publish a new version")
-    return Release(chosen, files, repo)
+def _options(args: argparse.Namespace, config: Path) -> InstallOptions:
+    files = seed.read(config, progress.warn)
+    return InstallOptions(
+        config, files, mirror=args.mirror, encrypt=args.encrypt, rehearse=args.rehearse
+    )
 
 
-def _for_hardware(release: Release, directory: Path) -> Release:
-    """Return the variant with the generic kernel, if the release has one besides its default."""
-    repo = release.repository
-    version = release.version
-    for name in repository.variants(repo, [version])[version][1:]:
-        if variant.flavour(name) == variant.GENERIC:
-            return Release(version, repository.find_release(repo, version, directory, name), repo)
-    return release
-
-
-def _install(
-    args: argparse.Namespace,
-    old: Remote,
-    release: Release,
-    given: Mapping[str, bytes],
-    work: Path,
-) -> None:
-    connection, _, keys = old.run(
-        "echo $SSH_CONNECTION; cat ~/.ssh/authorized_keys 2>/dev/null || true"
-    ).partition("\n")
-    old.become_root()
-    with progress.step(f"Looking at {args.server}") as step:
-        mirror = "" if args.mirror is None else _disk_name(old, args.mirror)
-        server = look.parse(old.run("sh -s", stdin=look.SCRIPT.encode()), mirror)
-        if server.answers["hypervisor"] in ("", "none"):
-            release = _for_hardware(release, work / "generic")
-        kept = takeover.keep(server, keys, network_too="network-config" not in given)
-        files = {**kept, **given}
-        _check(files)
-        accepted = seed.authorized_keys(files)
-        in_memory = {**kept, "network-config": files["network-config"]}
-        try:
-            kernel, initrd = takeover.write_images(release, server, in_memory, accepted, work)
-        except OSError as error:
-            raise UserError(f"cannot write to {work}: {error.strerror}") from None
-        step.text = f"{server.hostname} runs {server.system}"
-    size = kernel.stat().st_size + initrd.stat().st_size
-    usr_size = (release.directory / manifest.USR).stat().st_size
-    problems = list(look.obstacles(server, size, usr_size=usr_size, encrypt=args.encrypt))
-    if connection.split()[-1:] not in ([], ["22"]):
-        problems.append("its SSH server must use port 22, like Proa's; let it use both ports")
-    published = manifest.load((release.directory / manifest.MANIFEST).read_bytes())
-    if (args.encrypt or len(server.layout.targets) > 1) and not can_open(published):
-        problems.append(f"{release.version} is too old for mirrors and encryption; build a new one")
-    if not seed.allows_login(files):
-        problems.append(f"nobody could log in to the new system; add an SSH key to {args.config}")
-    if problems:
-        reasons = "".join(f"\n  - {problem}" for problem in problems)
-        raise UserError(f"cannot install Proa on {server.hostname}:{reasons}")
-    print(_describe(server, accepted, rehearse=args.rehearse, encrypt=args.encrypt))
-    _confirm(args, server, release.version)
-    key = new_recovery_key() if args.encrypt else ""
-    if key and not args.rehearse:
-        file = recovery.save(key, paths.data_dir(), server.hostname, datetime.now(UTC))
-        print(f"The recovery key is in {file}. Keep a copy in a safe place.", flush=True)
-    with progress.step(f"Loading Proa into the memory of {server.hostname}") as step:
-        takeover.start(old, server, release, kernel, initrd, step.report)
-    rebooting = takeover.Rebooting(server, old, work)
-    try:
-        _continue(args, rebooting, server, release, files, key)
-    except (KeyboardInterrupt, Unreachable) as error:
-        message = f"lost {server.hostname}: {error}" if str(error) else "stopped"
-        hint = f"the server completes the installation, or soon reboots into {server.system}"
-        kind = ErrorKind.FAILED if str(error) else ErrorKind.INTERRUPTED
-        raise UserError(message, hint=hint, kind=kind) from None
-    finally:
-        rebooting.close()
-
-
-def _disk_name(old: Remote, given: str) -> str:
-    """Return the kernel's name for a disk such as ``sdb`` or ``/dev/disk/by-id/…``."""
-    if not given:
-        raise UserError("--mirror needs a disk, such as /dev/sdb", kind=ErrorKind.USAGE)
-    return old.run(f"cd /dev && readlink -m -- {shlex.quote(given)}").removeprefix("/dev/")
-
-
-def _check(files: Mapping[str, bytes]) -> None:
-    """Raise an error if the owner's files and the server's do not work together."""
-    problems: list[str] = []
-    try:
-        seed.check("configuration", files, problems.append)
-    except UserError:
-        progress.warn("\n".join(problems))
-        raise
-
-
-def _continue(
-    args: argparse.Namespace,
-    rebooting: Rebooting,
-    server: Server,
-    release: Release,
-    files: Mapping[str, bytes],
-    key: str,
-) -> None:
-    """Wait for Proa in memory, and install it or return to the old system."""
-    with progress.step("Starting Proa in memory") as step:
-        if not rebooting.wait(rebooting.in_memory, step.report):
-            message = f"Proa does not answer; nothing was written to {server.hostname}"
-            hint = f"it reboots into {server.system} within 15 minutes; if not, power-cycle it"
-            raise UserError(message, hint=hint)
-    text = "Checking the installation" if args.rehearse else f"Installing {release.version}"
-    with progress.step(text) as step:
-        takeover.install(
-            rebooting.new,
-            server,
-            release,
-            files,
-            step.report,
-            rehearse=args.rehearse,
-            recovery_key=key,
-        )
-    expected = rebooting.is_old if args.rehearse else rebooting.is_installed
-    name = server.system if args.rehearse else "Proa"
-    with progress.step(f"Starting {name}") as step:
-        if not rebooting.wait(expected, step.report):
-            raise UserError(f"{name} does not answer", hint="look at the server's console")
+def _from_repository(args: argparse.Namespace) -> None:
+    chosen = _options(args, args.config)
+    owner = _Terminal(args.yes)
+    with install.work_directory() as work:
+        with progress.step("Checking the release") as step:
+            release = install.find_release(args.repo, args.version, work / "release")
+            step.text = f"Release {release.version}"
+        with contextlib.closing(Remote(args.server, args.ssh or (), work / "ssh")) as old:
+            old.connect()
+            installation = install.Installation(old, chosen, work, _PROGRESS)
+            installation.prepare(release)
+            server = installation.server
+            owner.confirm(
+                installation.plan(), installation.action(release.version), server.hostname
+            )
+            owner.keep_recovery_key(installation.save_recovery_key())
+            installation.run()
     if args.rehearse:
         print(f"The rehearsal succeeded. {server.hostname} runs {server.system} again.")
     else:
-        print(f"{server.hostname} runs Proa {release.version}. Log in: ssh {rebooting.new.target}")
+        host = args.server.rpartition("@")[2]
+        print(f"{server.hostname} runs Proa {release.version}. Log in: ssh core@{host}")
 
 
-def _describe(server: Server, keys: Sequence[str], *, rehearse: bool, encrypt: bool) -> str:
-    """Return what the user must know before the server's disk is erased."""
-    fate = "not changed" if rehearse else "everything on it will be lost"
-    layout = server.layout
-    rows = [("disk", f"{_disk(disk)}: {fate}") for disk in layout.targets]
-    rows += [("other disk", f"{_disk(other)}: not changed") for other in layout.others]
-    if len(layout.targets) == 2:
-        reason = ", like the old system" if len(layout.system) == 2 else ""
-        rows.append(("mirror", f"Proa is installed on both disks, with RAID 1{reason}"))
-    if encrypt:
-        rows.append(("encryption", "the server's TPM unlocks its data; you get a recovery key"))
-    rows.append(("services", ", ".join(server.services) or "none"))
-    rows.append(("SSH keys", ", ".join(map(_key, keys)) or "those that your cloud-config imports"))
-    return "\n".join(f"  {name:<12}{text}" for name, text in rows)
+def _into_fleet(args: argparse.Namespace) -> None:
+    with directory.installing(progress.warn, replaces_first=bool(args.restore)) as fleet:
+        _join(args, fleet)
 
 
-def _key(key: str) -> str:
-    """Return the comment of an SSH key, or a short form of the key."""
-    kind, encoded, *comment = key.split(None, 2)
-    return comment[0] if comment else f"{kind} …{encoded[-8:]}"
+def _join(args: argparse.Namespace, fleet: Fleet) -> None:
+    from proa.fleet import joining  # the server's libraries take long to import
+
+    request = joining.JoinOptions(
+        target=args.server,
+        ssh=machine_options.ssh_options(args),
+        install=_options(args, fleet.cloud_config),
+        backup=args.restore,
+        address=args.address or "",
+        signing=args.signing or "",
+        passphrase_file=args.passphrase_file,
+    )
+    joined = joining.add_machine(fleet, request, _Terminal(args.yes), _PROGRESS)
+    if joined is None:
+        print("The rehearsal succeeded. The server runs its old system again.")
+        return
+    proa = paths.command()
+    if joined.name != fleet.first:
+        print(f"{joined.name} runs Proa {joined.version}, and gets updates from {fleet.first}.")
+        return
+    print(f"{joined.name} runs Proa {joined.version}, the update server and the autopilot.")
+    print(f"Back up this directory and {fleet.keys}: you cannot replace the keys.")
+    for app in joined.lost_apps:
+        print(f"  if {app} is lost: {proa} apps restore {app} --on {joined.name}")
+    if not fleet.apps:
+        print(f"  next: {proa} deploy COMPOSE-FILE --domain NAME")
 
 
-def _disk(disk: disks.Disk) -> str:
-    details = ", ".join(filter(None, (size_words(disk.size), disk.model, disk.serial)))
-    return f"/dev/{disk.name} ({details})"
+class _Terminal:
+    """Asks the owner, unless ``--yes`` has the answer."""
 
+    def __init__(self, yes: str | None) -> None:
+        self._yes = yes
 
-def _confirm(args: argparse.Namespace, server: Server, version: str) -> None:
-    if args.yes is None:
-        erased = "both disks" if len(server.layout.targets) == 2 else "the disk"
-        action = "Reboot" if args.rehearse else f"Erase {erased} and install {version} on"
-        try:
-            args.yes = input(f"{action} {server.hostname}? Type its hostname: ").strip()
-        except EOFError:
-            raise UserError("cannot ask without a terminal", hint="add --yes HOSTNAME") from None
-    if args.yes != server.hostname:
-        raise UserError(
-            f"nothing was changed: {args.yes!r} is not {server.hostname!r}", kind=ErrorKind.USAGE
+    def confirm(self, plan: Sequence[tuple[str, str]], action: str, hostname: str) -> None:
+        print(*(f"  {label:<12}{text}" for label, text in plan), sep="\n", flush=True)
+        answer = self._yes
+        if answer is None:
+            answer = _ask(f"{action} {hostname}? Type its hostname: ", "add --yes HOSTNAME")
+        if answer != hostname:
+            message = f"nothing was changed: {answer!r} is not {hostname!r}"
+            raise UserError(message, kind=ErrorKind.USAGE)
+
+    def allows_signing(self, first: str) -> bool:
+        print(
+            f"{first} signs new releases itself, so a thief who takes it over becomes root on all\n"
+            "your machines with the next update. If you sign instead, the thief can only hold\n"
+            "back updates or hide code in one that you sign, but each fix waits for `proa sign`."
         )
+        hint = "add --signing automatic or --signing manual"
+        while True:
+            answer = _ask(f"May {first} keep signing? [yes/no] ", hint).lower()
+            if answer in ("y", "yes", "n", "no"):
+                return answer.startswith("y")
+
+    def keep_recovery_key(self, file: Path | None) -> None:
+        if file:
+            print(f"The recovery key is in {file}. Keep a copy in a safe place.", flush=True)
+
+
+def _ask(question: str, hint: str) -> str:
+    try:
+        return input(question).strip()
+    except EOFError:
+        raise UserError("cannot ask without a terminal", hint=hint) from None

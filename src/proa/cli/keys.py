@@ -8,8 +8,10 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli import options, revoke_builder
+from proa.cli import options, progress, publishing, revoke_builder
 from proa.factory.signing import builder, keys, secureboot
+from proa.release.keys import Keys
+from proa.release.resign import resign
 from proa.wire.errors import ErrorKind
 
 EPILOG = """\
@@ -21,7 +23,7 @@ examples:
   proa keys init                              create the keys and root.json
   proa keys rotate timestamp                  replace a key that may have leaked,
   proa repo resign                            and publish the new one to machines
-  proa keys renew && proa repo resign         renew the root before it expires
+  proa keys renew --publish                   renew the root before it expires
   proa keys secure-boot                       let future releases boot with Secure Boot
   proa keys builder --out builder-keys        let a build machine prepare releases
   proa keys builder --unattended --out DIR    let it sign them too
@@ -40,6 +42,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     rotate.add_argument("role", choices=keys.ROLES, help="the key to replace")
     renew = actions.add_parser("renew", help="sign a new root with the same keys")
     renew.set_defaults(role=None)
+    renew.add_argument("--publish", action="store_true", help="also publish it to machines")
+    publishing.add_options(renew)
     show = actions.add_parser("list", help="list the keys, and when the root expires")
     secure = actions.add_parser("secure-boot", help="create a key that signs the boot images")
     build = actions.add_parser("builder", help="write a key directory for a build machine")
@@ -56,9 +60,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
             "--dir",
             *(("--keys",) if action in (build, revoke) else ()),
             type=Path,
-            default=paths.data_dir() / "keys",
+            default=paths.fleet_data_dir() / "keys",
             metavar="DIR",
-            help="the key directory (default: $PROA_HOME/keys)",
+            help="the key directory (default: the fleet's, or $PROA_HOME/keys)",
         )
         options.add(action, "--json")
     for action in (init, rotate, renew, build, revoke):
@@ -86,9 +90,17 @@ def run(args: argparse.Namespace) -> int:
     if args.action == "init":
         root = keys.init(args.dir, now, passphrase=secret, lifetime=args.expires_root)
     else:
+        if args.action == "renew" and args.publish:  # these keys may be from an older backup
+            with publishing.open_repository(args) as current:
+                builder.adopt_roots(args.dir, lambda name: current.link.read(f"metadata/{name}"))
         version = keys.rotate(
             args.dir, args.role, now, passphrase=secret, lifetime=args.expires_root
         )
+    publishes = args.action == "renew" and args.publish
+    if publishes:
+        with publishing.open_repository(args) as repository:
+            resign(repository, Keys(args.dir, args.passphrase_file), publishing.PROGRESS)
+        progress.warn(publishing.describe_change(repository))
     if args.json:
         return _list(args.dir, as_json=True)
     if args.action == "init":
@@ -98,7 +110,8 @@ def run(args: argparse.Namespace) -> int:
         return 0
     change = f"Replaced the {args.role} key" if args.role else "Renewed the root"
     print(f"{change}. New root: {args.dir}/roots/{version}.root.json")
-    print("Publish the new root to machines with: proa repo resign")
+    if not publishes:
+        print("Publish the new root to machines with: proa repo resign")
     return 0
 
 
@@ -133,7 +146,8 @@ def _create_builder(args: argparse.Namespace, now: datetime, secret: bytes | Non
     if has_secure_boot:
         print("It also has your private key for Secure Boot, because builds need it.")
     print("  next: move it to the build machine, as $PROA_HOME/keys")
-    print("        create its token: proa token create builder --scope ship")
+    scope = "ship" if unattended else "publish"
+    print(f"        create its token: proa token create builder --scope {scope}")
     if unattended:
         print("  if the key is lost or stolen: proa keys revoke-builder")
     return 0

@@ -32,7 +32,8 @@ def run(args: argparse.Namespace) -> int:
     if was_known:
         others = {server: token for server, token in saved.tokens.items() if server != url}
         current = "" if url == saved.current else saved.current
-        logins.save_logins(logins.Logins(current=current, tokens=others))
+        saved.authorities.pop(url, None)
+        logins.save_logins(logins.Logins(current, others, saved.authorities))
     if args.json:
         options.show_json({"server": url if was_known else None})
     else:

@@ -80,7 +80,9 @@ def choose(args: argparse.Namespace, names: Sequence[str], app: str = "") -> lis
 
     Without ``app``, the default is all machines to which this computer has deployed.
     """
-    options = tuple(map(_with_absolute_path, args.ssh or ()))
+    options = ssh_options(args)
+    if members := _of_fleet(args, names, app):
+        return members
     if names or args.group or args.label:
         named = [_named(name, options) for name in dict.fromkeys(names)]
         return _resolve(named, _selector(args), options)
@@ -97,6 +99,29 @@ def choose(args: argparse.Namespace, names: Sequence[str], app: str = "") -> lis
         hint=f"name a machine, such as {example}, or start one with `{paths.command()} up`",
         kind=ErrorKind.USAGE,
     )
+
+
+def ssh_options(args: argparse.Namespace) -> tuple[str, ...]:
+    """Return the options for ssh, in a form that works in any directory."""
+    return tuple(map(_with_absolute_path, args.ssh or ()))
+
+
+def _of_fleet(args: argparse.Namespace, names: Sequence[str], app: str) -> list[Address]:
+    """Return the machines as the fleet's directory knows them, if this is one."""
+    from proa.fleet import directory
+
+    if (fleet := directory.find()) is None:
+        return []
+    options = ssh_options(args)
+    selected = _resolve((), _selector(args), options) if args.group or args.label else []
+    if not (names or selected):
+        known = fleet.apps[app].machines if app in fleet.apps else []
+        names = (known or [fleet.first]) if app else list(fleet.machines)
+    chosen = []
+    for address in (*(_named(name, options) for name in names), *selected):
+        member = fleet.name_of(address.name)
+        chosen += [fleet.address(member, options)] if member else _locate([address])
+    return _distinct(chosen)
 
 
 def remember(app: str, addresses: Sequence[Address], *, is_removed: bool = False) -> None:

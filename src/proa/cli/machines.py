@@ -8,6 +8,7 @@ import sys
 import textwrap
 from collections.abc import Iterator, Sequence
 
+from proa import paths
 from proa.cli import exits, options, target
 from proa.server.fleet import inventory, machines
 from proa.server.fleet.inventory import ListedMachine, MachinePage, Sort
@@ -179,6 +180,10 @@ def _change(server: target.Target, args: argparse.Namespace) -> None:
         _remove_missing(server, args)
     elif args.action == "remove":
         removed = server.call(machines.remove_machines, args.machines)
+        if paths.fleet_file() and not (args.server or args.db):
+            from proa.fleet import directory
+
+            directory.forget_machines([machine.alias for machine in removed])
         server.changed(
             removed, f"Removed {', '.join(machine.alias or machine.id for machine in removed)}."
         )

@@ -29,12 +29,13 @@ from proa.wire.errors import ErrorKind, UserError
 _GROUPS = {
     "start here": {
         "up": "build Proa and boot it in a virtual machine",
-        "ssh": "open a shell on the machine",
-        "deploy": "run a Compose file on machines, with HTTPS, and undo it if it fails",
-        "status": "show the test machine, or whether anything is wrong with the fleet",
-        "init": "write a recipe and a cloud-config to start from",
+        "init": "start the directory of a fleet",
+        "install": "replace the system of a rented server with Proa",
+        "deploy": "run a Compose file with HTTPS, or send what has changed in the directory",
+        "status": "show whether anything is wrong with the fleet, or show the test machine",
     },
     "run applications": {
+        "ssh": "open a shell on a machine",
         "apps": "list applications; show their logs and history; roll back or remove them",
     },
     "test machines": {
@@ -52,8 +53,7 @@ _GROUPS = {
         "changes": "compare two releases: packages, security fixes, size, reboot",
         "payload": "make, inspect, apply and verify update payloads",
     },
-    "install it on machines": {
-        "install": "replace the system of a running server with Proa",
+    "make images of it": {
         "image": "make images of a release for clouds, hypervisors and network boot",
         "iso": "put a cloud-config into a CD image or a configuration disk",
     },
@@ -71,6 +71,7 @@ _GROUPS = {
         "reboots": "show which machines reboot, and limit how many do",
     },
     "watch a fleet": {
+        "dashboard": "open the dashboard in the browser",
         "machines": "list, approve, pin and label machines",
         "why": "explain why a machine runs its version, and what happens next",
         "audit": "show the open vulnerabilities of the fleet, and their fixes",
@@ -96,10 +97,11 @@ EPILOG = """\
 examples:
   proa up                                           build Proa and boot it in a virtual machine
   proa ssh                                          open a shell on that machine
-  proa deploy compose.yaml web-1 --domain NAME      run an application on a machine
   proa tour                                         watch a machine update, fail and roll back
-  proa init my-os                                   start your own recipe
-  proa try my-os/recipe.toml                        try it on the machine
+  proa init my-fleet && cd my-fleet                 start a fleet
+  proa install root@192.0.2.10                      add a server to it
+  proa deploy compose.yaml --domain NAME            run an application there
+  proa try                                          try your recipe on the virtual machine
   proa build --version 1.1.0 --out release-1.1.0    build a release
   proa publish release-1.1.0                        sign and publish it
   proa rollout start stable 1.1.0                   ship it to machines in waves

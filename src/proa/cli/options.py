@@ -24,7 +24,7 @@ from proa.wire.words import size as size
 _UNITS = {"s": "seconds", "m": "minutes", "h": "hours", "d": "days"}
 
 
-def add(parser: argparse.ArgumentParser, *names: str, inherited: bool = False) -> None:
+def add(parser: argparse._ActionsContainer, *names: str, inherited: bool = False) -> None:
     """Add options that several commands have. If ``inherited``, the parent has their defaults."""
     home = paths.data_dir()
     definitions: dict[str, dict[str, Any]] = {
@@ -52,9 +52,13 @@ def add(parser: argparse.ArgumentParser, *names: str, inherited: bool = False) -
         },
         "--keys": {
             "type": Path,
-            "default": home / "keys",
+            "default": paths.fleet_data_dir() / "keys",
             "metavar": "DIR",
-            "help": "the key directory (default: $PROA_HOME/keys)",
+            "help": "the key directory (default: the fleet's, or $PROA_HOME/keys)",
+        },
+        "--signing": {
+            "choices": ("automatic", "manual"),
+            "help": "whether the first machine signs releases, or you do with `proa sign`",
         },
         "--passphrase-file": {
             "type": Path,

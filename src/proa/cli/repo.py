@@ -14,8 +14,9 @@ from proa.release import resign, warnings
 from proa.release.keys import BACK_LIFETIME
 from proa.release.repository import Repository
 from proa.server.repository.listing import Listing, PublishedRelease
-from proa.wire import variant, words
+from proa.wire import offers, variant, words
 from proa.wire.errors import ErrorKind
+from proa.wire.text import printable
 
 EPILOG = """\
 Signatures expire, so that nobody can hide updates from machines by serving an old copy of the
@@ -38,6 +39,7 @@ examples:
   proa repo allow-back 1.2.0     let machines on 1.2.0 return to one of the last three versions
   proa repo allow-back 1.2.0 --to 1.1.0 --valid 7d
   proa repo allow-back 1.2.0 --revoke
+  proa repo offer stable 1.2.0 --over 3d    for machines without an update server
   proa repo prune                remove old releases that nothing uses
 """
 
@@ -80,16 +82,26 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     withdraw.add_argument("version", help="the version to withdraw")
     back = actions.add_parser("allow-back", help="let machines return to an older version")
     _add_back(back)
+    offer = actions.add_parser("offer", help="give a version to machines without an update server")
+    offer.add_argument("channel", help="the channel that they follow, such as stable")
+    offer.add_argument("version", help="a published version")
+    offer.add_argument(
+        "--over",
+        type=options.duration,
+        default="0s",
+        metavar="TIME",
+        help="the time until the last machine gets it, such as 3d (default: all at once)",
+    )
     pruning = actions.add_parser("prune", help="remove old releases to free disk space")
     prune.arguments(pruning)
     options.add(refresh, "--repo", "--json")
     refresh.set_defaults(server=None)
-    for action in (show, renew, withdraw, back):
+    for action in (show, renew, withdraw, back, offer):
         publishing.add_options(action)
         options.add(action, "--json")
-    for action in (renew, withdraw, back):
+    for action in (renew, withdraw, back, offer):
         options.add(action, "--keys", "--passphrase-file")
-    for action in (refresh, renew, withdraw, back, pruning):
+    for action in (refresh, renew, withdraw, back, offer, pruning):
         publishing.add_lifetimes(action)
 
 
@@ -148,6 +160,8 @@ def _change(args: argparse.Namespace, repository: Repository) -> None:
         resign.resign(repository, keys, shown, after_restore=args.after_restore)
     elif args.action == "withdraw":
         resign.withdraw(args.version, repository, keys, shown)
+    elif args.action == "offer":
+        resign.offer(args.channel, args.version, repository, keys, shown, over=args.over)
     elif args.revoke:
         resign.revoke_back(args.version, repository, keys, shown)
     else:
@@ -160,9 +174,17 @@ def _outcome(args: argparse.Namespace, found: Listing) -> str:
             return "Renewed the snapshot and timestamp signatures"
         case "withdraw":
             return f"Withdrew {args.version}"
+        case "offer":
+            return _describe_offer(args.channel, found.offers[args.channel][0])
         case "allow-back":
             return publishing.describe_back(found.back.get(args.version), args.version)
     return "Renewed all signatures"
+
+
+def _describe_offer(channel: str, offer: offers.SignedOffer) -> str:
+    end = f"{offer.end:%Y-%m-%d %H:%M} UTC"
+    when = f" by {end}" if offer.end > datetime.now(UTC) else ""
+    return f"Without a server, all machines on {printable(channel)} get {offer.version}{when}"
 
 
 def _document(found: Listing) -> dict[str, object]:
@@ -172,6 +194,7 @@ def _document(found: Listing) -> dict[str, object]:
             vars(waiting) | {"since": waiting.since.isoformat()} for waiting in found.waiting
         ],
         "back": {version: way.dump() for version, way in found.back.items()},
+        "offers": offers.dump(found.offers),
         "removed": found.removed,
         "expires": {role: moment.isoformat() for role, moment in found.expires.items()},
     }
@@ -190,6 +213,9 @@ def _print_list(found: Listing) -> None:
     for release in found.versions:
         if way := found.back.get(release.version):
             print(f"{publishing.describe_back(way, release.version)}.")
+    for channel, listed in found.offers.items():
+        if listed:
+            print(f"{_describe_offer(channel, listed[0])}.")
     if found.removed:
         count = words.count(len(found.removed), "old release")
         print(f"Removed to free disk space: {count}, up to {found.removed[-1]}.")

@@ -66,6 +66,12 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         help="the URL from which machines download (default: the one that they send checks to)",
     )
     parser.add_argument(
+        "--proxy-url",
+        default=os.environ.get("PROA_PROXY_URL"),
+        metavar="URL",
+        help="like --public-url, but only for links and for joining clusters",
+    )
+    parser.add_argument(
         "--trusted-proxy",
         type=_network,
         action="append",
@@ -136,6 +142,7 @@ def run(args: argparse.Namespace) -> int:
         host=host,
         port=port,
         public_url=args.public_url,
+        proxy_url=args.proxy_url,
         refresh=refresher(args.repo, args.online_keys) if args.online_keys else None,
         publisher=Publisher(args.repo, args.online_keys) if args.online_keys else None,
         load=load,

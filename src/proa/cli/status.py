@@ -1,6 +1,6 @@
 """Show the machine that `proa up` started: its ports, hardware and version.
 
-With --fleet, show whether anything is wrong with the machines of an update server.
+In a fleet's directory, or with --fleet, show whether anything is wrong with the fleet.
 """
 
 from __future__ import annotations
@@ -40,7 +40,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.fleet or args.server or args.db:
+    if args.fleet or args.server or args.db or (args.name == "proa" and paths.fleet_file()):
         from proa.cli import fleet_status  # the server's libraries take long to import
 
         return fleet_status.show(args)

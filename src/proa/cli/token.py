@@ -48,6 +48,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--valid", type=options.duration, metavar="TIME", help="like 12h or 90d (default: no limit)"
     )
     create.add_argument("--uses", type=int, metavar="N", help="how many machines can enrol")
+    create.add_argument(
+        "--replace", action="store_true", help="revoke an earlier token with this name"
+    )
     revoke = actions.add_parser("revoke", help="revoke a token; enrolled machines stay enrolled")
     revoke.add_argument("name", help="its name or ID")
     show = actions.add_parser("list", help="list all tokens")
@@ -59,7 +62,9 @@ def run(args: argparse.Namespace) -> int:
     with target.connect(args, reading=args.action == "list") as server:
         if args.action == "create":
             seconds = None if args.valid is None else int(args.valid.total_seconds())
-            new = server.call(tokens.create_token, args.name, Scope(args.scope), seconds, args.uses)
+            more = {"replaces": True} if args.replace else {}  # older servers reject the key
+            scope = Scope(args.scope)
+            new = server.call(tokens.create_token, args.name, scope, seconds, args.uses, **more)
             server.changed(new, new.token)
             if new.scope is Scope.ENROL and not args.json:
                 print("Set it as proa.update.enrol_token in a cloud-config.", file=sys.stderr)

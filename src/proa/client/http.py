@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import ssl
 import typing
@@ -42,8 +43,7 @@ class Client:
             base_url=url + operations.PREFIX,
             headers={"Authorization": f"Bearer {token}"},
             timeout=httpx.Timeout(_TIMEOUT, connect=10),
-            # Trust this computer's authorities, which may include that of a company.
-            verify=ssl.create_default_context() if parsed.scheme == "https" else False,
+            verify=_tls(url) if parsed.scheme == "https" else False,
             trust_env=not is_loopback(parsed.host),
         )
 
@@ -136,6 +136,15 @@ class Client:
         elif answer.is_redirect:
             hint = printable(f"It redirects to {answer.headers.get('location')}.")
         return UserError(message, hint=hint, kind=ErrorKind.UNREACHABLE)
+
+
+def _tls(url: str) -> ssl.SSLContext:
+    """Trust this computer's authorities, which may include a company's, and those of the login."""
+    context = ssl.create_default_context()
+    # Without them, the connection fails with a hint.
+    with contextlib.suppress(KeyError, OSError, UserError):
+        context.load_verify_locations(logins.read_logins().authorities[url])
+    return context
 
 
 def log_in(url: str) -> Client:

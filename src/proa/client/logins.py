@@ -22,18 +22,24 @@ class Logins:
     """The URL of the server that commands use by default."""
     tokens: dict[str, str] = field(default_factory=dict, repr=False)
     """The tokens by the URL of their server."""
+    authorities: dict[str, str] = field(default_factory=dict)
+    """For some of these URLs, the file with the certificates to trust."""
 
 
 def logins_path() -> Path:
     """Return the file with the saved logins."""
-    return paths.data_dir() / "logins.json"
+    return paths.fleet_data_dir() / "logins.json"
 
 
 def read_logins() -> Logins:
     """Return the saved logins."""
     try:
         document = json.loads(logins_path().read_bytes())
-        return Logins(str(document["current"]), dict(document["tokens"]))
+        return Logins(
+            str(document["current"]),
+            dict(document["tokens"]),
+            dict(document.get("authorities", {})),
+        )
     except FileNotFoundError:
         return Logins()
     except (ValueError, KeyError, TypeError):
@@ -52,6 +58,13 @@ def save_logins(logins: Logins) -> None:
     temporary.replace(path)
 
 
+def add_login(url: str, token: str, authority: Path | None) -> None:
+    """Save a login, and make its server the default."""
+    saved = read_logins()
+    authorities = saved.authorities | ({url: str(authority.absolute())} if authority else {})
+    save_logins(Logins(url, saved.tokens | {url: token}, authorities))
+
+
 def base_url(text: str) -> str:
     """Return the URL of a server, also from that of its update checks or its API."""
     return text.rstrip("/").removesuffix("/v1/update").removesuffix("/api/v1")
@@ -63,6 +76,9 @@ def choose_server(named: str | None = None) -> str:
     An empty result means the database on this host.
     """
     url = named or os.environ.get("PROA_SERVER") or read_logins().current
+    if not url and (file := paths.fleet_file()):
+        message = f"you are not logged in to the fleet in {file.parent}"
+        raise UserError(message, hint="Run `proa login`.", kind=ErrorKind.DENIED)
     return "" if url == LOCAL else base_url(url)
 
 

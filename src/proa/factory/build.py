@@ -344,7 +344,7 @@ def own_inputs(plan: recipe.Recipe) -> dict[str, str]:
     """Return the inputs of a manifest that identify the recipe and the version of Proa."""
     return {
         "recipe": hashlib.sha256(repr(plan).encode()).hexdigest(),
-        "system files": system.fingerprint(),
+        "system files": system.fingerprint(with_server=plan.update_server),
     }
 
 

@@ -26,6 +26,23 @@ from proa.wire.version import VersionError, parse
 DEFAULT = system.RECIPE
 
 MICROCODE = ("amd64-microcode", "intel-microcode")
+SERVER_PACKAGES = (
+    "python3-alembic",
+    "python3-argon2",
+    "python3-authlib",
+    "python3-fastapi",
+    "python3-httpx",
+    "python3-jinja2",
+    "python3-joserfc",
+    "python3-nacl",
+    "python3-prometheus-client",
+    "python3-rich",
+    "python3-sqlalchemy",
+    "python3-tuf",
+    "python3-uvicorn",
+)
+"""The libraries of the update server."""
+_APT_NEEDS = re.compile(r"^usr/(lib/apt|lib/.*/libapt-\*|share/dpkg|share/keyrings|bin/sqv)$")
 COMPRESSIONS = ("zstd", "lz4")
 ALL = "all"
 """Stands for all extensions that a recipe defines."""
@@ -74,6 +91,7 @@ class Recipe:
     home_url: str = ""
     group: str = ""
     server: str = ""
+    update_server: bool = field(default=False, repr=False)  # its packages show in ``include``
     kernel: str = CLOUD
     flavours: tuple[str, ...] = ()
     microcode: bool = False
@@ -96,6 +114,8 @@ class Recipe:
     extensions: Mapping[str, Extension] = field(default_factory=dict)
     built_extensions: tuple[str, ...] = ()
     hold: Mapping[str, str] = field(default_factory=dict)
+    sources: tuple[Path, ...] = field(default=(), repr=False, compare=False)
+    """Its file, and those of the recipes that it extends."""
     warnings: tuple[str, ...] = field(default=(), repr=False, compare=False)
 
     @property
@@ -150,6 +170,7 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
             key: key for key in ("name", "id", "home_url", "version", "channels", "group", "server")
         },
         "extensions": "built_extensions",
+        "update_server": "update_server",
     },
     "kernel": {
         "flavour": "kernel",
@@ -263,7 +284,7 @@ def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe
                 changes[field] = tuple(dict.fromkeys((*old, *value)))
             else:
                 raise source.error(table, key, "must be a list of strings")
-    return dataclasses.replace(base, **changes)
+    return dataclasses.replace(base, **changes, sources=(source.path, *base.sources))
 
 
 def _holds(content: Any, source: _Source) -> dict[str, str]:
@@ -382,6 +403,8 @@ def _check(recipe: Recipe, source: _Source) -> None:
 
 def _complete(recipe: Recipe, source: _Source) -> Recipe:
     """Return the recipe with its warnings, or reject it if its machines would not work."""
+    if recipe.update_server:
+        recipe = _with_server(recipe, source)
     for name in recipe.built_extensions:
         if name not in (ALL, *recipe.extensions):
             raise source.error("os", "extensions", _unknown_extension(name, recipe))
@@ -394,6 +417,18 @@ def _complete(recipe: Recipe, source: _Source) -> Recipe:
         problem = 'is missing, so Proa\'s own is used; a recipe with extends = "proa" stays current'
         warnings.append(source.message("initrd", "required", problem))
     return dataclasses.replace(recipe, warnings=tuple(warnings))
+
+
+def _with_server(recipe: Recipe, source: _Source) -> Recipe:
+    """Add the update server's libraries, and keep what the autopilot downloads its tools with."""
+    recipe = dataclasses.replace(
+        recipe,
+        include=tuple(dict.fromkeys((*recipe.include, *SERVER_PACKAGES))),
+        remove=tuple(pattern for pattern in recipe.remove if not _APT_NEEDS.search(pattern)),
+    )
+    for name in sorted({"caddy", *SERVER_PACKAGES} - {*recipe.packages, *recipe.copied_packages}):
+        raise source.error("os", "update_server", f"needs the package {name}")
+    return recipe
 
 
 def _named_packages(recipe: Recipe) -> set[str]:
@@ -452,7 +487,7 @@ def fingerprints(recipe: Recipe) -> dict[str, str]:
         f"{RECIPE_KEY}{table}.{key}": getattr(recipe, name)
         for table, keys in _KEYS.items()
         for key, name in keys.items()
-        if name not in ("", "version") and key != "cmdline_extra"
+        if name not in ("", "version", "update_server") and key != "cmdline_extra"
     }
     values[f"{RECIPE_KEY}extensions"] = recipe.extensions
     values |= {f"{RECIPE_FILE}{file.path}": file for file in recipe.files}

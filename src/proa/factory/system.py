@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 import subprocess
+from collections.abc import Iterable
 from pathlib import Path
 
 from proa import paths
@@ -19,6 +20,8 @@ RECIPE = _SOURCE / "recipe.toml"
 
 # The code that a release contains, and the code that builds it.
 _RELEASE_CODE = ("__init__.py", "factory", "machine", "wire")
+SERVER_CODE = ("paths.py", "cli", "client", "factory", "fleet", "release", "server")
+"""What a release with the update server also contains."""
 
 
 def directory() -> Path:
@@ -38,18 +41,20 @@ def directory() -> Path:
     return unpacked
 
 
-def fingerprint() -> str:
+def fingerprint(*, with_server: bool = False) -> str:
     """Return a sha256 of everything in Proa that a release depends on: os/ and some of the code.
 
     It is the same for a checkout and for the package that is installed from it.
     """
     total = hashlib.sha256(digest.of_tree(directory()).encode())
-    for file in _release_code():
+    files = [file for file in code_files(_RELEASE_CODE) if file.suffix in (".py", ".c")]
+    for file in (*files, *code_files(SERVER_CODE if with_server else ())):
         total.update(f"{file.relative_to(paths.PACKAGE)} {digest.of_file(file)}\n".encode())
     return total.hexdigest()
 
 
-def _release_code() -> list[Path]:
-    tops = [paths.PACKAGE / name for name in _RELEASE_CODE]
-    found = [*tops, *(path for top in tops for path in top.rglob("*"))]
-    return sorted(path for path in found if path.suffix in (".py", ".c"))
+def code_files(names: Iterable[str]) -> list[Path]:
+    """Return the files of these modules and packages of Proa, without caches and hidden files."""
+    tops = [paths.PACKAGE / name for name in names]
+    found = [*tops, *(path for top in tops for path in top.rglob("[!.]*"))]
+    return sorted(path for path in found if path.is_file() and path.parent.name != "__pycache__")

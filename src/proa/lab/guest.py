@@ -45,6 +45,15 @@ _SECONDS_BETWEEN_QUESTIONS = 90.0
 _FAULTS_OF_THE_RELEASE = (Code.NO_ROOM, Code.WRONG_ARCHITECTURE)
 
 T = TypeVar("T")
+# Builds use docker0, and Compose's networks have other bridges.
+_ISOLATION = """
+table inet isolation {
+    chain forward {
+        type filter hook forward priority filter - 10
+        iifname != "docker0" oifname "e*" ct state new reject
+    }
+}
+"""
 
 
 def ssh_address(machine: Machine, key: Path) -> machines.Address:
@@ -116,6 +125,10 @@ class Guest:
             knows_variants="VARIANTS=yes" in lines,
             has_apps="APPS=yes" in lines,
         )
+
+    def isolate_containers(self) -> None:
+        self.remote.run("sudo tee -a /etc/nftables.conf", stdin=_ISOLATION.encode())
+        self.remote.run("sudo systemctl enable nftables && sudo systemctl restart nftables")
 
     def deploy(self, task: apps.Task, bundle: Bundle) -> apps.Outcome:
         with machines.connected([ssh_address(self.machine, self.remote.key)]) as connected:

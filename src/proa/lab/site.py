@@ -219,6 +219,7 @@ class Site:
             # Test releases must never reach the server that the user is logged in to.
             "PROA_SERVER": "local",
             "PROA_DB": "",
+            "PROA_FLEET": "",
             "PROA_WEBHOOK": "",
             **self.variables,
             "PYTHONIOENCODING": "utf-8",

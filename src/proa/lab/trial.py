@@ -67,6 +67,9 @@ class TrialMachine(Protocol):
     def problems(self) -> list[str]:
         """Return what is unhealthy, after waiting for the workload to start."""
 
+    def isolate_containers(self) -> None:
+        """Let containers reach nothing outside the machine, except while an image is built."""
+
     def deploy(self, task: apps.Task, bundle: Bundle) -> apps.Outcome:
         """Deploy an application, as `proa deploy` does."""
 

@@ -18,6 +18,9 @@ from proa.release.keys import BACK_LIFETIME, Keys
 from proa.release.part import SYSTEM
 from proa.release.progress import SILENT, Progress
 from proa.release.repository import Repository
+from proa.wire import offers
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.manifest import CHANNEL_NAME
 
 
 def resign(
@@ -56,6 +59,26 @@ def revoke_back(
 
     def change(metadata: Targets) -> None:
         targets.revoke_back(metadata, version)
+
+    _resign(repository, keys, progress, change=change)
+
+
+def offer(
+    channel: str,
+    version: str,
+    repository: Repository,
+    keys: Keys,
+    progress: Progress = SILENT,
+    *,
+    over: timedelta = timedelta(),
+) -> None:
+    """Spread a version ``over`` some time to the machines that have no update server."""
+    if not CHANNEL_NAME.fullmatch(channel):
+        raise UserError(f"{channel!r} cannot name a channel", kind=ErrorKind.USAGE)
+    now = datetime.now(UTC)
+
+    def change(metadata: Targets) -> None:
+        targets.offer(metadata, channel, offers.SignedOffer(version, now, now + over))
 
     _resign(repository, keys, progress, change=change)
 

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import stat
 import tarfile
+import tempfile
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 from proa.remote.dockerignore import Ignored
@@ -53,6 +55,26 @@ def pack(project: Project, archive: Path, note: Callable[[str], None]) -> Bundle
         compose_files=tuple(file.relative_to(root).as_posix() for file in project.files),
         env_files=tuple(file.relative_to(root).as_posix() for file in project.env_files),
     )
+
+
+def without_data(project: Project) -> Project:
+    """Return a project without its writable mounts."""
+    fixed = tuple(reference for reference in project.references if not reference.is_writable)
+    return replace(project, references=fixed)
+
+
+def fingerprint(project: Project, settings: object) -> str:
+    """Return a hash of a project's files and variables, and of its ``settings``."""
+    digest = hashlib.sha256(repr((project.name, project.variables, settings)).encode())
+    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
+        packed = pack(project, Path(directory, "files"), lambda _: None)
+        with tarfile.open(packed.archive) as archive:
+            for entry in archive:  # a new checkout has other times and owners
+                digest.update(repr((entry.name, entry.size, entry.linkname)).encode())
+                content = archive.extractfile(entry) if entry.isfile() else None
+                while content and (chunk := content.read(1 << 20)):
+                    digest.update(chunk)
+    return digest.hexdigest()
 
 
 def _entries(

@@ -80,7 +80,7 @@ class Address:
         with contextlib.suppress(ValueError):
             ipaddress.ip_address(name)
             return False
-        return _ssh_settings(self.destination, self.options)["hostname"].lower() == name.lower()
+        return ssh_settings(self.destination, self.options)["hostname"].lower() == name.lower()
 
 
 class Lost(UserError):
@@ -92,11 +92,11 @@ class Machine:
 
     def __init__(self, address: Address, socket: Path) -> None:
         self.name = address.name
-        settings = _ssh_settings(address.destination, address.options)
+        settings = ssh_settings(address.destination, address.options)
         self.host = settings["hostname"]
         """The name or address that ssh connects to."""
         # Without a user in the destination or in ssh's settings, ssh would use the local name.
-        has_user = settings["user"] != _ssh_settings("localhost", ("-Fnone",))["user"]
+        has_user = settings["user"] != ssh_settings("localhost", ("-Fnone",))["user"]
         user = () if has_user or "@" in address.destination else (f"-oUser={_USER}",)
         options = (*address.options, *user)
         self._address = address
@@ -209,7 +209,7 @@ def _send(stream: IO[bytes], task: Task, archive: Path | None) -> None:
                 shutil.copyfileobj(file, stream)
 
 
-def _ssh_settings(destination: str, options: Sequence[str]) -> dict[str, str]:
+def ssh_settings(destination: str, options: Sequence[str]) -> dict[str, str]:
     """Return the settings that ssh would use. It does not connect."""
     command = ["ssh", "-G", *options, "--", destination]
     done = subprocess.run(command, capture_output=True, text=True, check=False)

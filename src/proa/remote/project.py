@@ -17,6 +17,9 @@ from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import decode
 
 _DEFAULT_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
+_USES_HOST = re.compile(
+    r"(?m)^[^#\n]*(network_mode|privileged|docker\.sock|(mac|ip)vlan|name\W+(host|bridge)\b)"
+)
 _MAX_FILE = 4 << 20
 # These describe this computer, and would mislead the programs of the machine.
 _NOT_SENT = re.compile(r"PATH|HOME|PWD|(LD|XDG)_.*|DOCKER_(HOST|CONTEXT|CONFIG|CERT_PATH|TLS.*)")
@@ -46,6 +49,8 @@ class Project:
     x_proa: Mapping[str, Any]
     env_files: tuple[Path, ...] = ()
     """The files that replace ``.env``."""
+    uses_host: bool = False
+    """Whether a container may use the machine's network or control the machine."""
 
     @property
     def selection(self) -> tuple[str, ...]:
@@ -96,6 +101,7 @@ def load(
         variables={key: allowed[key] for key in sorted(reader.used & allowed.keys())},
         x_proa=x_proa,
         env_files=tuple(env_files),
+        uses_host=reader.uses_host,
     )
 
 
@@ -128,6 +134,7 @@ class _Reader:
 
     def __init__(self, env_files: Sequence[Path], environment: Mapping[str, str]) -> None:
         self.references: list[Reference] = []
+        self.uses_host = False
         self.used = {"COMPOSE_PROFILES"}
         self.values = {**environment, "PWD": "."}
         self._seen: set[tuple[Path, str]] = set()
@@ -143,6 +150,7 @@ class _Reader:
             return {}
         self._seen.add((file, only_service))
         document = self._parse(file)
+        self.uses_host |= bool(_USES_HOST.search(decode(file.read_bytes())))
         for name, service in _mapping(document.get("services")).items():
             if only_service in ("", name):
                 self._read_service(_mapping(service), file, base)

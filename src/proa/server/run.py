@@ -69,6 +69,8 @@ class ServerSettings:
     """Gets the link that creates the first administrator, if there is none."""
     webhook: str = field(default="", repr=False)
     tracker: TrackerLoader | None = None
+    proxy_url: str | None = None
+    """For links, if machines download from the URL that they send their checks to."""
     trusted_proxies: tuple[Network, ...] = ()
     clock: Callable[[], datetime] = lambda: datetime.now(UTC)
 
@@ -158,9 +160,10 @@ def _following(
 def _urls(site: Site, settings: ServerSettings, listener: socket.socket) -> dict[str, str]:
     """Return where people reach this server, and machines if that is known."""
     host = socket.gethostname() if settings.host in _ANY else settings.host
-    url = site.public_url or _url(host, listener)
+    given = site.public_url or (settings.proxy_url or "").rstrip("/")
+    url = given or _url(host, listener)
     urls = {stored.DASHBOARD_URL: (settings.dashboard_url or url).rstrip("/")}
-    if site.public_url or settings.host not in _ANY:
+    if given or settings.host not in _ANY:
         urls[stored.URL] = url
     return urls
 
@@ -240,7 +243,8 @@ def _listen(host: str, port: int) -> socket.socket:
     try:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         # Accepted sockets inherit this: the kernel closes them when a client stops reading.
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALLED_SECONDS * 1000)
+        if hasattr(socket, "TCP_USER_TIMEOUT"):  # only Linux has it
+            listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALLED_SECONDS * 1000)
         # It then also buffers little for such a client.
         listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
         listener.bind((host, port))

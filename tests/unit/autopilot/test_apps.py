@@ -9,9 +9,10 @@ from types import SimpleNamespace
 import pytest
 import yaml
 
-from proa.autopilot import apps, machine, settings
+from proa.autopilot import apps, deployed, machine, settings
 from proa.wire import app_settings
 from proa.wire.app_settings import Domain, Settings
+from proa.wire.apps import Action, Task, dump_task
 from proa.wire.errors import UserError
 from proa.wire.health import Verdict
 from support.builder import FakeBuilder, FakeMachine
@@ -105,3 +106,18 @@ def test_the_test_configuration_cannot_declare_applications(tmp_path):
     test = settings.MachineSettings(config=config)
     with pytest.raises(UserError, match="could ask for real certificates"):
         machine.check(test)
+
+
+def test_copies_of_deployed_applications_are_isolated_and_never_block_a_fix(tmp_path):
+    for name in ("blog", "shop"):
+        directory = tmp_path / deployed.DIRECTORY / name
+        directory.mkdir(parents=True)
+        (directory / deployed.FILES).touch()
+        (directory / deployed.TASK).write_bytes(dump_task(Task(action=Action.DEPLOY, name=name)))
+    builder = FakeBuilder(None, deployment_faults=[{"verdict": None, "reason": "no registry"}])
+    notes = deployed.deploy_all(FakeMachine(builder, SimpleNamespace(version="1.0.0")), tmp_path)
+    assert notes == ["without blog: no registry", "with shop"]
+    assert builder.isolated_after == [0]
+    deployed.suspend(tmp_path, "no answer")
+    notes = deployed.deploy_all(FakeMachine(builder, SimpleNamespace(version="1.0.0")), tmp_path)
+    assert (notes, len(builder.deployments)) == (["without the applications: no answer"], 2)

@@ -29,7 +29,10 @@ def test_the_cloud_config_has_the_users_key(proa):
 def test_the_files_are_valid_without_a_key_and_a_server(proa):
     assert "found no SSH key" in proa("init").err
     assert proa("config validate --strict cloud-config.yaml").status == 0
-    assert recipe.load(Path("recipe.toml")) == recipe.load(recipe.DEFAULT)
+    file = Path("recipe.toml")
+    assert recipe.load(file).update_server
+    file.write_text(file.read_text().replace("update_server = true", ""))
+    assert recipe.load(file) == recipe.load(recipe.DEFAULT)
     assert settings.load(Path("autopilot.toml")).channel == "stable"
 
 

@@ -13,7 +13,7 @@ ROOT = Path(__file__).parents[3]
 PAGES = [ROOT / "README.md", *sorted(ROOT.glob("docs/**/*.md"))]
 
 _BLOCK = re.compile(r"(?ms)^```.*?^```$")
-_IN_BLOCK = re.compile(r"(?m)^(?:\S*\$ | *)(?:sudo )?(?:\./)?(proa(?:ctl)? [^|>\n]+)")
+_IN_BLOCK = re.compile(r"(?m)^(?:\S*\$ | *)(?:sudo )?(?:\./)?(proa(?:ctl)? [^|>&\n]+)")
 # Commands with placeholders, such as FILE or [--json], cannot be parsed.
 _IN_TEXT = re.compile(r"`(?:sudo )?(?:\./)?(proa(?:ctl)? [a-z0-9 ./:%-]+)`")
 

@@ -29,7 +29,7 @@ class Index:
         self.required: set[str] = set()
         self.backported: list[str] = []
         for suite in reversed(archive.SUITES):
-            for stanza in state.index(suite).split("\n\n"):
+            for stanza in state.stanzas(suite):
                 if name := _NAME.search(stanza):
                     self._add(name[1], suite, stanza)
         if from_backports:

@@ -11,7 +11,7 @@ import hashlib
 import re
 import shutil
 import time
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import UTC
 from email.utils import parsedate_to_datetime
@@ -108,6 +108,13 @@ class Snapshot:
             for name, path in _indices(suite).items()
             if self.indices.get(name, _EMPTY) != _EMPTY
         )
+
+    def stanzas(self, suite: str) -> Iterator[str]:
+        """Yield the entries of :meth:`index`. As one text, they take four bytes per character."""
+        for name, path in _indices(suite).items():
+            if self.indices.get(name, _EMPTY) != _EMPTY:
+                for stanza in _index(self.directory, suite, path).read_bytes().split(b"\n\n"):
+                    yield stanza.decode(errors="replace")
 
 
 def current(

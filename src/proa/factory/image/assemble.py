@@ -13,7 +13,7 @@ from typing import BinaryIO
 from proa.factory import digest
 from proa.wire import pe
 from proa.wire.errors import ErrorKind, UserError
-from proa.wire.manifest import BOOT, MICROCODE, UKI, USR, USR_VERITY, Manifest
+from proa.wire.manifest import BOOT, MANIFEST, MICROCODE, UKI, USR, USR_VERITY, Manifest, load
 
 DISK = "disk.raw"
 _SECTIONS = {"vmlinuz": ".linux", "initrd": ".initrd", MICROCODE: ".ucode"}
@@ -33,8 +33,15 @@ def complete(release: Path, manifest: Manifest) -> None:
         _verify(release, manifest, DISK)
 
 
+def restore_disk(release: Path) -> None:
+    """Make the disk image again if it was deleted to save space."""
+    if not (release / DISK).exists() and (release / BOOT).exists():
+        complete(release, load((release / MANIFEST).read_bytes()))
+
+
 def _write_disk(release: Path, manifest: Manifest) -> None:
-    with (release / DISK).open("w+b") as disk, tarfile.open(release / BOOT) as tar:
+    unfinished = release / f"{DISK}.part"
+    with unfinished.open("w+b") as disk, tarfile.open(release / BOOT) as tar:
         disk.truncate(manifest.files[DISK].size)
         for member in tar:
             if piece := tar.extractfile(member):
@@ -48,6 +55,7 @@ def _write_disk(release: Path, manifest: Manifest) -> None:
                 while data := file.read(_MIB):
                     _copy(data, disk, position)
                     position += len(data)
+    unfinished.rename(release / DISK)
 
 
 def _copy(data: bytes, disk: BinaryIO, position: int) -> None:

@@ -12,10 +12,12 @@ import lzma
 import os
 import re
 import shutil
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from proa import paths
+from proa.factory import system
 from proa.factory.debian import archive, dpkg
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import defaults, leftovers, runc
@@ -44,6 +46,7 @@ _PROGRAMS = {
     "usr/lib/proa/containers": "proa.machine.containers.deploy",
     "usr/lib/proa/disks": "proa.machine.disks.main",
     "usr/lib/proa/leaving": "proa.machine.update.leaving",
+    "usr/lib/proa/own-config": "proa.machine.commands.own_config",
     "usr/lib/proa/proxy": "proa.machine.commands.proxy",
     "usr/lib/proa/quiet": "proa.machine.reboot.quiet",
     "usr/lib/proa/reboot": "proa.machine.reboot.service",
@@ -51,6 +54,11 @@ _PROGRAMS = {
     "usr/lib/proa/update-firewall": "proa.machine.firewall.main",
     "usr/lib/proa/update-soon": "proa.machine.update.soon",
 }
+_SERVER_PROGRAMS = {
+    "usr/lib/proa/proa": "proa.cli.main",
+    "usr/lib/proa/server-database": "proa.fleet.database",
+}
+_COMPILER_OPTIONS = ("--invalidation-mode", "unchecked-hash", "-s", "/work/tree", "-p", "/")
 # -I ignores modules in the current directory and in PYTHONPATH, -S those in /usr/local.
 # Imports create many objects and little garbage, so the collector runs less often and skips them.
 _PROGRAM = """\
@@ -123,6 +131,9 @@ def make(
     tools.run(["depmod", "-b", "/work/tree", kernel], work=tree.parent)
     if dpkg.users(tree, ICU) == {"xfsprogs"} and ICU not in recipe.packages:
         remove(tree, ["usr/lib/*/libicu*"])
+    if recipe.update_server:
+        overlay(files.with_name("server"), tree)
+        _keep_apt(tree)
     remove(tree, removals(recipe))
     for unit in recipe.remove_units:
         remove(tree, (f"{_UNITS}/{unit}", f"{_UNITS}/*.wants/{unit}"))
@@ -140,6 +151,8 @@ def make(
     _identity(tree, recipe, version, epoch)
     _user_core(tree)
     _programs(tree, tools)
+    if recipe.update_server:
+        _server_programs(tree, tools)
     share = tree / "usr/share/proa"
     share.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(root_json, share / "root.json")
@@ -346,11 +359,32 @@ def _programs(tree: Path, tools: Sdk) -> None:
         shutil.rmtree(cache)
     # Each boot loads this byte code, so it has no docstrings, assertions or column numbers.
     compiler = ["python3", "-X", "no_debug_ranges", "-m", "compileall", "-q", "-o", "2"]
-    options = ["--invalidation-mode", "unchecked-hash", "-s", "/work/tree", "-p", "/"]
-    tools.run([*compiler, *options, f"/work/tree/{_PYTHON}"], work=tree.parent)
+    tools.run([*compiler, *_COMPILER_OPTIONS, f"/work/tree/{_PYTHON}"], work=tree.parent)
     for file in sorted(target.rglob("*.opt-2.pyc")):  # only "python3 -OO" would find these
         file.rename(file.with_name(file.name.replace(".opt-2", "")))
-    for path, module in _PROGRAMS.items():
+    _write_programs(tree, _PROGRAMS)
+
+
+def _server_programs(tree: Path, tools: Sdk) -> None:
+    """Add the update server. Its byte code keeps the docstrings, which describe the API."""
+    for file in system.code_files(system.SERVER_CODE):
+        copy = tree / _PYTHON / file.relative_to(paths.PACKAGE)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(file, copy)
+    sources = [f"/work/tree/{_PYTHON}/{name}" for name in system.SERVER_CODE]
+    tools.run(["python3", "-m", "compileall", "-q", *_COMPILER_OPTIONS, *sources], work=tree.parent)
+    _write_programs(tree, _SERVER_PROGRAMS)
+
+
+def _keep_apt(tree: Path) -> None:
+    """Keep apt for os/builder.sh, outside the PATH, where scripts would try to install with it."""
+    (tree / "usr/lib/proa/apt").mkdir(parents=True)
+    for name in ("apt-get", "dpkg-deb"):
+        shutil.copy(tree / "usr/bin" / name, tree / "usr/lib/proa/apt")
+
+
+def _write_programs(tree: Path, modules: Mapping[str, str]) -> None:
+    for path, module in modules.items():
         program = tree / path
         program.parent.mkdir(parents=True, exist_ok=True)
         program.write_text(_PROGRAM.format(libraries=_LIBRARIES, module=module))

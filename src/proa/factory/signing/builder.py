@@ -79,14 +79,14 @@ def revoke(
 
 
 def follow_roots(directory: Path, read: ReadMetadata) -> None:
-    """Add a repository's newer roots to a build machine's directory. Ignore other directories.
+    """Add a repository's newer roots to a build machine's directory. Ignore other directories."""
+    if keys.roots(directory) and keys.is_builder(directory):
+        adopt_roots(directory, read)
 
-    As on machines, each root must be signed by the keys of the previous one.
-    """
-    known = keys.roots(directory)
-    if not keys.is_builder(directory):
-        return
-    newest = known[-1]
+
+def adopt_roots(directory: Path, read: ReadMetadata) -> None:
+    """Add a repository's newer roots. Each must be signed by the keys of the previous one."""
+    newest = keys.roots(directory)[-1]
     while (data := read(f"{newest.signed.version + 1}.root.json")) is not None:
         try:
             newest = drafts.verify_root(data, newest.signed)

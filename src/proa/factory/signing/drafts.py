@@ -15,7 +15,7 @@ from proa.factory.signing.errors import PublishError
 from proa.factory.signing.keys import KeysError
 from proa.factory.signing.storage import signers_of
 from proa.factory.signing.targets import WITHDRAWN, payload_of, version_of, withdrawn_versions
-from proa.wire import back, removed, variant, version
+from proa.wire import back, offers, removed, variant, version
 from proa.wire.errors import ErrorKind
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES
 from proa.wire.publication import MAX_METADATA_VERSION, SHA256
@@ -178,6 +178,7 @@ def changes(old: Targets, new: Targets) -> list[str]:
             else []
         ),
         *_changed_permissions(old, new),
+        *_changed_offers(old, new),
     ]
 
 
@@ -199,3 +200,11 @@ def _changed_permissions(old: Targets, new: Targets) -> Iterator[str]:
         if had.get(name) != way:
             yield f"allowed downgrades from {name} to {', '.join(way.to)}"
     yield from (f"revoked downgrades from {name}" for name in sorted(had.keys() - has.keys()))
+
+
+def _changed_offers(old: Targets, new: Targets) -> Iterator[str]:
+    before = offers.load(old.unrecognized_fields)
+    after = offers.load(new.unrecognized_fields)
+    for name in sorted(before.keys() | after.keys()):
+        if before.get(name) != (listed := after.get(name)):
+            yield f"offered {listed[0].version if listed else 'nothing'} to {name}"

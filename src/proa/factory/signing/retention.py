@@ -10,7 +10,7 @@ from tuf.api.metadata import Targets
 
 from proa.factory.signing.errors import PublishError
 from proa.factory.signing.targets import set_withdrawn, version_of, withdrawn_versions
-from proa.wire import back, removed
+from proa.wire import back, offers, removed
 from proa.wire.errors import ErrorKind
 from proa.wire.manifest import MANIFEST
 from proa.wire.version import parse
@@ -64,6 +64,9 @@ def reasons_to_keep(
     ways = back.load(targets.unrecognized_fields).items()
     for name in {one for left, way in ways if way.until > now for one in (left, *way.to)}:
         reasons[name].append("permission to go back")
+    for channel, listed in offers.load(targets.unrecognized_fields).items():
+        for offer in listed:
+            reasons[offer.version].append(f"offered to {channel}")
     for name in names[-newest:]:
         reasons[name].append(f"one of the newest {newest}" if newest > 1 else "the newest")
     return {name: reasons[name] for name in names if reasons[name]}

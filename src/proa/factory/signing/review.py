@@ -14,7 +14,7 @@ from tuf.api.metadata import Root, Targets
 
 from proa.factory.signing import keys, retention
 from proa.factory.signing.targets import set_withdrawn, version_of, withdrawn_versions
-from proa.wire import back, removed, variant
+from proa.wire import back, offers, removed, variant
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES
 
 
@@ -71,11 +71,12 @@ def undo(targets: Targets, changes: Sequence[Change], withdraw: Collection[str] 
     _withdraw(targets, {*map(version_of, essential), *withdraw})
     targets.targets = {path: one for path, one in targets.targets.items() if path not in paths}
     _revoke_permissions(targets, changes)
+    _restore_offers(targets, changes)
 
 
 def drop_unknown(targets: Targets) -> None:
     """Remove everything that Proa does not write itself, because no review shows it."""
-    known = (back.FIELD, removed.FIELD, removed.FORGOTTEN)
+    known = (back.FIELD, offers.FIELD, removed.FIELD, removed.FORGOTTEN)
     withdrawn, fields = withdrawn_versions(targets), targets.unrecognized_fields
     targets.unrecognized_fields = {name: fields[name] for name in known if name in fields}
     set_withdrawn(targets, withdrawn)
@@ -112,3 +113,15 @@ def _revoke_permissions(targets: Targets, changes: Sequence[Change]) -> None:
         for name in [name for name, way in has.items() if had.get(name) != way == ways.get(name)]:
             del ways[name]
     targets.unrecognized_fields[back.FIELD] = {name: way.dump() for name, way in ways.items()}
+
+
+def _restore_offers(targets: Targets, changes: Sequence[Change]) -> None:
+    """Undo the changes of each channel, unless the owner has changed it since."""
+    fields = targets.unrecognized_fields
+    for change in reversed(changes):
+        before = offers.load(change.old.unrecognized_fields)
+        after = offers.load(change.new.unrecognized_fields)
+        for name in before.keys() | after.keys():
+            current = offers.load(fields)
+            if before.get(name) != after.get(name) == current.get(name):
+                fields[offers.FIELD] = offers.dump(current | {name: before.get(name, [])})

@@ -18,7 +18,7 @@ from proa.factory.payload import file as payload_file
 from proa.factory.payload.file import PayloadFile
 from proa.factory.signing.errors import PublishError, damaged
 from proa.factory.signing.storage import target_path
-from proa.wire import back, manifest, variant, version
+from proa.wire import back, manifest, offers, variant, version
 from proa.wire.errors import ErrorKind
 from proa.wire.manifest import (
     BOOT,
@@ -161,6 +161,18 @@ def allow_back(targets: Targets, name: str, until: datetime, to: Sequence[str] =
     chosen = [other for other in older if other in to] or older[:_WAYS_BACK]
     ways = targets.unrecognized_fields.setdefault(back.FIELD, {})
     ways[name] = back.WayBack(tuple(chosen), until).dump()
+
+
+def offer(targets: Targets, channel: str, new: offers.SignedOffer) -> None:
+    """Give a version to the machines that follow a channel without an update server."""
+    if f"{new.version}/{MANIFEST}" not in targets.targets:
+        hint = "`proa repo list` shows the published versions."
+        raise PublishError(f"{new.version} is not published", hint=hint, kind=ErrorKind.NOT_FOUND)
+    channels = offers.load(targets.unrecognized_fields)
+    listed = channels.get(channel, ())
+    earlier = [old for old in listed if f"{old.version}/{MANIFEST}" in targets.targets]
+    channels[channel] = offers.with_offer(earlier, new)
+    targets.unrecognized_fields[offers.FIELD] = offers.dump(channels)
 
 
 def revoke_back(targets: Targets, name: str) -> None:

@@ -94,8 +94,14 @@ class Remote:
 
     def forward(self, remote_port: int, port: int) -> None:
         """Let programs on the server connect to a port of this machine."""
-        ports = f"127.0.0.1:{remote_port}:127.0.0.1:{port}"
-        command = ["ssh", "-S", str(self._socket), "-O", "forward", "-R", ports]
+        self._forward("-R", f"127.0.0.1:{remote_port}:127.0.0.1:{port}")
+
+    def tunnel(self, port: int, remote_port: int) -> None:
+        """Let programs on this machine connect to a port of the server."""
+        self._forward("-L", f"127.0.0.1:{port}:127.0.0.1:{remote_port}")
+
+    def _forward(self, direction: str, ports: str) -> None:
+        command = ["ssh", "-S", str(self._socket), "-O", "forward", direction, ports]
         done = subprocess.run(
             [*command, *self.options, self.target], capture_output=True, text=True, check=False
         )

@@ -74,10 +74,12 @@ class Release:
     repository: Path
 
 
-def keep(server: Server, authorized_keys: str, *, network_too: bool) -> Mapping[str, bytes]:
+def keep(
+    server: Server, authorized_keys: str, *, network_too: bool, instance_id: str = "proa-install"
+) -> Mapping[str, bytes]:
     """Return a configuration with the server's name, SSH keys and, if chosen, its addresses."""
     metadata = {
-        "instance-id": "proa-install",
+        "instance-id": instance_id,
         "local-hostname": server.hostname,
         "public-keys": plain_keys(authorized_keys),
     }

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 from pathlib import Path
 
+from proa.factory import memory
 from proa.lab.machines.emulator import Emulator
 
 DISK = "disk.qcow2"
@@ -87,7 +88,9 @@ def accelerator_options(accelerator: Accelerator) -> list[str]:
         return ["-accel", "kvm", "-cpu", "host"]
     if accelerator is Accelerator.ICOUNT:
         return ["-accel", "tcg,thread=single", "-icount", "shift=0", "-cpu", "max"]
-    return ["-accel", "tcg,thread=multi", "-cpu", _EMULATED_CPU]
+    # QEMU's default for translated code, but from a control group's limit if there is one.
+    code_mib = min(1024, (memory.limit() >> 20) // 8)
+    return ["-accel", f"tcg,thread=multi,tb-size={code_mib}", "-cpu", _EMULATED_CPU]
 
 
 def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = None) -> list[str]:

@@ -57,6 +57,12 @@ def _as_addition(change: Change, existing: Sequence[str]) -> Change:
     match change:
         case AuthorizeKeys() | ImportKeys():
             return replace(change, keep=True)
+    return with_restarts(change, existing)
+
+
+def with_restarts(change: Change, existing: Sequence[str]) -> Change:
+    """Return a change that restarts the units whose ``existing`` files the document replaces."""
+    match change:
         case CommandUnit():
             return _restarting(change, existing)
         case CommandUnits(commands):

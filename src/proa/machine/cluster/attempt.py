@@ -96,9 +96,9 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
         return Outcome(Verdict.INCONCLUSIVE, "the cluster does not answer")
     begun = system.monotonic()
     before = observe.condition(system)
-    failed = _failed_containers(system)
+    failed = failed_containers(system)
     declared = app_trial.fingerprints(system)
-    work = _Work(system, machine, changes)
+    work = Work(system, machine, changes)
     with trial.exclusive(machine):
         records = (history.STATE, group.DOCUMENT, group.APPLIED, app_trial.IMAGES)
         minutes = _TRIAL_MINUTES + int(settings.read(system).health_timeout / 60)
@@ -114,12 +114,12 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
         if outcome == _GOOD:
             outcome = app_trial.outcome(system, declared)
         if outcome == _GOOD:
-            outcome, after = _check(system, urls, before, failed, begun)
+            outcome, after = check(system, urls, before, failed, begun)
         if outcome == _GOOD:
             app_trial.share_images(system, version)
             return _keep(system, machine, version)
         was_full = worker.is_disk_full(system)
-        undoing = _Work(system, machine, changes)
+        undoing = Work(system, machine, changes)
     finally:
         _undo(system, machine)
     if was_full and worker.is_disk_full(system):
@@ -137,7 +137,7 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
     return Outcome(judgement.verdict, judgement.sentence)
 
 
-class _Work:
+class Work:
     """What units and container engines begin to do from now on."""
 
     def __init__(self, system: System, machine: Machine, changes: Sequence[Change]) -> None:
@@ -190,7 +190,7 @@ def _failure(reason: str, *, temporary: bool) -> Outcome:
     return Outcome(Verdict.INCONCLUSIVE if temporary else Verdict.BAD, reason)
 
 
-def _check(
+def check(
     system: System,
     urls: Sequence[str],
     before: Condition,
@@ -200,7 +200,7 @@ def _check(
     """Return the outcome so far, and the condition if it is worse than ``before``."""
     _wait_for_containers(system)
     # The previous version of such a container runs again, so the condition does not show it.
-    for name, new in _failed_containers(system).items():
+    for name, new in failed_containers(system).items():
         old = failed.get(name)
         if old is None or (old.image, old.version) != (new.image, new.version):
             return _failure(f"container {name}: {new.reason}", temporary=new.is_temporary), None
@@ -208,7 +208,7 @@ def _check(
     judgement = judge(before, after, change=health.Change.CONFIGURATION)
     if judgement.verdict is not Verdict.GOOD:
         return Outcome(judgement.verdict, judgement.sentence), after
-    return _GOOD if _answers(system, urls) else _CUT_OFF, None
+    return _CUT_OFF if urls and not _answers(system, urls) else _GOOD, None
 
 
 def _settle(
@@ -238,7 +238,7 @@ def _wait_for_containers(system: System) -> None:
     system.run(["systemctl", "start", containers.SERVICE], 900)
 
 
-def _failed_containers(system: System) -> dict[str, deploy.Failure]:
+def failed_containers(system: System) -> dict[str, deploy.Failure]:
     states = {name: deploy.state(system, name) for name in sorted(deploy.known(system))}
     return {name: state.failure for name, state in states.items() if state.failure}
 

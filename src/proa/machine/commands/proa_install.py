@@ -19,7 +19,7 @@ from proa.machine.install import disk, root, write
 from proa.machine.system import downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running, system_from_environment
-from proa.machine.update import run, settings
+from proa.machine.update import run, settings, static
 from proa.machine.update.server import Offer, Server
 from proa.machine.update.stage import Release
 from proa.machine.update.state import Store
@@ -232,7 +232,9 @@ def _find(system: System, options: argparse.Namespace) -> Release:
     """Return the release to install, after verifying its signatures."""
     run.check_clock(system, running(system).built)
     config = settings.read(system)
-    if options.server:
+    if static.base_of(options.server or ""):
+        config = dataclasses.replace(config, server=options.server)
+    elif options.server:
         if not options.server.startswith(("http://", "https://")):
             raise MachineError(Code.USAGE, "--server must start with http:// or https://")
         config = dataclasses.replace(config, server=urljoin(options.server, "/v1/update/"))
@@ -259,7 +261,7 @@ def _offer(system: System, config: settings.Config, version: str | None) -> Offe
     """Return the version that was chosen, or the one that the server has for the group."""
     if version:
         try:
-            return Offer(parse(version), (urljoin(config.server, "/repository/"),))
+            return Offer(parse(version), (static.repository_of(config.server),))
         except VersionError as error:
             raise MachineError(Code.USAGE, f"--version: {error}") from None
     # A server offers its version to every older one.

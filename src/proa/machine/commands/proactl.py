@@ -147,8 +147,17 @@ def _parser(*, with_modules: bool = True) -> argparse.ArgumentParser:
     commands = parser.add_subparsers(dest="command", required=True, metavar="COMMAND")
     status = "show the running version, the last check and what is staged"
     commands.add_parser("status", help=status)
+    update = commands.add_parser("update", help="download a new version and stage it")
+    update.add_argument(
+        "--from",
+        dest="source",
+        default="",
+        metavar="REPOSITORY",
+        help="use this directory or URL instead of the update server",
+    )
+    update.add_argument("--to", default="", metavar="VERSION", help="with --from: this version")
     _add_flags(
-        commands.add_parser("update", help="download a new version and stage it"),
+        update,
         check="only show whether an update is available",
         force="install a version that has failed here or in the group, or was rolled back",
         allow_downgrade="install a version that is older than the running one",
@@ -241,6 +250,8 @@ def _update(system: System, options: argparse.Namespace) -> int:
         force=options.force,
         allow_downgrade=options.allow_downgrade,
         scheduled=options.scheduled,
+        source=options.source,
+        version=options.to,
         paced=options.scheduled and pace.started_this_check(),
         ask_cluster=partial(manager.ask_cluster, system, settings.read(system)),
     )

@@ -161,7 +161,7 @@ def gather(system: System, overview: Overview | None = None) -> Status:
         held=state.held,
         skipped=state.download.skipped if state.download else (),
         transfer=state.transfer,
-        messages_waiting=len(state.events),
+        messages_waiting=0 if config.server.startswith(("static+", "file:")) else len(state.events),
         warnings=(*_warnings(system, config), *added.warnings, *firewall_warnings),
     )
 

@@ -236,7 +236,7 @@ class Service:
             ):
                 return True
             store.update(outcome=replace(outcome, shared=True))
-        return is_new and bool(store.load().events) and config.server != settings.DISABLED
+        return is_new and bool(store.load().events) and config.reports
 
     async def _follow_group(self, config: Config) -> bool:
         """Unstage a version that the group must not start, and stage it again when it may.

@@ -10,12 +10,15 @@ import re
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import unquote
 
 from proa.machine.system import FetchError
 from proa.machine.system.connection import CUT_SHORT
 from proa.machine.system.disk import CHUNK
 from proa.machine.system.http import Response, request, shown
 
+_FILE = "file://"
 _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,18})-([0-9]{1,18})/([0-9]{1,18})")
 
 
@@ -52,6 +55,9 @@ def post(url: str, body: bytes, headers: dict[str, str], limit: int, patience: P
 
 def get(url: str, limit: int, patience: Patience) -> Iterator[bytes]:
     """Yield a small file of at most ``limit`` bytes, or raise FetchError."""
+    if url.startswith(_FILE):
+        yield from _read_file(url, 0, limit)
+        return
     with request("GET", url, idle=patience.connect) as response:
         yield from _paced(response, patience, limit)
 
@@ -96,6 +102,9 @@ def download(
 
 def _range(url: str, start: int, end: int, size: int, patience: Patience) -> Iterator[bytes]:
     """Yield what one request brings of the bytes from ``start`` to ``end``."""
+    if url.startswith(_FILE):
+        yield from _read_file(url, start, end, size)
+        return
     headers = {}
     if start or end < size:
         headers["Range"] = f"bytes={start}-{end - 1 if end < size else ''}"
@@ -128,6 +137,26 @@ def _range(url: str, start: int, end: int, size: int, patience: Patience) -> Ite
                 yield data
             if start == end < size:
                 return
+
+
+def _read_file(url: str, start: int, end: int, size: int | None = None) -> Iterator[bytes]:
+    """Yield a part of a local file. A missing one has the status 404, unless its disk is gone."""
+    path = Path(unquote(url.removeprefix(_FILE)))
+    try:
+        if size not in (None, found := path.stat().st_size):
+            message = f"the file has {found} bytes instead of the signed {size}"
+            raise WrongSize(message, place=shown(url), temporary=False)
+        if not path.is_file():  # a pipe or a device may never end
+            raise FetchError("it is not a regular file", place=shown(url), temporary=False)
+        with path.open("rb") as file:
+            file.seek(start)
+            while chunk := file.read(min(CHUNK, end - file.tell())):
+                yield chunk
+    except OSError as error:
+        is_missing = isinstance(error, FileNotFoundError)
+        status = 404 if is_missing and path.parent.is_dir() else None
+        reason = "is the disk mounted?" if is_missing and not status else str(error.strerror)
+        raise FetchError(reason, place=shown(url), status=status, temporary=False) from None
 
 
 def _paced(response: Response, patience: Patience, limit: float = math.inf) -> Iterator[bytes]:

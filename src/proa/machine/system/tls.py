@@ -5,6 +5,9 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+_FLEET_SERVER = Path("/etc/proa/fleet/server.crt")
+"""The certificate of the fleet's first machine. It is valid only for that machine's address."""
+
 
 def client_context(
     authority: str | Path = "", certificate: str | Path = "", key: str | Path = ""
@@ -21,6 +24,8 @@ def client_context(
     # Python 3.13 also sets VERIFY_X509_STRICT, which rejects what `openssl req -x509` makes.
     # With a partial chain, it is enough to trust an intermediate authority or the server itself.
     context.verify_flags = ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+    if not authority and _FLEET_SERVER.exists():
+        context.load_verify_locations(_FLEET_SERVER)
     if certificate:
         context.load_cert_chain(certificate, key or None)
     return context

@@ -29,6 +29,7 @@ _ALL = (
 PLACES = {
     "/etc/proa/update.conf": _ALL,
     "/etc/coreos/update.conf": _ALL,
+    "/etc/proa/fleet/update.conf": _ALL,  # from `proa install`
     # The server and the group in the files of other systems have no releases of Proa.
     "/etc/flatcar/update.conf": _LOCKSMITH,
     LOCKSMITHD: _LOCKSMITH,
@@ -72,6 +73,8 @@ def problem(key: str, text: str) -> str:
     """Return what is wrong with a value, or "". For reboot windows, see :func:`windows`."""
     match key:
         case _ if not text or (key, text) == ("SERVER", "disabled"):
+            return ""
+        case "SERVER" if re.fullmatch(r"(static\+https?://|(static\+)?file:///)[!-~]+", text):
             return ""
         case "SERVER" | "FLEET_LOCK" if not re.fullmatch("(?ai)https?://[!-~]+", text):
             return f"{key} is not an http or https URL"  # it may contain a password

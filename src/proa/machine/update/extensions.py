@@ -13,12 +13,11 @@ import json
 from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Any
-from urllib.parse import urljoin
 
 from proa.machine.system import disk, downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running, size_words
-from proa.machine.update import EXTENSIONS, payload, plan, settings
+from proa.machine.update import EXTENSIONS, payload, plan, settings, static
 from proa.machine.update.payload import SignedPayload, Unusable
 from proa.machine.update.server import Offer
 from proa.machine.update.stage import Release
@@ -104,7 +103,7 @@ def fetch_for_running(system: System, patience: downloads.Patience, report: Repo
 
 def _repository(system: System) -> str:
     # An update check returns no address if there is nothing to update.
-    return urljoin(settings.read(system).server, "/repository/")
+    return static.repository_of(settings.read(system).server)
 
 
 def published(system: System, names: Collection[str]) -> dict[str, bool]:

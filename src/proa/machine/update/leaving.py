@@ -21,7 +21,7 @@ def leave(system: System) -> None:
     """Send the last update check of this boot, or raise :class:`MachineError`."""
     config = settings.read(system)
     # A machine without a key has never sent a request, so no server misses it.
-    if config.server != settings.DISABLED and signing.public_key(system):
+    if config.reports and signing.public_key(system):
         server = Server(system, config, running(system), _PATIENCE, scheduled=True, leaving=True)
         server.leave(Store(system))
 

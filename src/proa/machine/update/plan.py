@@ -88,7 +88,7 @@ def is_due(inconclusive: InconclusiveVersion, broken: Collection[str], now: floa
 
 def why_unstage(staged: Candidate, offered: str, blocked: str) -> str:
     """Return why a staged version must not start any more, or ""."""
-    if staged.kind != "update":
+    if staged.kind != "update" or staged.is_from_owner:
         return ""
     if staged.version != offered:
         return "the update server does not offer it any more"

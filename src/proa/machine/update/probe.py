@@ -9,12 +9,13 @@ from __future__ import annotations
 import contextlib
 import shutil
 import tempfile
-from urllib.parse import urljoin
+from collections.abc import Sequence
+from pathlib import Path
 
 from proa.machine.system import downloads
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running
-from proa.machine.update import pace, settings
+from proa.machine.update import pace, settings, static
 from proa.machine.update.server import Postponed, Server
 from proa.machine.update.state import Store
 from proa.wire import findings, health
@@ -97,12 +98,29 @@ def _try_update(system: System) -> None:
     store = Store(system)
     if config.server == settings.DISABLED:
         raise MachineError(Code.SWITCHED_OFF, "it has no update server (SERVER=disabled)")
-    offer = None
-    with contextlib.suppress(Postponed):
-        offer = Server(system, config, running(system), PATIENCE).check(store)
-    own = urljoin(config.server, "/repository/")
-    bases = offer.bases if offer else (*store.load().repositories, own)
+    own = static.repository_of(config.server)
+    if own.startswith("file:"):
+        _verify_last_metadata(system)  # the owner may have removed the disk
+    elif static.base_of(config.server):
+        _verify(system, [own])
+    else:
+        offer = None
+        with contextlib.suppress(Postponed):
+            offer = Server(system, config, running(system), PATIENCE).check(store)
+        _verify(system, offer.bases if offer else (*store.load().repositories, own))
 
+
+def _verify_last_metadata(system: System) -> None:
+    with tempfile.TemporaryDirectory(dir=system.run_dir) as directory:
+        try:
+            _verify(system, [static.copy_of_last_metadata(system, Path(directory))])
+        except MachineError as error:
+            if error.code != Code.METADATA_EXPIRED:  # the next disk has newer signatures
+                raise
+
+
+def _verify(system: System, bases: Sequence[str]) -> None:
+    """Raise :class:`MachineError` unless one of these repositories has valid signatures."""
     from proa.machine.update import trust  # large
 
     errors = []

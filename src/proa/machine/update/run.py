@@ -29,6 +29,7 @@ from proa.machine.update import (
     settings,
     stage,
     start,
+    static,
     watch,
 )
 from proa.machine.update.server import Offer, Postponed, Server
@@ -53,6 +54,10 @@ class UpdateOptions:
     """A timer has started this run."""
     paced: bool = False
     """The server has asked for frequent checks, so this one skips expensive work."""
+    source: str = ""
+    """The directory or URL of a repository to use instead of SERVER."""
+    version: str = ""
+    """The version to install from there, instead of that of the channel."""
     ask_cluster: start.AskCluster = lambda version: None
 
 
@@ -115,6 +120,10 @@ def update(
     if probe.answer(system) and options.scheduled:
         return UpdateResult("checked whether this version can update")
     config = settings.read(system)
+    if options.source:
+        config = dataclasses.replace(config, server=static.as_server(options.source))
+    elif options.version:
+        raise MachineError(Code.USAGE, "--to needs --from: an update server chooses the version")
     if not options.paced:
         for warning in config.warnings:
             report(f"warning: {warning}")
@@ -175,7 +184,14 @@ class _Updater:
         self._on_progress = on_progress
         self._running = running(system)
         self._patience = downloads.Patience(rate=config.download_rate)
-        self._server = Server(system, config, self._running, self._patience, options.scheduled)
+        self._server = Server(
+            system,
+            config,
+            self._running,
+            self._patience,
+            options.scheduled,
+            version=options.version,
+        )
         self._store = Store(system)
         self._last_check = self._store.load().check
         self._answer: AppResponse | None = None
@@ -253,6 +269,7 @@ class _Updater:
         extensions.fetch(self._system, offer, self._patience, self._report, packages)
         self._report(f"downloading {download}")
         self._store.update(repositories=offer.bases, blocked=None)
+        release = dataclasses.replace(release, is_from_owner=bool(self._options.source))
         self._stage(dataclasses.replace(release, payloads=choice.payloads, forced=bool(blocked)))
         backoff.clear(self._system)
         extensions.clean(self._system, (self._offered, str(self._running.version)))

@@ -15,7 +15,7 @@ from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import Running, System
-from proa.machine.update import observation, progress, signing, windows
+from proa.machine.update import observation, progress, signing, static, windows
 from proa.machine.update.observation import Observation
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Store, UpdaterState
@@ -57,6 +57,8 @@ class Server:
     """True if a timer has started the request, not the owner."""
     leaving: bool = False
     """True for the last request before a shutdown."""
+    version: str = ""
+    """The version that the owner has chosen from a repository without a server."""
 
     def check(self, store: Store) -> Offer | None:
         """Ask for an update without running the health checks; return None if there is none."""
@@ -86,6 +88,12 @@ class Server:
 
     def offer_in(self, answer: omaha.AppResponse) -> Offer | None:
         """Return the offer in the answer to an update check, or None if there is no update."""
+        if answer.status == omaha.UNKNOWN_GROUP and static.base_of(self.config.server):
+            raise MachineError(
+                Code.BAD_ANSWER,
+                f"{http.shown(self.config.server)} has no channel {self.config.group!r}",
+                "sign one with `proa repo offer`, or set GROUP in /etc/proa/update.conf",
+            )
         if answer.status == omaha.UNKNOWN_GROUP:
             raise MachineError(
                 Code.BAD_ANSWER,
@@ -99,7 +107,7 @@ class Server:
 
     def deliver(self, store: Store) -> None:
         """Deliver queued events. If that fails, they stay queued."""
-        if store.load().events:
+        if store.load().events and not static.base_of(self.config.server):
             with contextlib.suppress(MachineError):
                 self._ask(store, None)
 
@@ -133,6 +141,9 @@ class Server:
 
     def _ask(self, store: Store, observed: Observation | None) -> omaha.AppResponse:
         """Send a request. With an observation, it is an update check."""
+        if static.base_of(self.config.server):
+            running = self.running.version
+            return static.answer(self.system, self.config, running, self.patience, self.version)
         self._check_allowed()
         with signing.turn(self.system):
             state = store.load()
@@ -282,7 +293,8 @@ def _offer(server: str, app: omaha.AppResponse) -> Offer | None:
     bases = []
     for codebase in check.codebases:
         base, found, rest = codebase.rpartition("/targets/")
-        if found and rest.strip("/") == str(version):
+        is_allowed = static.base_of(server) or not base.startswith("file:")
+        if found and is_allowed and rest.strip("/") == str(version):
             bases.append(f"{base}/")
     if not bases:
         raise _unusable(

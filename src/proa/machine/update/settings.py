@@ -53,6 +53,11 @@ class Config:
     """Whether the machine shares its verdicts with a cluster, and follows those of the cluster."""
 
     @property
+    def reports(self) -> bool:
+        """Return whether the machine has an update server, to which it reports."""
+        return self.server.lower().startswith(("http://", "https://"))
+
+    @property
     def reboots(self) -> bool:
         """Return whether the machine reboots into a staged version by itself."""
         return self.reboot_strategy != "off"

@@ -64,6 +64,8 @@ class Release:
     """The URLs of each raw file, which is downloaded if no payload works."""
     payloads: Sequence[SignedPayload] = ()
     """The payloads, in the order in which they are tried."""
+    is_from_owner: bool = field(default=False, kw_only=True)
+    """True for `proactl update --from`."""
     forced: bool = False
     """True if the owner installs it although it has failed in the group."""
     ways_back: Mapping[str, WayBack] = field(default_factory=dict)
@@ -453,6 +455,7 @@ class Staging:
             time=self._system.now(),
             size=self._release.size,
             forced=self._release.forced,
+            is_from_owner=self._release.is_from_owner,
             image_sha256=release.files[manifest.UKI].sha256,
         )
         self._store.update(candidate=candidate, download=None, before="", after="")

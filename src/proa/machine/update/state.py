@@ -173,6 +173,8 @@ class Candidate:
     """True if it starts although it has failed on other machines."""
     image_sha256: str = ""
     """The hash of the staged boot image."""
+    is_from_owner: bool = False
+    """True if the owner has named its repository, so that the server need not offer it."""
 
 
 @dataclass(frozen=True)

@@ -26,7 +26,7 @@ from proa.machine.system.machine import System
 from proa.machine.update.payload import SignedPayload
 from proa.machine.update.server import Offer, own_variant
 from proa.machine.update.stage import Release
-from proa.wire import back, manifest, variant
+from proa.wire import back, manifest, offers, variant
 
 _ANCHOR = "/usr/share/proa/root.json"
 # The largest metadata file, targets.json, has about 100 kB.
@@ -190,8 +190,19 @@ class Repository:
 
     def ways_back(self) -> dict[str, back.WayBack]:
         """Return the owner's permissions to go back, from the verified targets metadata."""
+        return back.load(self._fields())
+
+    def channels(self) -> offers.Channels:
+        """Return the versions that the owner has signed for channels."""
+        return offers.load(self._fields())
+
+    def has(self, version: str) -> bool:
+        """Return whether a version is published."""
+        return self._target(f"{version}/{manifest.MANIFEST}") is not None
+
+    def _fields(self) -> dict[str, object]:
         # python-tuf has no public way to this object, and its copy on disk would be unverified.
-        return back.load(self._updater._trusted_set.targets.unrecognized_fields)
+        return self._updater._trusted_set.targets.unrecognized_fields
 
     def payload(self, version: str, name: str, bases: Sequence[str]) -> SignedPayload | None:
         """Return a payload of a version, or None if there is none in a known format."""

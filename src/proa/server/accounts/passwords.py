@@ -6,7 +6,7 @@ import threading
 import unicodedata
 
 from argon2 import PasswordHasher
-from argon2.exceptions import InvalidHashError, VerificationError
+from argon2.exceptions import VerificationError
 
 from proa.wire.errors import ErrorKind, UserError
 
@@ -42,7 +42,7 @@ def matches(stored: str, password: str) -> bool:
     try:
         with _ONE_AT_A_TIME:
             return _HASHER.verify(stored, _normalized(password))
-    except (VerificationError, InvalidHashError):
+    except (VerificationError, ValueError):  # the second is for a damaged hash
         return False
 
 

@@ -134,8 +134,12 @@ def create_token(
     scope: Scope,
     valid_seconds: int | None = None,
     uses: int | None = None,
+    replaces: bool = False,
 ) -> NewToken:
-    """Create a token for the API or, with the scope `enrol`, for at most `uses` machines."""
+    """Create a token for the API or, with the scope `enrol`, for at most `uses` machines.
+
+    With `replaces`, an earlier token with this name is revoked.
+    """
     check_name("token", name)
     if uses is not None and (scope is not Scope.ENROL or not 0 < uses <= 10**9):
         message = "only enrolment tokens can be limited, to one or more uses"
@@ -155,9 +159,15 @@ def create_token(
         uses_left=uses,
     )
     with context.store.write() as db:
-        if any(other.name == name and is_valid(other, context.now) for other in tokens.listed(db)):
-            hint = f"Choose another name, or run `proa token revoke {name}`."
-            raise UserError(f"there is already a token {name}", hint=hint, kind=ErrorKind.EXISTS)
+        for other in tokens.listed(db):
+            if other.name != name or not is_valid(other, context.now):
+                continue
+            if not replaces:
+                message = f"there is already a token {name}"
+                hint = f"Choose another name, add --replace, or run `proa token revoke {name}`."
+                raise UserError(message, hint=hint, kind=ErrorKind.EXISTS)
+            tokens.save(db, replace(other, revoked=True))
+            context.log(db, "token", name, "revoked")
         tokens.save(db, token)
         context.log(db, "token", name, f"created with the scope {scope}")
     return NewToken(**vars(_listed(token, context.now)), token=f"{token.id}.{secret}")

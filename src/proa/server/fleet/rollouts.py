@@ -20,10 +20,13 @@ from proa.server.fleet import (
 from proa.server.fleet.overview import Overview
 from proa.server.model import Machine, Rollout, RolloutState, Rules, Stage, Trust
 from proa.server.repository.catalogue import Release
-from proa.server.store import channels, settings
+from proa.server.store import channels, machines, settings
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
 from proa.wire.words import count
+
+SERVER_LABEL = "proa/update-server"
+"""Marks the machine that runs this server. Only its verdict covers the server, so it goes first."""
 
 _HISTORY_LENGTH = 100
 _MAX_LISTED = 1000
@@ -74,7 +77,7 @@ def start_rollout(
             RolloutState.NEEDS_APPROVAL,
         )
         _check_new(db, new, current, is_queued=advances and not now)
-        canaries = tuple(dict.fromkeys(_canary(db, new, name) for name in rules.canaries))
+        canaries = _canaries(db, new)
         warnings = risks.of(db, context, channel, version)
         drop_queued(db, context, channel)
         new = channels.save_rollout(db, replace(new, id=0, rules=replace(rules, canaries=canaries)))
@@ -279,6 +282,14 @@ def _check_new(db: Connection, new: Rollout, current: Rollout | None, *, is_queu
         return  # they are off, and the first one to return begins
     hint = f"To offer it to the machines that will come: proa channel set {channel} {version}"
     raise refuse(f"no machine of channel {channel} needs {version}", hint)
+
+
+def _canaries(db: Connection, rollout: Rollout) -> tuple[str, ...]:
+    """Return the IDs of the first wave's machines: this server's own, and the owner's choice."""
+    hosts = machines.labelled(db, SERVER_LABEL)
+    own = [host.machine_id for host in hosts if not _problem_of_canary(db, rollout, host)]
+    named = [_canary(db, rollout, name) for name in rollout.rules.canaries]
+    return tuple(dict.fromkeys([*own, *named]))
 
 
 def _canary(db: Connection, rollout: Rollout, name: str) -> str:

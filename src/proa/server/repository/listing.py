@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -11,8 +11,9 @@ from proa.server.model import stamp
 from proa.server.repository import contents, metadata, waiting
 from proa.server.repository.metadata import Current
 from proa.server.repository.waiting import Waiting
-from proa.wire import back, variant
+from proa.wire import back, offers, variant
 from proa.wire.back import WayBack
+from proa.wire.offers import SignedOffer
 from proa.wire.version import parse
 
 _ROLES = ("root", "targets", "snapshot", "timestamp")
@@ -65,6 +66,8 @@ class Listing:
     """Old versions that were removed to free disk space."""
     waiting: tuple[Waiting, ...] = ()
     """The releases that are not signed yet."""
+    offers: dict[str, list[SignedOffer]] = field(default_factory=dict)
+    """The versions of each channel for machines without an update server, the latest first."""
 
 
 def read(repository: Path) -> Listing:
@@ -82,6 +85,7 @@ def read(repository: Path) -> Listing:
     return Listing(
         versions=tuple(sorted(versions, key=lambda release: parse(release.version))),
         back=back.load(system.signed["targets"]),
+        offers=offers.load(system.signed["targets"]),
         expires={
             role: min(
                 datetime.fromisoformat(part.signed[role]["expires"]) for part in parts.values()

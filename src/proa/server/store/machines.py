@@ -288,6 +288,12 @@ def labels(db: Connection, ids: Collection[str]) -> dict[str, dict[str, str]]:
     return found
 
 
+def labelled(db: Connection, name: str) -> list[Machine]:
+    """Return the machines that have a label, with any value."""
+    ids = sa.select(label.c.machine_id).where(label.c.name == name)
+    return list(map(from_row, db.execute(machine.select().where(machine.c.machine_id.in_(ids)))))
+
+
 def save_label(db: Connection, machine_id: str, name: str, value: str | None) -> None:
     """Set a label of a machine, or remove it."""
     if value is None:

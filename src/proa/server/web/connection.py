@@ -70,7 +70,7 @@ class LimitedConnection(H11Protocol):
             self.server_state.budget.drop(self)
 
     def on_response_complete(self) -> None:
-        self.cycle.body.clear()
+        self.cycle.body = self.cycle.body[:0]  # in Debian's uvicorn, these are bytes
         self._count_remains()
         super().on_response_complete()
 

@@ -127,6 +127,13 @@ def test_a_verdict_stops_the_rollout_before_it_is_acknowledged(server, join):
     assert offer(server, second, next_version="1.1.0") == ""
 
 
+def test_the_machine_that_runs_the_server_goes_first_and_alone(server, join):
+    *others, host = join(3)
+    machines.label_machine(server.fleet, host.name, {rollouts.SERVER_LABEL: "yes"})
+    start(server)
+    assert [offer(server, machine) for machine in (*others, host)] == ["", "", "1.1.0"]
+
+
 def test_a_late_verdict_on_another_version_does_not_count(server, join):
     (first, *_) = join(3)
     start(server, "1.2.0", canaries=(first.name,))

@@ -97,6 +97,13 @@ jobs:
           sed 's/^/    /' "$RUNNER_TEMP/message" >> "$GITHUB_STEP_SUMMARY"
           exit "$status"
 
+      # The cache would fill in their holes. The next run makes them again.
+      - name: Remove the disk images
+        if: always() && steps.autopilot.outcome != 'skipped'
+        run: |
+          mkdir -p "$PROA_HOME/autopilot"
+          find "$PROA_HOME/autopilot" -name disk.raw -delete
+
       - name: Save the state
         if: always() && steps.autopilot.outcome != 'skipped'
         uses: actions/cache/save@v5

@@ -70,7 +70,8 @@ def _disks(config: ConfigEntry, loader: Loader) -> dict[str, object]:
 def _check_identities(entry: ConfigEntry) -> None:
     """Reject duplicate entries of lists. Reject and remove those without a name, path or device."""
     for name in entry.lists.keys() & IDENTIFIED_BY:
-        key, seen = IDENTIFIED_BY[name], dict[str, ConfigEntry]()
+        key = IDENTIFIED_BY[name]
+        seen: dict[str, ConfigEntry] = {}
         for item in entry.each(name):
             _check_identities(item)
             first = seen.setdefault(item.text(key), item)

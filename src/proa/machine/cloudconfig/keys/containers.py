@@ -180,7 +180,10 @@ class ContainerKeys(Section):
     user = read_only = cap_add = cap_drop = privileged = security_opt = Ignored(
         "use options, such as --user=1000, --read-only or --cap-drop=ALL"
     )
-    network = networks = network_mode = entrypoint = env_file = labels = devices = Ignored(
+    networks = depends_on = links = Ignored(
+        "for containers that find each other by name, use a Compose file in proa.apps"
+    )
+    network = network_mode = entrypoint = env_file = labels = devices = Ignored(
         "use options, such as --network=host or --entrypoint=/bin/sh"
     )
 

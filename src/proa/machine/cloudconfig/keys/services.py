@@ -34,7 +34,7 @@ def _variables(keys: Section, prefix: str, **other_names: str) -> Variables:
 # coreos.update: settings of update.conf.
 
 _SERVER = matching(
-    r"https?://[A-Za-z0-9._~:/?#\[\]@%=&+,-]{1,1000}|disabled",
+    r"(?:static\+)?(?:https?://|file:///)[A-Za-z0-9._~:/?#\[\]@%=&+,-]{1,1000}|disabled",
     'an http or https address or "disabled"',
     secret=True,  # it may contain a password
 )

@@ -18,6 +18,7 @@ from typing import Any
 from urllib.parse import quote
 
 import httpx
+from authlib.common.errors import AuthlibBaseError
 from authlib.oauth2.rfc6749.parameters import prepare_grant_uri
 from authlib.oauth2.rfc7636 import create_s256_code_challenge
 from authlib.oidc.core import CodeIDToken
@@ -156,6 +157,8 @@ def verify(config: OidcConfig, tokens: Claims, keys: Any, nonce: str) -> Claims:
     options: Any = {
         "iss": {"essential": True, "value": config.issuer},
         "sub": {"essential": True},
+        # Without this, Debian's Authlib accepts any audience if `azp` names this client.
+        "aud": {"essential": True, "value": config.client_id},
     }
     expected = {
         "nonce": nonce,
@@ -166,7 +169,7 @@ def verify(config: OidcConfig, tokens: Claims, keys: Any, nonce: str) -> Claims:
         token = jwt.decode(tokens["id_token"], KeySet.import_key_set(keys), registry=registry)
         claims = CodeIDToken(token.claims, token.header, options, expected)
         claims.validate(leeway=_CLOCK_SKEW_SECONDS)
-    except (JoseError, ValueError, KeyError, TypeError) as error:
+    except (JoseError, AuthlibBaseError, ValueError, KeyError, TypeError) as error:
         raise UserError(printable(f"its ID token is not valid: {error}")) from None
     return claims
 

@@ -25,7 +25,7 @@ _RENEW_BEFORE = {
     "timestamp": timedelta(hours=8),
 }
 _RENEW = {
-    "root": "proa keys renew && proa repo resign",
+    "root": "proa keys renew --publish",
     "targets": "proa repo resign",
     "snapshot": "proa repo refresh",
     "timestamp": "proa repo refresh",

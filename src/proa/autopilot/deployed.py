@@ -1,0 +1,54 @@
+"""Test updates with copies of the applications that the owner has deployed to the fleet.
+
+The copies have the secrets of production, so their containers cannot reach other hosts. One that
+does not work this way is left out. It must not keep the fleet from getting security fixes.
+"""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from proa.lab.trial import TrialMachine
+from proa.remote.bundle import Bundle
+from proa.wire import apps
+
+DIRECTORY = "deployed-apps"
+"""In Proa's data directory. It has a directory for each application, with these files."""
+TASK = "task.json"
+FILES = "files.tar.gz"
+_SUSPENDED = ".suspended"
+
+
+def deploy_all(machine: TrialMachine, home: Path) -> list[str]:
+    """Deploy the copies, and return a note for each."""
+    directories = _directories(home)
+    if not directories or not machine.image().has_apps:
+        return []
+    if reason := _why_suspended(home):
+        return [f"without the applications: {reason}"]
+    machine.isolate_containers()
+    return [_deploy(machine, directory) for directory in directories]
+
+
+def suspend(home: Path, reason: str) -> None:
+    """Test without the copies for a day."""
+    if _directories(home):
+        (home / DIRECTORY / _SUSPENDED).write_text(reason)
+
+
+def _why_suspended(home: Path) -> str:
+    file = home / DIRECTORY / _SUSPENDED
+    is_recent = file.exists() and time.time() - file.stat().st_mtime < 86400
+    return file.read_text() if is_recent else ""
+
+
+def _directories(home: Path) -> list[Path]:
+    return sorted(path.parent for path in home.glob(f"{DIRECTORY}/[!.]*/{TASK}"))
+
+
+def _deploy(machine: TrialMachine, directory: Path) -> str:
+    task = apps.load_task((directory / TASK).read_bytes())
+    packed = Bundle(directory / FILES, task.file_count, task.compose_files, task.env_files)
+    outcome = machine.deploy(task, packed)
+    return f"with {task.name}" if outcome.is_good else f"without {task.name}: {outcome.reason}"

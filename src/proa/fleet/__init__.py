@@ -1,0 +1,1 @@
+"""A fleet whose first machine runs the update server and the autopilot."""

@@ -1,0 +1,118 @@
+"""The tutorial as printed, and the days after it. Each test needs the ones before it."""
+
+import json
+
+import pytest
+
+from support import own_fleet, rented
+from support.own_fleet import DOMAIN, as_printed, edit, wait_for_version
+
+pytestmark = pytest.mark.machine
+
+CONFIG = "my-fleet/cloud-config.yaml"
+
+
+@pytest.fixture(scope="module")
+def lab(stage):
+    with rented.running(stage.site) as provider:
+        yield provider
+
+
+def test_the_first_machine_builds_its_release_and_runs_the_fleet(lab):
+    own_fleet.init(lab)
+    lab.rent_container("web-1")
+    lab.type(f"echo web-2 | {as_printed(lab, 1)}", "nothing was changed", status=2)
+    assert not (lab.laptop.home / "my-fleet/proa-fleet.json").exists()
+    lab.type(f"echo web-1 | INTERRUPT=1 {as_printed(lab, 1)}", "will be lost", status=130)
+
+
+def test_a_repeated_installation_continues(lab):
+    output = lab.type(as_printed(lab, 1), "web-1 runs Proa 1.0.0, the update server")
+    assert "Building" not in output
+    lab.type("proa status", "1.0.0 on 1")
+    lab.type("proa ssh web-1 proactl status", "open: 22, 80, 443", "7762")
+    keys = lab.type("proa ssh web-1 'sudo ls -R /var/lib/proa-{server,builder/home}/keys'")
+    assert "builder.pem" in keys and "root.pem" not in keys and "targets.pem" not in keys
+
+
+def test_the_shop_answers_by_https(lab):
+    own_fleet.write_shop(lab)
+    lab.type(as_printed(lab, 2), f"https://{DOMAIN} answers.")
+
+
+def test_the_second_machine_needs_a_decision_about_signing(lab):
+    lab.rent_container("web-2")
+    lab.type(f"{as_printed(lab, 3)} --yes web-2", "--signing automatic", status=1)
+    lab.type(f"printf 'yes\\nweb-2\\n' | {as_printed(lab, 3)}", "a thief", "updates from web-1")
+
+
+def test_deploy_sends_only_what_has_changed(lab):
+    lab.type("proa deploy", "Nothing has changed.")
+    edit(lab, "shop/compose.yaml", "VERSION: one", "VERSION: two")
+    edit(lab, CONFIG, "ca_certs:", "write_files: [{path: /etc/motd, content: Hello}]\nca_certs:")
+    planned = json.loads(lab.type("proa deploy --dry-run --json 2> /dev/null"))
+    assert [change["machine"] for change in planned["changes"]] == ["web-2", "web-1"]
+    lab.type("proa deploy", "web-1  has cloud-config.yaml", "revision 2 is good")
+    lab.type("proa ssh web-2 cat /etc/motd", "Hello")
+    lab.type(f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}", "two")
+
+
+BROKEN_UNIT = {"name": "a.service", "command": "start", "content": "[Service]\nExecStart=false\n"}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "reason"),
+    [
+        ("ca_certs:", f"coreos: {json.dumps({'units': [BROKEN_UNIT]})}\nca_certs:", "a.service"),
+        ("proa: {", "proa: {firewall: [22 from 192.0.2.1 immediately], ", "lock you out"),
+    ],
+    ids=["unit", "firewall"],
+)
+def test_a_bad_cloud_config_stops_at_one_machine(lab, old, new, reason):
+    edit(lab, CONFIG, old, new)
+    try:
+        assert "web-1" not in lab.type("proa deploy", "web-2  has not kept", reason, status=4)
+    finally:
+        edit(lab, CONFIG, new, old)
+    lab.type("proa deploy", "Nothing has changed.")
+
+
+def test_a_second_person_has_a_login_but_no_keys(lab):
+    other = "PROA_HOME=$HOME/other LOGNAME=other proa"
+    lab.type(f"{other} status", "proa login", status=15)
+    lab.type(f"{other} login", " as other-")
+    lab.type(f"{other} deploy", "Skipping shop", "Nothing has changed.")
+    lab.type(f"{other} deploy --signing manual", "offline keys", status=3)
+    lab.type("proa machines", "web-2")
+
+
+def test_the_dashboard_opens_through_a_tunnel(lab):
+    script = """
+    proa dashboard > link & for i in $(seq 60); do grep -q http link && break; sleep 1; done
+    curl -sSL -b '' -H 'Sec-Fetch-Dest: document' "$(cat link)" | grep -i 'log out'
+    kill $!; wait $!
+    """
+    lab.type(script, "Log out")
+
+
+def test_one_command_renews_the_keys(lab):
+    lab.type("proa keys renew --publish --expires-root 60d")
+    lab.type("proa status", "proa keys renew --publish", status=None)
+    lab.type("proa keys renew --publish", "Changed the server")
+    assert "renew" not in lab.type("proa status", status=None)
+
+
+def test_a_fix_reaches_both_machines_without_a_person(lab):
+    lab.mirror.upload("openssl", fixes=["CVE-2099-0001"])
+    lab.type("proa ssh web-1 systemctl is-active proa-autopilot.timer")
+    lab.machines.run("web-1", "sudo systemctl start --no-block proa-autopilot")  # saves 15 minutes
+    wait_for_version(lab, "web-1", "1.0.1", seconds=2400)
+    wait_for_version(lab, "web-2", "1.0.1")
+    lab.type("proa autopilot", "CVE-2099-0001", "with shop")
+    lab.type(f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}", "two")
+
+
+def test_a_third_server_with_a_real_kernel_gets_the_current_release(lab):
+    lab.rent_virtual_machine("web-3")
+    assert "thief" not in lab.type(f"echo web-3 | {as_printed(lab, 4)}", "web-3 runs Proa 1.0.1")
+    lab.type("proa status", "1.0.1 on 3")
