@@ -32,7 +32,7 @@ from proa.machine.system import downloads, http
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.machine.update import stage, trust
-from proa.machine.update.server import Offer
+from proa.machine.update.offer import Offer
 from proa.wire import manifest, version
 from support import payload_machine
 from support.machine import Machine, make_release

@@ -14,7 +14,7 @@ from proa.machine.system import downloads
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.machine.update import extensions
-from proa.machine.update.server import Offer
+from proa.machine.update.offer import Offer
 from proa.server import run
 from proa.wire import manifest, version
 from support.releases import make_release

@@ -20,7 +20,8 @@ from proa.machine.system import downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running, system_from_environment
 from proa.machine.update import run, settings, static
-from proa.machine.update.server import Offer, Server
+from proa.machine.update.offer import Offer
+from proa.machine.update.server import Server
 from proa.machine.update.stage import Release
 from proa.machine.update.state import Store
 from proa.wire import manifest, recovery

@@ -18,8 +18,8 @@ from proa.machine.system import disk, downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running, size_words
 from proa.machine.update import EXTENSIONS, payload, plan, settings, static
+from proa.machine.update.offer import Offer
 from proa.machine.update.payload import SignedPayload, Unusable
-from proa.machine.update.server import Offer
 from proa.machine.update.stage import Release
 from proa.wire import manifest
 from proa.wire.payload.format import Image

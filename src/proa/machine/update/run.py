@@ -32,7 +32,8 @@ from proa.machine.update import (
     static,
     watch,
 )
-from proa.machine.update.server import Offer, Postponed, Server
+from proa.machine.update.offer import Offer
+from proa.machine.update.server import Postponed, Server
 from proa.machine.update.settings import Config
 from proa.machine.update.state import MAX_ATTEMPTS, Check, Store, Transfer, UpdaterState
 from proa.machine.update.trial import Phase, Trial, expect_reboot

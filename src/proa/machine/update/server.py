@@ -17,10 +17,11 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import Running, System
 from proa.machine.update import observation, progress, signing, static, windows
 from proa.machine.update.observation import Observation
+from proa.machine.update.offer import Offer, own_variant
 from proa.machine.update.settings import Config
 from proa.machine.update.state import Store, UpdaterState
-from proa.wire import health, health_report, omaha, report, variant
-from proa.wire.version import Version, VersionError, parse
+from proa.wire import health, health_report, omaha, report
+from proa.wire.version import VersionError, parse
 
 _OUR_APP = omaha.bare_app_id(omaha.DEFAULT_APP_ID)
 # The server is busy, or a proxy cannot reach it. Cloudflare's proxy uses those from 520 on.
@@ -33,16 +34,6 @@ SIGNED = "signed"
 
 class Postponed(MachineError):
     """The server is reachable, but has postponed its decision about an update."""
-
-
-@dataclass(frozen=True)
-class Offer:
-    """A version that this machine should run, and the base URLs of repositories that have it."""
-
-    version: Version
-    bases: tuple[str, ...]
-    blocked: str = ""
-    """Why the group must not start it."""
 
 
 @dataclass(frozen=True)
@@ -241,12 +232,6 @@ class Server:
             os_sp=f"{version}_{system.hardware}",
             install_source="scheduler" if self.scheduled else "ondemandupdate",
         )
-
-
-def own_variant(system: System) -> str:
-    """Return the variant of the running /usr, or "" if it names none."""
-    # ProtectKernelModules= hides /usr/lib/modules, and in a container `uname` shows the host.
-    return system.text(variant.FILE)
 
 
 def _has_left(system: System) -> bool:

@@ -23,8 +23,8 @@ from tuf.ngclient import FetcherInterface, Updater, UpdaterConfig
 from proa.machine.system import disk, downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.machine.update.offer import Offer, own_variant
 from proa.machine.update.payload import SignedPayload
-from proa.machine.update.server import Offer, own_variant
 from proa.machine.update.stage import Release
 from proa.wire import back, manifest, offers, variant
 

@@ -3,6 +3,7 @@
 import random
 import shutil
 import sys
+import zlib
 
 import pytest
 
@@ -20,6 +21,17 @@ def test_a_file_that_does_not_fit_into_memory_is_compared_in_pieces(new, monkeyp
     made = patch.make(OLD, new)
     assert patch.apply(made, OLD, len(new)) == new
     assert sum(map(len, made)) < 1000
+
+
+def test_pieces_that_end_inside_padding_keep_their_matches(monkeypatch):
+    monkeypatch.setenv("PROA_MEMORY_MIB", "1")
+    monkeypatch.setattr(bsdiff, "_WINDOW", 160_000)
+    monkeypatch.setattr(bsdiff, "_PIECE", 100_000)
+    old = OLD + bytes(150_000) + OLD[::-1]
+    new = NEW + bytes(149_000) + OLD[::-1]
+    made = patch.make(old, new)
+    assert patch.apply(made, old, len(new)) == new
+    assert len(zlib.compress(b"".join(made))) < 200
 
 
 @pytest.mark.skipif(not shutil.which("bsdiff"), reason="needs Debian's bsdiff")

@@ -35,7 +35,8 @@ def test_every_writable_drive_can_hold_a_snapshot() -> None:
 
 
 def test_emulation_uses_all_host_processors() -> None:
-    assert "tcg,thread=multi" in _after(qemu.command(EMULATOR, UEFI), "-accel")
+    (accelerator,) = _after(qemu.command(EMULATOR, UEFI), "-accel")
+    assert accelerator.startswith("tcg,thread=multi,")
 
 
 def test_credentials_may_contain_commas() -> None:

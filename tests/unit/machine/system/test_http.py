@@ -226,8 +226,8 @@ def test_small_answers_are_limited_in_size(serve: Serve) -> None:
 
 @pytest.mark.parametrize("url", ["file:///etc/passwd", "ftp://host/file", "data:,x"])
 def test_other_url_schemes_are_rejected(url: str) -> None:
-    with pytest.raises(FetchError, match="not an http or https URL"):
-        fetched(url)
+    with pytest.raises(FetchError, match="not an http or https URL"), request("GET", url):
+        pass
 
 
 def test_a_redirect_to_another_protocol_is_rejected(serve: Serve) -> None:

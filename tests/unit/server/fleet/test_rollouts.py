@@ -129,7 +129,7 @@ def test_a_verdict_stops_the_rollout_before_it_is_acknowledged(server, join):
 
 def test_the_machine_that_runs_the_server_goes_first_and_alone(server, join):
     *others, host = join(3)
-    machines.label_machine(server.fleet, host.name, {rollouts.SERVER_LABEL: "yes"})
+    machines.label_machine(server.context, host.name, {rollouts.SERVER_LABEL: "yes"})
     start(server)
     assert [offer(server, machine) for machine in (*others, host)] == ["", "", "1.1.0"]
 
