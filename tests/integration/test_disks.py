@@ -78,7 +78,9 @@ def table(path: Path) -> list[dict[str, int]]:
     """Return the partitions, with start and size in sectors of 512 bytes."""
     result = subprocess.run(["sfdisk", "--json", "--", str(path)], capture_output=True, text=True)
     partitions = (
-        json.loads(result.stdout)["partitiontable"]["partitions"] if not result.returncode else []
+        json.loads(result.stdout)["partitiontable"].get("partitions", [])
+        if not result.returncode
+        else []
     )
     assert isinstance(partitions, list)
     return partitions
