@@ -5,26 +5,18 @@ import json
 import pytest
 
 from proa.fleet import builder
-from support import own_fleet, rented
-from support.own_fleet import wait_for_version
+from proa.lab import own_fleet
+from proa.lab.own_fleet import wait_for_version
+from support import rented
 
 pytestmark = pytest.mark.machine
-
-# A newer Proa upgrades the database, and answers no update check.
-BREAK_SERVER = f"""
-cd {builder.HOME}/source && rm .mark
-echo 'SCHEMA += 1' >> src/proa/server/store/tables.py
-sed -i 's|"/v1/update|"/v1/broken|' src/proa/server/web/machines.py
-bash os/builder.sh build --recipe recipe.toml --version 1.0.9 --out /builder/broken
-bash os/builder.sh publish /builder/broken --no-payloads
-rm -r ../broken
-"""
 
 
 @pytest.fixture(scope="module")
 def lab(stage):
     with rented.running(stage.site) as provider:
-        own_fleet.init(provider)
+        provider.type("proa init my-fleet", directory=".")
+        own_fleet.adapt(provider, check_seconds=20, health_seconds=90)
         for name in ("web-1", "web-2"):
             address = provider.rent_container(name)
             provider.type(f"proa install root@{address} --yes {name} --signing automatic")
@@ -33,7 +25,8 @@ def lab(stage):
 
 def test_a_release_that_breaks_the_server_is_undone_with_its_database(lab):
     lab.type("proa backup proa.backup --no-releases")
-    lab.machines.shells["web-1"].run("sudo sh -e", stdin=BREAK_SERVER.encode(), timeout=1200)
+    script = own_fleet.PUBLISH_BROKEN_SERVER.encode()
+    lab.machines.shells["web-1"].run("sudo sh -e", stdin=script, timeout=1200)
     lab.type("proa rollout start stable 1.0.9")
     lab.wait_for("proa rollout", "stopped", 900)
     lab.type("proa ssh web-1 journalctl -u proa-server -g Restored", "1.0.9 was rolled back")
@@ -70,7 +63,7 @@ def test_a_lost_first_machine_is_replaced_from_an_old_backup(lab):
 
 
 def test_another_name_for_the_first_machine_keeps_its_role(lab):
-    lab.hosting.point("updates.example.org", ["updates"])
+    lab.point("updates.example.org", "updates")
     lab.type("proa install root@updates.example.org", "updates runs Proa 1.2.0, the update server")
 
 

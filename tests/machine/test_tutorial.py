@@ -1,15 +1,25 @@
 """The tutorial as printed, and the days after it. Each test needs the ones before it."""
 
 import json
+import re
+from pathlib import Path
 
 import pytest
 
-from support import own_fleet, rented
-from support.own_fleet import DOMAIN, as_printed, edit, wait_for_version
+from proa.lab import own_fleet
+from proa.lab.own_fleet import DOMAIN, edit, wait_for_version
+from support import rented
 
 pytestmark = pytest.mark.machine
 
 CONFIG = "my-fleet/cloud-config.yaml"
+TUTORIAL = Path(__file__).parents[2] / "docs/tutorial.md"
+
+
+def as_printed(lab, number):
+    """Return a command of the tutorial, with the lab's addresses."""
+    command = re.findall(r"(?m)^\$ (proa .*)", TUTORIAL.read_text())[number]
+    return re.sub(r"192\.0\.2\.1(\d)", lambda ip: lab.addresses[f"web-{int(ip[1]) + 1}"], command)
 
 
 @pytest.fixture(scope="module")
@@ -19,7 +29,8 @@ def lab(stage):
 
 
 def test_the_first_machine_builds_its_release_and_runs_the_fleet(lab):
-    own_fleet.init(lab)
+    lab.type(as_printed(lab, 0), directory=".")
+    own_fleet.adapt(lab, check_seconds=20, health_seconds=90)
     lab.rent_container("web-1")
     lab.type(f"echo web-2 | {as_printed(lab, 1)}", "nothing was changed", status=2)
     assert not (lab.laptop.home / "my-fleet/proa-fleet.json").exists()
@@ -36,7 +47,7 @@ def test_a_repeated_installation_continues(lab):
 
 
 def test_the_shop_answers_by_https(lab):
-    own_fleet.write_shop(lab)
+    own_fleet.write_shop(lab, print)
     lab.type(as_printed(lab, 2), f"https://{DOMAIN} answers.")
 
 

@@ -20,6 +20,7 @@ from proa.lab.tours import (
     health,
     install,
     metal,
+    production,
     reboots,
     rollout,
     takeover,
@@ -33,10 +34,11 @@ The tour creates its own keys, releases and machine, and removes them at the end
 in systemd-nspawn on this host's kernel, which needs root. With --qemu it has emulated hardware,
 once with UEFI and once with BIOS, which takes about ten times as long without KVM. The tours
 `install`, `takeover` and `metal` always have emulated hardware; without KVM, each can take half an
-hour.
+hour. So has `production`, which needs root and takes more than an hour.
 
 examples:
   proa tour
+  proa tour production        three commands to a shop that stays patched; then two disasters
   proa tour cluster           three machines form a cluster, and a new one replaces a lost one
   proa tour reboots           five machines update one after another while their service goes on
   proa tour health            updates stop when they break something, and only then
@@ -72,6 +74,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "install": install.STEPS,
     "takeover": takeover.STEPS,
     "metal": metal.STEPS,
+    "production": production.STEPS,
 }
 EMULATED = ("install", "takeover", "metal")
 

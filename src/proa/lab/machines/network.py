@@ -17,6 +17,7 @@ from typing import Any
 
 from proa.lab import process
 from proa.lab.machines.emulator import Emulator
+from proa.lab.machines.qemu import Tap
 from proa.wire.errors import UserError
 
 _NAMESPACE, _CONTROL, _READY = "net", "slirp.sock", "ready"
@@ -89,6 +90,15 @@ class Network:
         command = self._emulator.program("ip", "address", "add", f"{address}/24", "dev", "br0")
         subprocess.run([*self.enter(), *command], check=True)
         return address
+
+    def add_tap(self, address: str) -> Tap:
+        """Add an interface for the machine in QEMU that has this address."""
+        number = int(address.rpartition(".")[2])
+        tap = Tap(f"tap{number}", f"52:54:00:00:00:{number:02x}", self.enter())
+        ip = [*self.enter(), *self._emulator.program("ip")]
+        subprocess.run([*ip, "tuntap", "add", tap.name, "mode", "tap"], check=True)
+        subprocess.run([*ip, "link", "set", tap.name, "master", "br0", "up"], check=True)
+        return tap
 
     def forward(self, port: int, address: str, guest_port: int) -> None:
         """Forward a port of the host's loopback interface to a machine."""

@@ -60,6 +60,16 @@ class Kernel:
 
 
 @dataclass(frozen=True)
+class Tap:
+    """An interface on a bridge, which replaces QEMU's user network."""
+
+    name: str
+    mac: str
+    enter: Sequence[str]
+    """The start of a command line that runs a program in the bridge's namespace."""
+
+
+@dataclass(frozen=True)
 class Hardware:
     """The hardware that QEMU emulates. ``forwards`` maps TCP ports of the host to guest ports.
 
@@ -81,6 +91,7 @@ class Hardware:
     tpm: bool = False
     kernel: Kernel | None = None
     options: Sequence[str] = ()
+    tap: Tap | None = None
 
 
 def accelerator_options(accelerator: Accelerator) -> list[str]:
@@ -95,17 +106,7 @@ def accelerator_options(accelerator: Accelerator) -> list[str]:
 
 def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = None) -> list[str]:
     """Return QEMU's command line. With ``snapshot`` the machine resumes from that snapshot."""
-    forwards = "".join(
-        f",hostfwd=tcp:127.0.0.1:{host}-:{guest}" for host, guest in hardware.forwards.items()
-    )
     is_secure = hardware.firmware is Firmware.SECURE_BOOT
-    network_boot: Sequence[str] = ()
-    if hardware.boot_url:
-        forwards += f",bootfile={hardware.boot_url}"
-        # UEFI would first wait a minute for TFTP.
-        names = (f"opt/org.tianocore/IPv{version}PXESupport" for version in (4, 6))
-        network_boot = tuple(w for name in names for w in ("-fw_cfg", f"name={name},string=n"))
-    last = f",bootindex={2 if hardware.disks is None else BAYS + 1}"
     arguments = [
         *("-name", "proa"),
         # No HPET, like libvirt's default: under TCG it can cause an interrupt storm after a warm
@@ -117,10 +118,7 @@ def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = No
         *("-nodefaults", "-no-user-config", "-display", "none"),
         *_firmware(emulator, hardware.firmware),
         *_disks(hardware.disks),
-        *("-netdev", f"user,id=net{forwards}"),
-        # No boot ROM: UEFI has its own driver, and the firmware starts faster.
-        *("-device", f"virtio-net-pci,netdev=net,romfile={last if network_boot else ''}"),
-        *network_boot,
+        *_network(hardware),
         *("-device", "virtio-rng-pci"),
         *(
             "-chardev",
@@ -146,7 +144,25 @@ def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = No
         arguments += ["-device", "virtio-blk-pci,drive=medium,bus=last"]
     if snapshot is not None:
         arguments += ["-loadvm", snapshot]
-    return emulator.system(*arguments)
+    return [*(hardware.tap.enter if hardware.tap else ()), *emulator.system(*arguments)]
+
+
+def _network(hardware: Hardware) -> list[str]:
+    # No boot ROM: UEFI has its own driver, and the firmware starts faster.
+    card = "virtio-net-pci,netdev=net,romfile="
+    if tap := hardware.tap:
+        backend = f"tap,id=net,ifname={tap.name},script=no,downscript=no"
+        return ["-netdev", backend, "-device", f"{card},mac={tap.mac}"]
+    backend = "user,id=net"
+    for host, guest in hardware.forwards.items():
+        backend += f",hostfwd=tcp:127.0.0.1:{host}-:{guest}"
+    firmware = []
+    if hardware.boot_url:
+        backend += f",bootfile={hardware.boot_url}"
+        card += f",bootindex={2 if hardware.disks is None else BAYS + 1}"
+        for version in (4, 6):  # UEFI would first wait a minute for TFTP
+            firmware += ["-fw_cfg", f"name=opt/org.tianocore/IPv{version}PXESupport,string=n"]
+    return ["-netdev", backend, "-device", card, *firmware]
 
 
 def disk_file(name: str) -> str:

@@ -18,7 +18,7 @@ from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST
 from proa.lab.services import daemon, images, software, visitors
 from proa.lab.services.visitors import Record, Request, Server
 from proa.lab.tours import actions
-from proa.lab.tours.tour import Step, StepFailed, Tour, expect
+from proa.lab.tours.tour import Step, StepFailed, Tour, expect, transcript
 
 NAMES = ("web-1", "web-2")
 READER = "reader.example.org"
@@ -249,13 +249,7 @@ def _type(tour: Tour, directory: str, command: str, *expected: str, status: int 
     tour.report(command)
     done = _hosting(tour).workstation.run(command, directory)
     prompt = "$" if directory == "." else f"{directory}$"
-    results = "\n".join(line for line in done.stdout.splitlines() if not line.startswith("▸"))
-    shown = [f"{prompt} {command}", *_indented(results)]
-    problems = [f"it does not print {text!r}" for text in expected if text not in done.stdout]
-    if done.returncode != status:
-        problems.append(f"it has exited with {done.returncode} instead of {status}")
-    expect(not problems, "\n".join([*shown, *problems]))
-    return shown
+    return transcript(f"{prompt} {command}", done, expected, status)
 
 
 def _reading(lab: Hosting, *, keep_alive: bool = True) -> AbstractContextManager[Record]:

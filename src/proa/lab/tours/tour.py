@@ -12,9 +12,10 @@ import json
 import shutil
 import tempfile
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from subprocess import CompletedProcess
 from typing import TYPE_CHECKING, Any
 
 from proa.lab import process
@@ -27,6 +28,7 @@ from proa.wire.errors import UserError
 
 if TYPE_CHECKING:
     from proa.lab.hosting import Hosting
+    from proa.lab.provider import Provider
     from proa.lab.services.inbox import Inbox
     from proa.lab.services.mirror import Mirror
 
@@ -71,6 +73,7 @@ class Tour:
     cluster: Cluster | None = None
     builder: Builder | None = None
     hosting: Hosting | None = None
+    provider: Provider | None = None
     services: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     failed: str = ""
     later_releases: tuple[str, ...] = ()
@@ -176,6 +179,19 @@ def expect(holds: bool, otherwise: str) -> None:
     """Fail the step unless the condition holds."""
     if not holds:
         raise StepFailed(otherwise)
+
+
+def transcript(
+    typed: str, done: CompletedProcess[str], expected: Sequence[str], status: int = 0
+) -> list[str]:
+    """Return a command and its output as evidence. Fail the step unless both are as expected."""
+    results = (line for line in done.stdout.splitlines() if not line.startswith("▸"))
+    shown = [typed, *(f"  {line}" for line in results)]
+    problems = [f"it does not print {text!r}" for text in expected if text not in done.stdout]
+    if done.returncode != status:
+        problems.append(f"it has exited with {done.returncode} instead of {status}")
+    expect(not problems, "\n".join([*shown, *problems]))
+    return shown
 
 
 def switch_off(tour: Tour) -> None:
