@@ -9,6 +9,7 @@ import contextlib
 import json
 import os
 import ssl
+import time
 import urllib.request
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -98,10 +99,18 @@ def running(
         management_port = free_port()
         network.forward(management_port, address, _MANAGEMENT_PORT)
         root = directory / "root.pem"
-        root.write_bytes(
-            _request(f"https://127.0.0.1:{management_port}/roots/0", None, certificate)
-        )
+        root.write_bytes(_fetch_root(management_port, certificate))
         yield Authority(address=address, certificate=certificate, root=root, dns_port=dns_port)
+
+
+def _fetch_root(port: int, trusted: Path) -> bytes:
+    """Return the authority's certificate. pebble reports that it is ready before it listens."""
+    url = f"https://127.0.0.1:{port}/roots/0"
+    for _ in range(50):
+        with contextlib.suppress(OSError):
+            return _request(url, None, trusted)
+        time.sleep(0.2)
+    return _request(url, None, trusted)
 
 
 def _request(url: str, document: object, trusted: Path | None = None) -> bytes:
