@@ -33,6 +33,7 @@ from proa.factory.debian import archive, sdk, snapshot
 from proa.factory.debian.lock import Lock
 from proa.factory.progress import Report
 from proa.wire import manifest
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
@@ -244,7 +245,7 @@ class Maker:
         return list(parse_index(lzma.decompress(packed).decode()))
 
 
-_INDEX = f"main/binary-{archive.ARCHITECTURE}/Packages.xz"
+_INDEX = f"main/binary-{HOST.name}/Packages.xz"
 
 
 def fetch(url: str) -> bytes:

@@ -3,6 +3,7 @@
     PYTHONPATH=src python -m benchmarks.payload --pairs small
     PYTHONPATH=src python -m benchmarks.payload --pairs small,monthly --peers ostree,xdelta3,proa
     PYTHONPATH=src python -m benchmarks.payload --old DIR --new DIR --json
+    PYTHONPATH=src python -m benchmarks.payload --architectures
 
 Proa's factory builds the releases from Debian's current packages (see benchmarks/pairs.py) and
 keeps them in --work. Two parts are measured separately: "usr", the file system, and "boot", the
@@ -30,7 +31,7 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from benchmarks import pairs, peers
+from benchmarks import architectures, pairs, peers
 from benchmarks.peers import Bench, Failed, Host, Outcome
 
 from proa import paths
@@ -81,6 +82,9 @@ class Result:
 def main(arguments: Sequence[str] | None = None) -> int:
     args = parse(arguments)
     try:
+        if args.architectures:
+            architectures.compare(say, as_json=args.json)
+            return 0
         maker = pairs.Maker(args.work.absolute(), say)
         tools = peers.install(maker.place, maker, say)
         versions = peers.versions(tools)
@@ -146,6 +150,9 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         default=1200,
         metavar="S",
         help="CPU time for each program (default: %(default)s s)",
+    )
+    parser.add_argument(
+        "--architectures", action="store_true", help="only compare a delta on amd64 and arm64"
     )
     parser.add_argument("--json", action="store_true", help="print the results as JSON")
     args = parser.parse_args(arguments)

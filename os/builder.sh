@@ -20,9 +20,11 @@ download() {
     cat $KEYRING ${PROA_MIRROR_KEYRING:+"fleet/$PROA_MIRROR_KEYRING"} > "$apt/keyring.gpg"
     printf "deb [signed-by=$apt/keyring.gpg] %s %s main\n" "$mirror" trixie "$mirror" trixie-updates \
         "${PROA_SECURITY_MIRROR:-${mirror%/}-security}" trixie-security > "$apt/sources.list"
+    local architecture=amd64
+    [ "$(uname -m)" != aarch64 ] || architecture=arm64
     cat > "$apt/config" <<END
 Dir { Etc "$apt"; State "$apt"; State::status "$apt/status"; Cache "$apt"; Log "$apt"; };
-APT { Architectures "amd64"; Install-Recommends "false"; Sandbox::User "root"; Update::Error-Mode "any"; };
+APT { Architectures "$architecture"; Install-Recommends "false"; Sandbox::User "root"; Update::Error-Mode "any"; };
 // Builds check the dates of the same lists.
 Acquire { Languages "none"; Retries "3"; Check-Valid-Until "false"; };
 END

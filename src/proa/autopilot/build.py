@@ -91,6 +91,7 @@ def _lock(
             start=pilot.release(job.start),
             extensions=job.extensions,
             flavours=job.flavours,
+            architectures=job.architectures,
             only=sources if job.can_hold else None,
             holds=holds,
         )
@@ -112,6 +113,7 @@ def _build(pilot: Autopilot, job: Job, folder: Path, report: Report) -> str:
         recipe=pilot.settings.recipe,
         extensions=job.extensions,
         flavours=job.flavours,
+        architectures=job.architectures,
         lock=folder / lock.FILE,
         store=pilot.package_store,
         warn_of_holds=False,  # the owner's message lists them

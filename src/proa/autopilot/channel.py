@@ -135,18 +135,15 @@ def _is_open(rollout: Overview) -> bool:
     return rollout.state is RolloutState.QUEUED or (rollout.current and not is_over)
 
 
-def flavours(server: Server, name: str, architecture: str) -> set[str]:
-    """Return the flavours that a channel's approved machines run, even if they are offline."""
+def variants(server: Server, name: str) -> set[str]:
+    """Return the variants that a channel's approved machines run, even if they are offline."""
 
-    def is_run(flavour: str, trust: Trust) -> bool:
-        own = f"{architecture}-{flavour}"
+    def is_run(own: str, trust: Trust) -> bool:
         page = server.call(inventory.list_machines, channel=name, variant=own, trust=trust, limit=1)
         return page.total > 0
 
     approved = (Trust.SIGNED, Trust.UNSIGNED)
-    return {
-        flavour for flavour in variant.FLAVOURS if any(is_run(flavour, trust) for trust in approved)
-    }
+    return {own for own in variant.ALL if any(is_run(own, trust) for trust in approved)}
 
 
 def _count(

@@ -28,8 +28,9 @@ from proa.lab.site import Site
 from proa.machine.apps import DECLARED
 from proa.machine.cloudconfig import examine
 from proa.wire import pe
+from proa.wire.architecture import ARCHITECTURES, HOST
 from proa.wire.errors import ErrorKind, UserError
-from proa.wire.manifest import UKI
+from proa.wire.manifest import MANIFEST, UKI, load
 from proa.wire.text import printable
 
 NAME = "autopilot-test"
@@ -135,7 +136,8 @@ def _update_server(site: Site) -> Iterator[int]:
 @contextlib.contextmanager
 def _powered_on(spec: MachineSpec, server_port: int, report: Report) -> Iterator[Guest]:
     site = spec.site
-    emulator = Emulator.from_cache(site.cache, report)
+    target = ARCHITECTURES[load((spec.release / MANIFEST).read_bytes()).architecture]
+    emulator = Emulator.from_cache(site.cache, report, architecture=target)
     key = shell.make_key(site.ssh_key)
     record = Record(
         name=NAME,
@@ -146,6 +148,7 @@ def _powered_on(spec: MachineSpec, server_port: int, report: Report) -> Iterator
         ssh_port=machine.free_port(),
         application_port=machine.free_port(),
         server_port=server_port,
+        architecture=target.name,
     )
     create = nspawn.create if record.accelerator is Accelerator.NSPAWN else machine.create
     created = create(
@@ -166,6 +169,8 @@ def _powered_on(spec: MachineSpec, server_port: int, report: Report) -> Iterator
 
 def _choose_accelerator(spec: MachineSpec, emulator: Emulator) -> Accelerator:
     """Return what to run the test machine in. Only QEMU starts a new kernel."""
+    if emulator.architecture != HOST:
+        return Accelerator.TCG
     has_new_kernel = pe.kernel(spec.release / UKI) != pe.kernel(spec.next_release / UKI)
     needs_qemu = spec.settings.machine == "qemu" or has_new_kernel or uses_extensions(spec.settings)
     fastest = accelerator.choose(emulator, spec.release / "vmlinuz", spec.site.cache)

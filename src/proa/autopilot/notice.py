@@ -36,6 +36,7 @@ class _Start:
     manifest: Manifest
     extensions: tuple[str, ...]
     flavours: tuple[str, ...]
+    architectures: tuple[str, ...]
 
 
 @dataclass(frozen=True)
@@ -89,6 +90,7 @@ def run(pilot: Autopilot, state: AutopilotState, *, everything: bool = False) ->
         updates=chosen,
         extensions=start.extensions,
         flavours=start.flavours,
+        architectures=start.architectures,
         is_weekly=is_weekly,
         new_recipe=new_recipe,
         can_hold=available.can_hold,
@@ -107,20 +109,25 @@ def _choose_start(pilot: Autopilot, state: AutopilotState, channel: ChannelStatu
     version = max(unshipped, key=parse, default=channel.base)
     directory = pilot.release(version)
     manifest = manifest_of(directory)
+    architectures, flavours = choose_variants(pilot, manifest)
     return _Start(
         version=version,
         directory=directory,
         manifest=manifest,
         extensions=_choose_extensions(pilot, directory),
-        flavours=choose_flavours(pilot, manifest),
+        flavours=flavours,
+        architectures=architectures,
     )
 
 
-def choose_flavours(pilot: Autopilot, start: Manifest) -> tuple[str, ...]:
-    """Return the flavours to build: those of the recipe, and those that machines run."""
+def choose_variants(pilot: Autopilot, start: Manifest) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Return the architectures and the flavours to build: the recipe's, and those of machines."""
     plan = recipe.load(pilot.settings.recipe)
-    running = channels.flavours(pilot.server, pilot.settings.channel, start.architecture)
-    return tuple(sorted({plan.kernel, *plan.flavours, *running}))
+    running = channels.variants(pilot.server, pilot.settings.channel)
+    listed = plan.architectures or (start.architecture,)
+    architectures = {*listed, *map(variant.architecture, running)}
+    flavours = {plan.kernel, *plan.flavours, *map(variant.flavour, running)}
+    return tuple(sorted(architectures)), tuple(sorted(flavours))
 
 
 def _choose_extensions(pilot: Autopilot, start: Path) -> tuple[str, ...]:
@@ -131,7 +138,9 @@ def _choose_extensions(pilot: Autopilot, start: Path) -> tuple[str, ...]:
 
 
 def _extensions_of(release: Path) -> set[str]:
-    return {path.parent.name for path in release.glob("extensions/*/manifest.json")}
+    """Return the names that a release's extensions have in the recipe."""
+    parts = (path.parent for path in release.glob("extensions/*/manifest.json"))
+    return {variant.unqualified(part.name, manifest_of(part).architecture) for part in parts}
 
 
 def _look(pilot: Autopilot, state: AutopilotState, start: _Start, report: Report) -> _Available:
@@ -143,6 +152,7 @@ def _look(pilot: Autopilot, state: AutopilotState, start: _Start, report: Report
         start=start.directory,
         extensions=start.extensions,
         flavours=start.flavours,
+        architectures=start.architectures,
     )
     newest = resolve(pilot.directory / "newest.lock")
     other_holds = packages.recipe_holds(pilot, newest, report)
@@ -175,14 +185,14 @@ def _has_new_recipe(pilot: Autopilot, start: _Start) -> bool:
     return (
         any(start.manifest.inputs.get(name) != value for name, value in own_inputs.items())
         or _extensions_of(start.directory) != set(start.extensions)
-        or lacks(start.manifest, start.flavours)
+        or lacks(start.manifest, start.architectures, start.flavours)
     )
 
 
-def lacks(release: Manifest, flavours: Sequence[str]) -> bool:
-    """Return whether a release was built without some of these flavours."""
-    built = {variant.flavour(name) for name in (release.variant, *release.variants)}
-    return not built.issuperset(flavours)
+def lacks(release: Manifest, architectures: Sequence[str], flavours: Sequence[str]) -> bool:
+    """Return whether a release was built without some of these variants."""
+    wanted = {f"{name}-{flavour}" for name in architectures for flavour in flavours}
+    return not wanted <= {release.variant, *release.variants}
 
 
 def _next_version(pilot: Autopilot, channel: ChannelStatus, state: AutopilotState) -> str:

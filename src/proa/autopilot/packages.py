@@ -28,6 +28,7 @@ def resolve(
     start: Path,
     extensions: Sequence[str],
     flavours: Sequence[str],
+    architectures: Sequence[str],
     only: Sequence[str] | None = None,
     holds: Mapping[str, str] | None = None,
 ) -> LockResult:
@@ -44,6 +45,7 @@ def resolve(
         recipe=pilot.settings.recipe,
         extensions=extensions,
         flavours=flavours,
+        architectures=architectures,
         refresh=only is None,
         old=old if has_lock else None,
         only=only if has_lock else None,
@@ -88,7 +90,7 @@ def _packages_of(release: Path) -> Sequence[Package | Locked]:
         return contents.built(release).packages
     locked = lock.read(file)
     # The build tools can have another version of a backported package. The later entry counts.
-    return (*locked.tools, *locked.shipped)
+    return (*locked.all_tools, *locked.shipped)
 
 
 def compare(pilot: Autopilot, release: Path, new: Lock, report: Report) -> tuple[list[Update], str]:

@@ -90,6 +90,7 @@ class Job:
     """The sources of the release that is built, but not tried."""
     flavours: tuple[str, ...] = ()
     """The kernels to build. Without any, those of the recipe."""
+    architectures: tuple[str, ...] = ()
 
     @property
     def shipped_updates(self) -> tuple[Update, ...]:

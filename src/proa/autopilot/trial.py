@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import shutil
 import textwrap
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -187,7 +187,7 @@ def plan(releases: Mapping[str, Path], base: str, new: Path) -> tuple[list[Updat
         for name, old in _variants(release).items():
             is_default = old == release
             target = variant.choose(name, targets)
-            if is_default and not target and origin != base:
+            if is_default and not target and (origin != base or _is_retired(name, targets)):
                 notes.append(f"not tested from {origin}: the new release lacks {name}")
             elif is_default or (origin == base and name in targets):
                 case = UpdateCase(
@@ -203,6 +203,11 @@ def plan(releases: Mapping[str, Path], base: str, new: Path) -> tuple[list[Updat
         if directory not in tested:
             notes.append(f"{name} is not tested: {base} does not have it")
     return cases, notes
+
+
+def _is_retired(name: str, targets: Collection[str]) -> bool:
+    """Return whether the new release no longer has a variant's architecture."""
+    return variant.architecture(name) not in map(variant.architecture, targets)
 
 
 def _variants(release: Path) -> dict[str, Path]:

@@ -12,13 +12,19 @@ from proa.server.vulnerabilities.fixes import Fix
 from proa.wire.manifest import Package
 
 # Source packages that are in the boot image.
-_BOOTED = ("linux", "linux-signed-amd64", "intel-microcode", "amd64-microcode")
+_BOOTED = (
+    "linux",
+    "linux-signed-amd64",
+    "linux-signed-arm64",
+    "intel-microcode",
+    "amd64-microcode",
+)
 
 
 def between(old: Iterable[Package | Locked], new: Lock, fixes: Iterable[Fix] = ()) -> list[Update]:
     """Return the source packages that both lists have in different versions or builds."""
     before = _by_source(old)
-    after = _by_source((*new.tools, *new.shipped))
+    after = _by_source((*new.all_tools, *new.shipped))
     shipped = {package.source for package in new.shipped}
     fixed = defaultdict[str, list[str]](list)
     for fix in fixes:
@@ -49,7 +55,7 @@ def between(old: Iterable[Package | Locked], new: Lock, fixes: Iterable[Fix] = (
 def _by_source(packages: Iterable[Package | Locked]) -> dict[str, dict[str, Package | Locked]]:
     found = defaultdict[str, dict[str, Package | Locked]](dict)
     for package in packages:
-        found[package.source][package.name] = package
+        found[package.source][f"{package.name}:{package.architecture}"] = package
     return found
 
 

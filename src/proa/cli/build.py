@@ -79,7 +79,7 @@ def check(args: argparse.Namespace) -> None:
     _version(args, plan)
     extensions = plan.chosen_extensions(args.extensions)
     if args.lock:
-        locks.check(lock.read(args.lock), plan, extensions, tuple(args.flavours))
+        locks.check(lock.read(args.lock), plan, extensions, args.flavours, args.architectures)
     options.output_directory(args.out)
     if args.root and not args.root.is_file():
         raise UserError(f"{args.root}: no such file", hint="create keys: proa keys init")
@@ -114,6 +114,7 @@ def _options(args: argparse.Namespace) -> BuildOptions:
         refresh=args.refresh,
         extensions=plan.chosen_extensions(args.extensions),
         flavours=tuple(args.flavours),
+        architectures=tuple(args.architectures),
         lock=args.lock,
         store=paths.data_dir() / store.DIRECTORY,
     )

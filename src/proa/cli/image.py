@@ -11,8 +11,9 @@ from proa import paths
 from proa.cli import exits, options, progress
 from proa.factory import privileges
 from proa.factory.debian import sdk
-from proa.factory.platforms.table import PLATFORMS
+from proa.factory.platforms.table import PLATFORMS, platforms_for
 from proa.wire import variant
+from proa.wire.architecture import ARCHITECTURES, Architecture
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import MANIFEST
 
@@ -30,6 +31,7 @@ examples:
   proa image ec2 gce --release release-1.1.0 --out images --config user-data
   proa image all --release release-1.1.0 --out images
   proa image qemu --release release-1.1.0 --out images --flavour generic
+  proa image ec2 --release release-1.1.0 --out images --architecture arm64
 """
 
 EXITS = {
@@ -52,11 +54,28 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--flavour", choices=variant.FLAVOURS, help="use this kernel for all platforms"
     )
+    parser.add_argument(
+        "--architecture", choices=ARCHITECTURES, help="the processor (default: the release's first)"
+    )
     options.add(parser, "--keys", "--passphrase-file", "--json")
 
 
 def _platforms(args: argparse.Namespace) -> list[str]:
     return list(PLATFORMS if args.platforms == ["all"] else dict.fromkeys(args.platforms))
+
+
+def _available(args: argparse.Namespace, target: Architecture) -> list[str]:
+    """Return the chosen platforms. "all" means those that have the architecture."""
+    available = platforms_for(target)
+    lacking = [name for name in _platforms(args) if name not in available]
+    if lacking and args.platforms != ["all"]:
+        raise UserError(
+            f"there is no {target.name} image for {', '.join(lacking)}: "
+            "Proa supports only its x86 machines",
+            hint=f"{target.name} has images for: {', '.join(available)}",
+            kind=ErrorKind.USAGE,
+        )
+    return [name for name in _platforms(args) if name in available]
 
 
 def check(args: argparse.Namespace) -> None:
@@ -83,7 +102,8 @@ def run(args: argparse.Namespace) -> int:
     from proa.factory.platforms import make
     from proa.factory.signing import secureboot, ssh
 
-    platforms = _platforms(args)
+    target = make.architecture_of(args.release, args.architecture or "")
+    platforms = _available(args, target)
     privileges.become_root()
     try:
         config = args.config.read_bytes() if args.config else b""
@@ -91,7 +111,7 @@ def run(args: argparse.Namespace) -> int:
         raise UserError(f"cannot read {args.config}: {error.strerror}") from None
     key = ssh.signer(args.keys, options.passphrase(args.passphrase_file))
     with progress.step("Making images") as step:
-        tools = sdk.latest(paths.cache_dir(), "usr/bin/xorriso", step.report)
+        tools = sdk.latest(paths.cache_dir(), "usr/bin/xorriso", step.report, target)
         index = make.make(
             platforms,
             args.release,
@@ -103,6 +123,7 @@ def run(args: argparse.Namespace) -> int:
             config,
             secureboot.find(args.keys),
             args.flavour or "",
+            target.name,
         )
         step.text = f"Made images of {index['version']}"
     physical = (

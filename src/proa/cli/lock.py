@@ -107,6 +107,7 @@ def _options(args: argparse.Namespace) -> LockOptions:
         recipe=args.recipe or recipe.DEFAULT,
         extensions=args.extensions,
         flavours=args.flavours,
+        architectures=args.architectures,
         refresh=args.refresh,
         old=args.old,
         only=args.only,

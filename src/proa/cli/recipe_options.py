@@ -7,6 +7,7 @@ from pathlib import Path
 
 from proa.cli import progress
 from proa.wire import variant
+from proa.wire.architecture import ARCHITECTURES
 
 
 def add_recipe(parser: argparse.ArgumentParser) -> None:
@@ -17,7 +18,7 @@ def add_recipe(parser: argparse.ArgumentParser) -> None:
 
 
 def add_parts(parser: argparse.ArgumentParser, verb: str) -> None:
-    """Add the options ``--extensions`` and ``--flavours``."""
+    """Add the options ``--extensions``, ``--flavours`` and ``--architectures``."""
     parser.add_argument(
         "--extensions",
         nargs="+",
@@ -33,6 +34,15 @@ def add_parts(parser: argparse.ArgumentParser, verb: str) -> None:
         metavar="FLAVOUR",
         help=f"{verb} these kernels besides the recipe's `flavour`: cloud, generic "
         "(default: the recipe's `flavours`)",
+    )
+    parser.add_argument(
+        "--architectures",
+        nargs="+",
+        default=[],
+        choices=ARCHITECTURES,
+        metavar="NAME",
+        help=f"{verb} for amd64, arm64 or both "
+        "(default: the recipe's os.architectures, or else this computer's)",
     )
 
 

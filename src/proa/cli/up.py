@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING
 from proa import paths
 from proa.cli import options, progress
 from proa.lab.machines.qemu import Accelerator, Firmware
+from proa.wire.architecture import ARCHITECTURES, HOST
 from proa.wire.errors import ErrorKind, UserError
 
 if TYPE_CHECKING:
@@ -25,6 +26,7 @@ examples:
   proa up
   proa up --bios --memory 1024
   proa up --nspawn     much faster without KVM, but on this host's kernel
+  proa up --architecture arm64
   proa up --json
 """
 
@@ -41,9 +43,17 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--nspawn", action="store_true", help="use systemd-nspawn instead of QEMU; needs root"
     )
+    parser.add_argument(
+        "--architecture", choices=ARCHITECTURES, help="the processor (default: this computer's)"
+    )
 
 
 def check(args: argparse.Namespace) -> None:
+    target = ARCHITECTURES.get(args.architecture, HOST)
+    if args.bios and not target.has_bios:
+        raise UserError(f"{target.name} has no BIOS, only UEFI", kind=ErrorKind.USAGE)
+    if args.nspawn and target != HOST:
+        raise UserError(f"systemd-nspawn cannot emulate {target.name}", kind=ErrorKind.USAGE)
     if args.nspawn and (args.bios or args.memory):
         raise UserError("--bios and --memory are only for machines in QEMU", kind=ErrorKind.USAGE)
     if args.nspawn and os.geteuid() != 0:
@@ -66,7 +76,11 @@ def run(args: argparse.Namespace) -> int:
     home = Site(paths.data_dir(), paths.cache_dir())
     firmware = Firmware.BIOS if args.bios else Firmware.UEFI
     machine_options = up.MachineOptions(
-        name=args.name, firmware=firmware, memory_mib=args.memory or 512, nspawn=args.nspawn
+        name=args.name,
+        firmware=firmware,
+        memory_mib=args.memory or 512,
+        nspawn=args.nspawn,
+        architecture=ARCHITECTURES.get(args.architecture, HOST),
     )
     if plan := up.forecast(home, machine_options):
         progress.warn(plan)
@@ -103,6 +117,8 @@ def _warn_of_existing_machine(args: argparse.Namespace, machine: Machine) -> Non
         ignored.append("--bios")
     if args.nspawn and record.accelerator is not Accelerator.NSPAWN:
         ignored.append("--nspawn")
+    if args.architecture not in (None, record.architecture):
+        ignored.append("--architecture")
     if ignored:
         progress.warn(
             f"warning: ignoring {' and '.join(ignored)}: machine {args.name!r} exists already "

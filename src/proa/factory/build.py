@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import dataclasses
 import hashlib
+import itertools
 import os
 import shutil
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory import atomic, cache, digest, locks, privileges, recipe, system, warm_up
-from proa.factory.debian import archive, changelogs, dpkg, lock, sdk, store, tree
+from proa.factory.debian import changelogs, dpkg, lock, sdk, store, transplant, tree
 from proa.factory.debian.lock import Lock
 from proa.factory.debian.locking import Locker
 from proa.factory.image import (
@@ -32,9 +33,13 @@ from proa.factory.image import (
 from proa.factory.progress import WARNING, Report, with_time_left
 from proa.factory.signing import secureboot
 from proa.wire import changelogs as changelogs_file
-from proa.wire import manifest
+from proa.wire import manifest, variant
+from proa.wire.architecture import AMD64, HOST, Architecture
 from proa.wire.errors import UserError
 from proa.wire.version import Version
+
+Selection = Callable[[Lock], tuple[Sequence[lock.Locked], Sequence[str]]]
+"""Returns the packages of a lock to install, and the names of those to install last."""
 
 
 def stages(caches: Path) -> dict[str, float]:
@@ -82,6 +87,8 @@ class BuildOptions:
     """The directory that keeps the packages. By default, they are kept only in the cache."""
     warn_of_holds: bool = True
     """Whether to report a warning for each held package."""
+    architectures: tuple[str, ...] = ()
+    """By default, those of the recipe, or else that of this host."""
 
 
 @dataclass(frozen=True)
@@ -113,7 +120,10 @@ def build(options: BuildOptions, report: Report) -> Path:
     for warning in plan.warnings:
         report(f"{WARNING}{warning}")
     options = dataclasses.replace(options, extensions=plan.chosen_extensions(options.extensions))
-    others = plan.other_flavours(options.flavours)
+    targets = plan.targets(options.architectures)
+    extensions.check_names(options.extensions, targets)
+    flavours = [plan.kernel, *plan.other_flavours(options.flavours)]
+    default, *others = itertools.product(targets, flavours)
     timed = with_time_left(report, stages(options.cache))
     caches, kept = options.cache, options.store or sdk.cached_store(options.cache)
     locker = Locker(caches, kept, report if others else timed)
@@ -122,22 +132,26 @@ def build(options: BuildOptions, report: Report) -> Path:
         holds = {**locked.holds, **plan.hold}
         for line in locks.describe_holds(locked, holds, locker.newer(holds)):
             report(line)
-    tools = sdk.ensure(caches, locked.tools, kept, report if others else timed)
-    debs = {package.name: store.path(kept, package) for package in locked.shipped}
+    tools = sdk.ensure(caches, locked.all_tools, kept, report if others else timed)
 
-    def make(flavour: str, own: BuildOptions, report: Report, variants: Sequence[Path]) -> Path:
-        everything = packages = tree.ensure(
-            locked.system(flavour), locked.added, tools, caches, source, report
-        )
-        if own.extensions:
-            everything = tree.ensure(*_with_extensions(locked), tools, caches, source, report)
-        blobs = [debs[name] for name in plan.firmware([flavour])]
+    def make(
+        target: Architecture, flavour: str, out: Path, report: Report, variants: Sequence[Path]
+    ) -> Path:
+        part = locked.parts[target.name]
+        chosen = options.extensions if flavour == plan.kernel else ()
+        own = dataclasses.replace(options, out=out, extensions=chosen, architectures=(target.name,))
+
+        def install(select: Selection) -> Path:
+            return _install(locked, select, target, tools, caches, source, report)
+
+        packages = install(lambda lock: (lock.system(flavour), lock.added))
+        debs = {package.name: store.path(kept, package) for package in part.shipped}
         more = Additions(
-            everything=everything,
+            everything=install(_with_extensions) if chosen else None,
             debs=[store.path(kept, package) for package in locked.shipped],
-            firmware=blobs,
+            firmware=[debs[name] for name in plan.translated(target).firmware([flavour])],
             variants=variants,
-            binaries=[store.path(source, package) for package in locked.binaries],
+            binaries=[store.path(source, package) for package in part.binaries],
         )
         return build_from(packages, locked, tools, own, report, more)
 
@@ -146,24 +160,41 @@ def build(options: BuildOptions, report: Report) -> Path:
         warm_up.running(plan, locked, tools, caches, kept) as source,
     ):
         variants = []
-        for flavour in others:
-            own = dataclasses.replace(options, out=work / flavour, extensions=())
-            variants.append(make(flavour, own, _naming(flavour, report), ()))
-        out = make(plan.kernel, options, timed, variants)
+        for target, flavour in others:
+            name = f"{target.name}-{flavour}"
+            variants.append(make(target, flavour, work / name, _naming(name, report), ()))
+        out = make(*default, options.out, timed, variants)
     locker.keep(locked, out / lock.FILE, options.recipe, *filter(None, [options.lock]))
     return out
 
 
-def _naming(flavour: str, report: Report) -> Report:
-    return lambda detail: report(f"{detail} for the {flavour} kernel")
+def _naming(name: str, report: Report) -> Report:
+    return lambda detail: report(f"{detail} for {name}")
+
+
+def _install(
+    locked: Lock,
+    select: Selection,
+    target: Architecture,
+    tools: sdk.Sdk,
+    caches: Path,
+    kept: Path,
+    report: Report,
+) -> Path:
+    """Return a tar in which some packages of a lock are installed for an architecture."""
+    native = tree.ensure(*select(locked), tools, caches, kept, report)
+    if target == HOST:
+        return native
+    packages, _ = select(locked.foreign[target.name])
+    return transplant.ensure(native, packages, target, tools, caches, kept, report)
 
 
 def _lock(plan: recipe.Recipe, options: BuildOptions, locker: Locker, locked: Lock | None) -> Lock:
     """Return the lock to build from. The store then has its packages."""
     if locked is None:
-        request = locks.request(plan, options.extensions, options.flavours)
+        request = locks.request(plan, options.extensions, options.flavours, options.architectures)
         return locker.make(request, refresh=options.refresh).lock
-    locks.check(locked, plan, options.extensions, options.flavours)
+    locks.check(locked, plan, options.extensions, options.flavours, options.architectures)
     locker.provide(locked)
     return locked
 
@@ -175,11 +206,16 @@ def _with_extensions(locked: Lock) -> tuple[list[lock.Locked], list[str]]:
     return [*system, *locked.extensions], [] if locked.replaced else added
 
 
-def prepare(packages: Sequence[str], caches: Path, report: Report) -> tuple[Lock, sdk.Sdk, Path]:
+def prepare(
+    packages: Sequence[str], caches: Path, report: Report, target: Architecture = HOST
+) -> tuple[Lock, sdk.Sdk, Path]:
     """Return a lock with today's ``packages``, the SDK, and a tar in which they are installed."""
-    locked, tools = sdk.current(caches, report, packages)
+    locked, tools = sdk.current(caches, report, packages, target)
     kept = sdk.cached_store(caches)
-    return locked, tools, tree.ensure(locked.packages, (), tools, caches, kept, report)
+    installed = _install(
+        locked, lambda part: (part.packages, ()), target, tools, caches, kept, report
+    )
+    return locked, tools, installed
 
 
 def build_from(
@@ -196,7 +232,9 @@ def build_from(
     with these packages.
     """
     _check(options)
-    plan = locks.adapt(recipe.load(options.recipe), locked)
+    written = locks.adapt(recipe.load(options.recipe), locked)
+    target = written.targets(options.architectures)[0]
+    plan = written.translated(target)
     epoch = locked.date if options.epoch is None else options.epoch
     compression = options.compression or plan.compression
     own = system.directory()
@@ -212,7 +250,7 @@ def build_from(
         modules = root / "usr/lib/modules" / kernel_release
 
         report("making /usr")
-        copied = binaries.add(root, more.binaries, tools)
+        copied = binaries.add(root, more.binaries, tools, target)
         owners |= copied.owners
         rootfs.make(root, plan, options.version, epoch, tools, own / "rootfs", options.root_json)
 
@@ -225,10 +263,11 @@ def build_from(
         owners |= added.owners
 
         attach = root / "usr/lib/proa/attach"
-        initrd.compile_program(own / "attach.c", attach, work, tools)
+        initrd.compile_program(own / "attach.c", attach, work, tools, target)
 
-        report("compressing the kernel")
-        kernel.recompress(modules / "vmlinuz", work, tools, options.cache, report)
+        if target == AMD64:  # Debian does not compress the others
+            report("compressing the kernel")
+            kernel.recompress(modules / "vmlinuz", work, tools, options.cache, report)
 
         report("compressing /usr")
         usr = images.make_usr(
@@ -244,6 +283,7 @@ def build_from(
             modules,
             plan.initrd_required,
             plan.initrd_drivers,
+            target,
         )
 
         report("making the boot image")
@@ -251,12 +291,14 @@ def build_from(
         shutil.copyfile(modules / "vmlinuz", out / "vmlinuz")
         if firmware.MICROCODE in added.owners:
             shutil.copyfile(root / firmware.MICROCODE, out / manifest.MICROCODE)
-        uki = images.make_uki(work, out, tools, kernel_release, command_line, epoch)
+        uki = images.make_uki(work, out, tools, kernel_release, command_line, epoch, target)
         if secure_boot := secureboot.find(options.root_json.parent):
             secure_boot.sign(uki, tools, epoch)
 
         report("making the disk image")
-        images.make_disk(work, out, tools, usr, command_line, own / "boot", epoch, secure_boot)
+        images.make_disk(
+            work, out, tools, usr, command_line, own / "boot", epoch, secure_boot, target
+        )
         images.write_boot(out / "disk.raw", out / manifest.BOOT, tools)
 
         with ThreadPoolExecutor() as pool:
@@ -280,7 +322,7 @@ def build_from(
         }
         content = manifest.Manifest(
             version=options.version,
-            architecture=archive.ARCHITECTURE,
+            architecture=target.name,
             source_date_epoch=epoch,
             root_hash=usr.root_hash,
             kernel=kernel_release,
@@ -291,8 +333,8 @@ def build_from(
                 **{f"tool {name}": value for name, value in tools.versions().items()},
                 "compression": compression,
                 "update server": _without_secrets(plan.server),
-                **own_inputs(plan),
-                **recipe.fingerprints(plan),
+                **own_inputs(written),
+                **recipe.fingerprints(written),
                 "trusted root": digest.of_file(options.root_json),
                 **({"Secure Boot": digest.of_file(secure_boot.certificate)} if secure_boot else {}),
             },
@@ -314,7 +356,7 @@ def build_from(
                     plan.extensions[name],
                     root,
                     names,
-                    out / manifest.EXTENSIONS / name,
+                    out / manifest.EXTENSIONS / variant.qualified(name, target.name),
                     tools,
                     dataclasses.replace(plan, compression=compression),
                     options.version,
@@ -335,6 +377,8 @@ def _adopt(variants: Sequence[Path], out: Path) -> Mapping[str, manifest.File]:
         data = (directory / manifest.MANIFEST).read_bytes()
         name = manifest.load(data).variant
         found[name] = manifest.File(len(data), hashlib.sha256(data).hexdigest())
+        if (own_extensions := directory / manifest.EXTENSIONS).exists():
+            own_extensions.rename(out / manifest.EXTENSIONS)
         (out / manifest.VARIANTS).mkdir(exist_ok=True)
         directory.rename(out / manifest.VARIANTS / name)
     return found

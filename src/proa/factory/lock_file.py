@@ -38,6 +38,8 @@ class LockOptions:
     """The source packages to update. All others stay at their versions in ``old``."""
     holds: Sequence[tuple[str, str]] = ()
     """Source packages, each with the version to hold it at, besides those in the recipe."""
+    architectures: Sequence[str] = ()
+    """By default, those of the recipe."""
 
 
 @dataclass(frozen=True)
@@ -93,7 +95,8 @@ def write(options: LockOptions, report: Report) -> LockResult:
 def make_request(options: LockOptions) -> Request:
     """Return what the resolver must find. Raise :class:`UserError` if the options are invalid."""
     plan = recipe.load(options.recipe)
-    request = locks.request(plan, plan.chosen_extensions(options.extensions), options.flavours)
+    extensions = plan.chosen_extensions(options.extensions)
+    request = locks.request(plan, extensions, options.flavours, options.architectures)
     holds = dict(request.holds)
     for source, version in options.holds:
         if holds.setdefault(source, version) != version:

@@ -12,27 +12,54 @@ from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.resolve import Request
 from proa.factory.progress import WARNING
 from proa.factory.recipe import Recipe
+from proa.wire.architecture import HOST, Architecture
 from proa.wire.errors import ErrorKind, UserError
 
 # Proa's own recipe did not have these packages in version 0.2.0.
 _NEW_PACKAGES = ("caddy", "docker-compose", "restic")
 
 
-def request(plan: Recipe, extensions: Sequence[str] = (), flavours: Sequence[str] = ()) -> Request:
-    """Return what to lock for a recipe, some of its extensions, and its or these ``flavours``."""
+def request(
+    plan: Recipe,
+    extensions: Sequence[str] = (),
+    flavours: Sequence[str] = (),
+    architectures: Sequence[str] = (),
+) -> Request:
+    """Return what to lock for a recipe, some of its extensions, and its or these variants.
+
+    The packages for this host are always needed: their scripts run for all architectures.
+    """
+    tools = list(sdk.PACKAGES)
+    foreign = []
+    for target in plan.targets(architectures):
+        if target != HOST:
+            tools += sdk.cross_tools(target)
+            foreign.append(_request(plan.translated(target), extensions, flavours))
+    own = _request(plan.translated(HOST), extensions, flavours)
+    return dataclasses.replace(own, tools=tuple(tools), foreign=tuple(foreign))
+
+
+def _tools(target: Architecture) -> tuple[str, ...]:
+    return sdk.PACKAGES if target == HOST else sdk.target_files(target)
+
+
+def _request(plan: Recipe, extensions: Sequence[str], flavours: Sequence[str]) -> Request:
+    target = plan.architecture
     others = plan.other_flavours(flavours)
     chosen = {name: plan.extensions[name] for name in sorted(extensions)}
-    own = dataclasses.replace(recipe.load(recipe.DEFAULT), kernel=plan.kernel).packages
+    default = recipe.load(recipe.DEFAULT).translated(target)
+    own = dataclasses.replace(default, kernel=plan.kernel).packages
     return Request(
         plan.packages,
-        sdk.PACKAGES,
+        _tools(target),
+        architecture=target.name,
         # Without one of Proa's packages, apt would pick a substitute before it sees the owner's.
         base=own if {*own} <= {*plan.packages} else (),
         extensions={
             name: (*extension.packages, *extension.recommends) for name, extension in chosen.items()
         },
         holds=dict(sorted(plan.hold.items())),
-        flavours={name: recipe.kernel_package(name) for name in others},
+        flavours={name: recipe.kernel_package(name, target) for name in others},
         firmware=plan.firmware([plan.kernel, *others]),
         binaries=plan.copied_packages,
         backports=_backports(plan, extensions, others),
@@ -42,7 +69,7 @@ def request(plan: Recipe, extensions: Sequence[str] = (), flavours: Sequence[str
 def _backports(plan: Recipe, extensions: Sequence[str], others: Sequence[str]) -> tuple[str, ...]:
     """Return those of a recipe's backports that are in a release with these parts."""
     used = {*plan.packages, *plan.copied_packages, *plan.firmware([plan.kernel, *others])}
-    used.update(map(recipe.kernel_package, others))
+    used.update(recipe.kernel_package(name, plan.architecture) for name in others)
     for name in extensions:
         used.update(plan.extensions[name].packages, plan.extensions[name].recommends)
     return tuple(sorted(used.intersection(plan.backports)))
@@ -66,19 +93,26 @@ def adapt(plan: Recipe, lock: Lock) -> Recipe:
 
 
 def check(
-    lock: Lock, plan: Recipe, extensions: Sequence[str], flavours: Sequence[str] = ()
+    lock: Lock,
+    plan: Recipe,
+    extensions: Sequence[str],
+    flavours: Sequence[str] = (),
+    architectures: Sequence[str] = (),
 ) -> None:
-    """Raise :class:`UserError` unless a lock fits this recipe, these extensions and flavours."""
+    """Raise :class:`UserError` unless a lock fits this recipe, these extensions and variants."""
     plan = adapt(plan, lock)
     chosen = sorted({*extensions, *(plan.extensions.keys() & lock.requested_extensions.keys())})
     more = f" --extensions {' '.join(chosen)}" if chosen else ""
     more += f" --flavours {' '.join(flavours)}" if flavours else ""
+    more += f" --architectures {' '.join(architectures)}" if architectures else ""
     command = f"{paths.command()} lock --recipe RECIPE{more} --from LOCK --only --out LOCK"
     hint = f"use the recipe that it was made for, or update it: {command}"
-    differences = [*_differences(lock, plan, extensions), *_lacking(lock, plan, flavours)]
-    differences = differences or [*_other_suites(lock, plan, extensions, flavours)]
-    if problems := "; ".join(differences):
-        raise UserError(f"the lock does not fit the recipe: {problems}", hint=hint)
+    if lock.architecture != HOST.name:
+        message = f"the lock has the build tools for {lock.architecture}, not for {HOST.name}"
+        raise UserError(message, hint=f"update it on this computer: {command}")
+    for target in (HOST, *plan.targets(architectures)):
+        if problems := "; ".join(_misfits(lock, plan.translated(target), extensions, flavours)):
+            raise UserError(f"the lock does not fit the recipe: {problems}", hint=hint)
     for one in lock.everything:
         held = plan.hold.get(one.source, one.source_version)
         if held != one.source_version:
@@ -86,6 +120,15 @@ def check(
             raise UserError(
                 f"the lock does not fit the recipe: {problem}", hint=hint, kind=ErrorKind.HOLD
             )
+
+
+def _misfits(
+    whole: Lock, plan: Recipe, extensions: Sequence[str], flavours: Sequence[str]
+) -> list[str]:
+    if (lock := whole.parts.get(plan.architecture.name)) is None:
+        return [f"it was made without {plan.architecture.name}"]
+    differences = [*_differences(lock, plan, extensions), *_lacking(lock, plan, flavours)]
+    return differences or [*_other_suites(lock, plan, extensions, flavours)]
 
 
 def _differences(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> Iterator[str]:
@@ -103,7 +146,7 @@ def _differences(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> Iterato
         wanted = plan.extensions[name]
         if not {*wanted.packages} <= locked <= {*wanted.packages, *wanted.recommends}:
             yield f"the extension {name} had other packages"
-    if tools := {*sdk.PACKAGES} - {package.name for package in lock.tools}:
+    if tools := {*_tools(plan.architecture)} - {package.name for package in lock.tools}:
         yield f"it lacks the build tools {_names(tools)}, which this version of Proa needs"
 
 

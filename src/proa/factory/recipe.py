@@ -17,6 +17,7 @@ from typing import Any
 
 from proa.factory import needs, system, toml
 from proa.factory.debian import lock
+from proa.wire.architecture import AMD64, ARCHITECTURES, HOST, Architecture
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import CHANNEL_NAME, RECIPE_FILE, RECIPE_KEY, SHORT_NAME
 from proa.wire.variant import CLOUD, FLAVOURS, GENERIC
@@ -43,6 +44,14 @@ SERVER_PACKAGES = (
 )
 """The libraries of the update server."""
 _APT_NEEDS = re.compile(r"^usr/(lib/apt|lib/.*/libapt-\*|share/dpkg|share/keyrings|bin/sqv)$")
+_ON_ARM64 = {
+    "linux-image-amd64": ("linux-image-arm64",),
+    "linux-image-cloud-amd64": ("linux-image-cloud-arm64",),
+    "sha256_ssse3": ("sha256_arm64", "sha2_ce"),
+    "console=ttyS0,115200n8": ("console=ttyS0,115200n8", "console=ttyAMA0,115200n8"),
+}
+_DEVICE_TREES = "usr/lib/linux-image-*"  # with UEFI, the firmware describes the hardware
+
 COMPRESSIONS = ("zstd", "lz4")
 ALL = "all"
 """Stands for all extensions that a recipe defines."""
@@ -92,6 +101,9 @@ class Recipe:
     group: str = ""
     server: str = ""
     update_server: bool = field(default=False, repr=False)  # its packages show in ``include``
+    architectures: tuple[str, ...] = field(default=(), repr=False)  # they show in the variants
+    architecture: Architecture = field(default=AMD64, repr=False)
+    """The one that its names of packages, paths and modules are for."""
     kernel: str = CLOUD
     flavours: tuple[str, ...] = ()
     microcode: bool = False
@@ -121,7 +133,7 @@ class Recipe:
     @property
     def kernel_package(self) -> str:
         """The Debian package with the default kernel."""
-        return kernel_package(self.kernel)
+        return kernel_package(self.kernel, self.architecture)
 
     @property
     def packages(self) -> tuple[str, ...]:
@@ -136,6 +148,32 @@ class Recipe:
     def other_flavours(self, chosen: Iterable[str] = ()) -> list[str]:
         """Return the flavours to build besides the default one. ``chosen`` replaces the list."""
         return sorted(({*chosen} or {*self.flavours}) - {self.kernel})
+
+    def targets(self, chosen: Iterable[str] = ()) -> list[Architecture]:
+        """Return the architectures to build, the default first. ``chosen`` replaces the list."""
+        names = {*chosen} or {*self.architectures} or {HOST.name}
+        return [target for name, target in ARCHITECTURES.items() if name in names]
+
+    def translated(self, target: Architecture) -> Recipe:
+        """Return this recipe for an architecture. Recipes use the names of amd64."""
+        if target == self.architecture:
+            return self
+
+        def translate(words: Iterable[str]) -> tuple[str, ...]:
+            return tuple(new for word in words for new in _ON_ARM64.get(word, (word,)))
+
+        removals = (path.replace(AMD64.triplet, target.triplet) for path in self.remove)
+        return dataclasses.replace(
+            self,
+            architecture=target,
+            microcode=False,
+            cmdline=translate(self.cmdline),
+            initrd_required=translate(self.initrd_required),
+            include=translate(self.include),
+            exclude=translate(self.exclude),
+            backports=translate(self.backports),
+            remove=(*removals, _DEVICE_TREES),
+        )
 
     def chosen_extensions(self, more: Iterable[str] = ()) -> tuple[str, ...]:
         """Return the extensions to build: those that the recipe lists, and ``more``.
@@ -157,9 +195,9 @@ class Recipe:
         return tuple(sorted(names - {*self.exclude})) if GENERIC in flavours else ()
 
 
-def kernel_package(flavour: str) -> str:
+def kernel_package(flavour: str, target: Architecture = AMD64) -> str:
     """Return the Debian package with the kernel of a flavour."""
-    return "linux-image-cloud-amd64" if flavour == CLOUD else "linux-image-amd64"
+    return f"linux-image-cloud-{target.name}" if flavour == CLOUD else f"linux-image-{target.name}"
 
 
 # The field of Recipe for each key of each table.
@@ -171,6 +209,7 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
         },
         "extensions": "built_extensions",
         "update_server": "update_server",
+        "architectures": "architectures",
     },
     "kernel": {
         "flavour": "kernel",
@@ -368,6 +407,8 @@ def _check(recipe: Recipe, source: _Source) -> None:
         raise source.error("kernel", "flavour", f"must be one of {', '.join(FLAVOURS)}")
     if not {*recipe.flavours} <= {*FLAVOURS}:
         raise source.error("kernel", "flavours", f"can only list {', '.join(FLAVOURS)}")
+    if not {*recipe.architectures} <= {*ARCHITECTURES}:
+        raise source.error("os", "architectures", f"can only list {', '.join(ARCHITECTURES)}")
     for name in recipe.firmware_packages:
         if not _PACKAGE.fullmatch(name):
             raise source.error("firmware", "packages", f"{name!r} is not a Debian package name")
@@ -487,7 +528,7 @@ def fingerprints(recipe: Recipe) -> dict[str, str]:
         f"{RECIPE_KEY}{table}.{key}": getattr(recipe, name)
         for table, keys in _KEYS.items()
         for key, name in keys.items()
-        if name not in ("", "version", "update_server") and key != "cmdline_extra"
+        if name not in ("", "version", "update_server", "architectures") and key != "cmdline_extra"
     }
     values[f"{RECIPE_KEY}extensions"] = recipe.extensions
     values |= {f"{RECIPE_FILE}{file.path}": file for file in recipe.files}

@@ -89,6 +89,6 @@ def _fill(job: _Job, report: Report) -> None:
     extract(job.large_debs, tree)
     rootfs.remove(tree, job.removals)
     rootfs.unpack_modules(tree)
-    for vmlinuz in tree.glob("boot/vmlinuz-*"):
+    for vmlinuz in tree.glob("boot/vmlinuz-*-amd64"):
         kernel.recompress(vmlinuz, job.work, job.tools, job.caches, report)
     images.rehearse_usr(job.work, job.tools, job.caches)

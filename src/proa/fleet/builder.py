@@ -25,6 +25,7 @@ from proa.fleet.directory import Fleet
 from proa.fleet.inputs import Inputs
 from proa.fleet.transfer import Files
 from proa.release.progress import Progress
+from proa.wire import variant
 from proa.wire.errors import UserError
 from proa.wire.text import printable
 
@@ -62,14 +63,19 @@ def build(
     remote: Remote,
     inputs: Inputs,
     version: str,
-    flavours: Sequence[str],
+    variants: Sequence[str],
     out: Path,
     progress: Progress,
 ) -> None:
-    """Build a release on a server, and download the files that are published to ``out``."""
+    """Build a release on a server, and download the files that are published to ``out``.
+
+    It gets the ``variants`` that machines need, besides those of the recipe.
+    """
     arguments = ["build", "--version", version, "--recipe", inputs.recipe_path]
     arguments += ["--root", "/builder/roots/root.json", "--out", "/builder/release"]
-    arguments += ["--flavours", inputs.recipe.kernel, *inputs.recipe.flavours, *flavours]
+    plan = inputs.recipe
+    arguments += ["--flavours", plan.kernel, *plan.flavours, *map(variant.flavour, variants)]
+    arguments += ["--architectures", *plan.architectures, *map(variant.architecture, variants)]
     if inputs.settings.extensions:
         arguments += ["--extensions", *inputs.settings.extensions]
     with progress.step(f"Building {version} on the server") as step:

@@ -30,6 +30,7 @@ from proa.remote import install
 from proa.remote.install import InstallOptions
 from proa.remote.machines import ssh_settings
 from proa.wire import variant
+from proa.wire.architecture import BY_MACHINE
 from proa.wire.errors import ErrorKind, UserError
 
 # Of 2 GB, the firmware and the kernel take some.
@@ -241,7 +242,9 @@ class _Joining:
             self._fleet.signing = self._options.signing or self._fleet.signing
         self._fleet.save()
         is_physical = remote.run("systemd-detect-virt || true") in ("", "none")
-        self._data.prepare(remote, [variant.GENERIC] if is_physical else [], running)
+        flavour = variant.GENERIC if is_physical else self._inputs.recipe.kernel
+        architecture = BY_MACHINE[remote.run("uname -m")]
+        self._data.prepare(remote, [f"{architecture.name}-{flavour}"], running)
 
     def _role(self) -> list[tuple[str, str]]:
         if not self._becomes_first:

@@ -42,7 +42,6 @@ from proa.server import context
 from proa.server.accounts import users
 from proa.server.backup import archive, restore
 from proa.server.fleet import channels, inventory, machines, rollouts
-from proa.wire import variant
 from proa.wire.version import parse
 
 UNITS = "proa-server.service proa-server-tls.service"
@@ -78,17 +77,17 @@ class NewServer:
     def repository(self) -> Path:
         return self._data / "repository"
 
-    def prepare(self, remote: Remote, flavours: Sequence[str], running: Sequence[str]) -> None:
+    def prepare(self, remote: Remote, variants: Sequence[str], running: Sequence[str]) -> None:
         """Build on ``remote`` and sign here, unless an earlier run has done so."""
         if self.fleet.server is None:
             signing.create(self.fleet, self.keys)
         done = self._work / "inputs"
-        if done.exists() and done.read_text() == self._fingerprint(flavours):
+        if done.exists() and done.read_text() == self._fingerprint(variants):
             signed.refresh(self.repository, self.fleet.keys / "online", datetime.now(UTC))
             return
         self.discard()
         self._data.mkdir(parents=True)
-        needed = [*flavours, *(self._restore(self.backup) if self.backup else ())]
+        needed = [*variants, *(self._restore(self.backup) if self.backup else ())]
         version = next_version(self.repository, self.inputs, [*running, *self._running_versions()])
         release = self._work / "release"
         builder.build(self.fleet, remote, self.inputs, version, needed, release, self.progress)
@@ -96,7 +95,7 @@ class NewServer:
         self._ship(version)
         shutil.rmtree(release)
         (self._work / "mark").write_text(secrets.token_hex())
-        atomic.write(done, self._fingerprint(flavours).encode())
+        atomic.write(done, self._fingerprint(variants).encode())
 
     def start_on(self, remote: Remote, name: str, address: str) -> FleetServer:
         """Give the data and a new certificate to a machine."""
@@ -110,23 +109,23 @@ class NewServer:
     def discard(self) -> None:
         shutil.rmtree(self._work, ignore_errors=True)
 
-    def _fingerprint(self, flavours: Sequence[str]) -> str:
+    def _fingerprint(self, variants: Sequence[str]) -> str:
         parts = [*self.inputs.directories.values(), signing.for_builds(self.fleet)]
         if self.backup:
             parts.append({"backup": self.backup.resolve()})
-        return " ".join([*map(transfer.fingerprint, parts), *flavours])
+        return " ".join([*map(transfer.fingerprint, parts), *variants])
 
     def _restore(self, file: Path) -> list[str]:
-        """Unpack a backup and sign it again. Return the kernels of its newest release."""
+        """Unpack a backup and sign it again. Return the variants of its newest release."""
         database = self._data / "server.db"
         places = restore.DataLocations(database, self.repository, self._work / "keys", self._work)
         with self.progress.step(f"Reading {file}"), archive.opened(file) as backup:
             restore.restore(backup, places, datetime.now(UTC), force=False, renew=lambda: None)
             adopt_roots(self.fleet.keys, DirectoryLink(self.repository / "metadata").read)
-            flavours = flavours_in(self.repository)
+            variants = variants_in(self.repository)
             self._withdraw_if_revoked()
             resign(DirectoryRepository(self.repository, database), self.keys, after_restore=True)
-        return flavours
+        return variants
 
     def _withdraw_if_revoked(self) -> None:
         """Withdraw a backup's releases if it trusts a key that the owner has revoked since."""
@@ -184,11 +183,10 @@ def next_version(repository: Path, inputs: Inputs, running: Iterable[str]) -> st
     return f"{newest.major}.{newest.minor + 1}.0"
 
 
-def flavours_in(repository: Path) -> list[str]:
-    """Return the kernels of a repository's newest release."""
+def variants_in(repository: Path) -> list[str]:
+    """Return the variants of a repository's newest release."""
     newest = [entry.version for entry in published.listed(repository) if not entry.withdrawn][-1:]
-    built = signed.variants(repository, newest)[newest[0]] if newest else []
-    return [variant.flavour(name) for name in built]
+    return signed.variants(repository, newest)[newest[0]] if newest else []
 
 
 def sign(release: Path, repository: Path, owner: Keys, progress: Progress) -> None:

@@ -8,6 +8,7 @@ from proa.fleet.inputs import Inputs
 from proa.release.keys import Keys
 from proa.release.progress import Progress
 from proa.remote.install import work_directory
+from proa.wire import variant
 from proa.wire.manifest import BOOT, PAYLOAD_FILES
 from proa.wire.publication import UPLOADS
 
@@ -38,8 +39,8 @@ def rescue(fleet: Fleet, inputs: Inputs, keys: Keys, progress: Progress) -> str:
 
         copy_metadata()
         version = new_server.next_version(copy, inputs, [access.version_of(first)])
-        flavours = new_server.flavours_in(copy)
-        builder.build(fleet, first, inputs, version, flavours, work / "release", progress)
+        variants = [*new_server.variants_in(copy), transfer.read(first, variant.FILE)]
+        builder.build(fleet, first, inputs, version, variants, work / "release", progress)
         copy_metadata()  # the server may have renewed it meanwhile
         new_server.sign(work / "release", copy, keys, progress)
         with progress.step(f"Installing {version} on {fleet.first}") as step:

@@ -103,6 +103,7 @@ class Site:
         recipe: Path = system.RECIPE,
         extensions: Sequence[str] = (),
         refresh: bool = False,
+        architectures: Sequence[str] = (),
     ) -> None:
         """Build a release that trusts this site's keys. It replaces the directory ``out``."""
         from proa.factory import build, worker
@@ -118,6 +119,7 @@ class Site:
             recipe=recipe,
             refresh=refresh,
             extensions=tuple(extensions),
+            architectures=tuple(architectures),
             store=self.home / store.DIRECTORY,
         )
         worker.call_as_root(build.build, options, report)

@@ -86,6 +86,7 @@ def run(home: Site, options: TryOptions, step: up.Step) -> TryResult:
                 recipe=options.recipe,
                 extensions=options.extensions,
                 refresh=options.refresh,
+                architectures=[machine.record.architecture],
             )
         with step(f"Making a delta from {running}") as progress:
             _prepare_repository(home, machine, running)

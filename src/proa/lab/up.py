@@ -29,6 +29,8 @@ from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Accelerator, Firmware
 from proa.lab.machines.shell import Shell
 from proa.lab.site import Site
+from proa.wire import manifest, variant
+from proa.wire.architecture import ARCHITECTURES, HOST, Architecture
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
@@ -72,6 +74,7 @@ class MachineOptions:
     nspawn: bool | None = False
     passphrase_file: Path | None = None
     """The file with the passphrase of the keys that sign the machine's releases."""
+    architecture: Architecture = HOST
 
 
 def load(directory: Path) -> Machine | None:
@@ -87,6 +90,9 @@ def forecast(home: Site, options: MachineOptions) -> str:
     guest = load(home.machines / options.name)
     if guest is not None and guest.is_running:
         return ""
+    architecture = guest.record.architecture if guest else options.architecture.name
+    if architecture != HOST.name:
+        return f"This computer must emulate {architecture}, so this takes several minutes."
     known = guest.record.accelerator if guest else accelerator.expected(home.cache)
     is_native = known is not Accelerator.TCG or (guest is None and _may_use_nspawn(options))
     seconds = _BOOT_SECONDS / (4 if is_native else 1)
@@ -120,13 +126,15 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
         if guest is not None and guest.is_running and _server_runs(guest):
             return guest, True
         if guest is None:
-            release = prepare_release(home, step, options.passphrase_file)
+            release = prepare_release(home, step, options.passphrase_file, options.architecture)
             guest = _create(home, options, release, step)
             undo.callback(guest.remove)
         must_boot = not guest.is_running
         if must_boot:
             with step(f"Starting the machine ({describe(guest.record)})") as progress:
-                guest.start(Emulator.from_cache(home.cache, progress.report), die_with_parent=False)
+                target = ARCHITECTURES[guest.record.architecture]
+                emulator = Emulator.from_cache(home.cache, progress.report, architecture=target)
+                guest.start(emulator, die_with_parent=False)
             undo.callback(guest.cut_power)
         _start_server(home, guest, step, undo)
         if must_boot:
@@ -136,7 +144,9 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
     return guest, False
 
 
-def prepare_release(home: Site, step: Step, passphrase_file: Path | None = None) -> Path:
+def prepare_release(
+    home: Site, step: Step, passphrase_file: Path | None = None, target: Architecture = HOST
+) -> Path:
     """Return a published release that was built from this checkout. Build it if needed.
 
     Published versions never change, so a changed checkout gets a new version.
@@ -146,14 +156,15 @@ def prepare_release(home: Site, step: Step, passphrase_file: Path | None = None)
     if not home.root.exists():
         with step("Creating the signing keys"):
             keys.init(home.keys, datetime.now(UTC))
-    sources = digest_of_sources(home.root.read_text())
+    sources = digest_of_sources(home.root.read_text() + ("" if target == HOST else target.name))
     version, is_built = choose_version(built_from(home), sources, used_versions(home))
     release = home.release(version)
     if is_built:
         return release
     with step(f"Building Proa {version}") as progress, ThreadPoolExecutor(1) as pool:
         pool.submit(_import_later_steps)
-        home.build(version, release, progress.report)
+        # The other test machines follow the same channel.
+        home.build(version, release, progress.report, architectures=[HOST.name, target.name])
     # A channel that the owner has pointed to a release of their own stays as it is.
     offered = _offered_version(home)
     channel = CHANNEL if offered is None or offered in built_from(home) else None
@@ -161,10 +172,18 @@ def prepare_release(home: Site, step: Step, passphrase_file: Path | None = None)
         emulator = Emulator.from_cache(home.cache, progress.report)
         with ThreadPoolExecutor(1) as pool:
             # The first test of KVM takes seconds. The machine then finds its result in the cache.
-            pool.submit(accelerator.choose, emulator, release / "vmlinuz", home.cache)
+            pool.submit(
+                accelerator.choose, emulator, images_for(release, HOST) / "vmlinuz", home.cache
+            )
             publish(home, version, channel, report=progress.report, passphrase_file=passphrase_file)
     _stamp(home, version).write_text(sources + "\n")
     return release
+
+
+def images_for(release: Path, target: Architecture) -> Path:
+    """Return the directory of a release's variant for a test machine."""
+    other = release / manifest.VARIANTS / f"{target.name}-{variant.CLOUD}"
+    return other if other.exists() else release
 
 
 def _import_later_steps() -> None:
@@ -313,7 +332,8 @@ def describe(record: Record) -> str:
     """Describe a machine's hardware in a few words."""
     if record.accelerator is Accelerator.NSPAWN:
         return "systemd-nspawn"
-    return f"{record.accelerator}, {record.firmware}, {record.memory_mib} MB"
+    foreign = "" if record.architecture == HOST.name else f"{record.architecture}, "
+    return f"{foreign}{record.accelerator}, {record.firmware}, {record.memory_mib} MB"
 
 
 def down(home: Site, name: str) -> bool:
@@ -351,10 +371,13 @@ def can_use_nspawn() -> bool:
 
 def _create(home: Site, options: MachineOptions, release: Path, step: Step) -> Machine:
     with step("Creating the machine's disk") as progress:
-        emulator = Emulator.from_cache(home.cache, progress.report)
+        emulator = Emulator.from_cache(
+            home.cache, progress.report, architecture=options.architecture
+        )
+        images = images_for(release, options.architecture)
         public_key = shell.make_key(home.ssh_key)
         port = site.server_port()
-        engine = accelerator.choose(emulator, release / "vmlinuz", home.cache)
+        engine = accelerator.choose(emulator, images / "vmlinuz", home.cache)
         if options.nspawn or (engine is Accelerator.TCG and _may_use_nspawn(options)):
             engine = Accelerator.NSPAWN
         record = Record(
@@ -366,13 +389,14 @@ def _create(home: Site, options: MachineOptions, release: Path, step: Step) -> M
             ssh_port=machine.free_port(),
             application_port=machine.free_port(),
             server_port=port,
+            architecture=options.architecture.name,
         )
         create = nspawn.create if engine is Accelerator.NSPAWN else machine.create
         return create(
             home.machines / options.name,
             record,
             emulator,
-            disk=release / "disk.raw",
+            disk=images / "disk.raw",
             ssh_keys=[public_key],
             user_data=cloud_config(
                 hostname=options.name, ssh_keys=[public_key], update_conf=update_conf(port)

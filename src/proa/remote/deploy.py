@@ -17,6 +17,7 @@ from proa.remote.bundle import Bundle
 from proa.remote.machines import Lost, Machine, Report
 from proa.remote.project import Project
 from proa.wire.apps import Action, Outcome, Task
+from proa.wire.architecture import AMD64
 from proa.wire.errors import ErrorKind, UserError
 
 LOST_HINT = "the machine finishes or undoes the change by itself; `proa apps` shows the result"
@@ -70,32 +71,70 @@ def plan(
     machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
 ) -> list[Result]:
     """Return what a deployment would change on each machine."""
-    task = replace(agree(machines, task), action=Action.PLAN)
+    task = replace(agree(machines, task), action=Action.PLAN, architectures=_mixed(machines))
     return [perform(machine, task, listener, bundle) for machine in machines]
 
 
 def deploy(
     machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
 ) -> list[Result]:
-    """Deploy to the first machine, and then give the others the same images."""
+    """Deploy to the first machine, and then give the others the same images.
+
+    The digest of a tag covers all its architectures. Other images are built once for each.
+    """
     task = agree(machines, task)
+    _check_images(machines, task, bundle, listener)
 
     def deploy_to(machine: Machine, earlier: Sequence[Result]) -> Result:
         if not earlier:
             return perform(machine, task, listener, bundle)
         first = earlier[0].outcome
-        local = [pin.reference for pin in first.images.values() if not pin.is_in_registry]
-        with listener.working(machine.name) as progress:
-            if local:
-                progress(f"copying images from {machines[0].name}")
-            connections.copy_images(machines[0], machine, local)
-        same = replace(task, revision=first.revision, images=first.images, keys=first.keys)
-        return perform(machine, same, listener, bundle)
+        same = replace(task, revision=first.revision, keys=first.keys)
+        for source, result in zip(machines, earlier, strict=False):
+            if source.architecture == machine.architecture:
+                _copy_images(source, machine, result.outcome, listener)
+                return perform(
+                    machine, replace(same, images=result.outcome.images), listener, bundle
+                )
+        pulled = {pin.name: pin for pin in first.images.values() if pin.is_in_registry}
+        return perform(machine, replace(same, chosen=pulled), listener, bundle)
 
     results = _in_turn(machines, deploy_to, listener)
     if all(result.outcome.is_good for result in results):
         _certify(machines, results, listener)
     return results
+
+
+def _mixed(machines: Sequence[Machine]) -> tuple[str, ...]:
+    """Return the architectures of machines if they differ."""
+    if len(machines) == 1:
+        return ()
+    with ThreadPoolExecutor(8) as pool:
+        names = set(pool.map(lambda machine: machine.architecture, machines))
+    return tuple(sorted(names)) if len(names) > 1 else ()
+
+
+def _check_images(
+    machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
+) -> None:
+    """Raise :class:`UserError` if an image lacks the architecture of one of the machines."""
+    if not (architectures := _mixed(machines)):
+        return
+    # A release for amd64 may be older than this question.
+    machine = next(machine for machine in machines if machine.architecture != AMD64.name)
+    question = replace(task, action=Action.PLAN, architectures=architectures)
+    with listener.working(machine.name) as progress:
+        answer = machine.perform(question, progress, listener.note, bundle.archive)
+    if not answer.is_good:
+        raise UserError(f"nothing was deployed: {answer.reason}", hint=answer.hint or None)
+
+
+def _copy_images(source: Machine, target: Machine, outcome: Outcome, listener: Listener) -> None:
+    local = [pin.reference for pin in outcome.images.values() if not pin.is_in_registry]
+    with listener.working(target.name) as progress:
+        if local:
+            progress(f"copying images from {source.name}")
+        connections.copy_images(source, target, local)
 
 
 def without_bulk(project: Project) -> Project:

@@ -21,6 +21,7 @@ from proa.machine.disks.status import can_open
 from proa.machine.system.machine import size_words
 from proa.release.progress import Progress
 from proa.wire import manifest, variant
+from proa.wire.architecture import BY_MACHINE, Architecture
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.recovery import new as new_recovery_key
 
@@ -120,8 +121,14 @@ class Installation:
 
     def prepare(self, release: Release) -> None:
         """Make the images that start a release in memory, and check that it fits the server."""
-        if self.is_physical:
-            release = _for_hardware(release, self._work / "generic")
+        if self.server.answers["architecture"] not in BY_MACHINE:
+            self.check([])
+        repo = release.repository
+        available = repository.variants(repo, [release.version])[release.version]
+        name = choose_variant(available, self.server.architecture, is_physical=self.is_physical)
+        if name != available[0]:
+            files = repository.find_release(repo, release.version, self._work / name, name)
+            release = Release(release.version, files, repo)
         self._release = release
         in_memory = {**self._kept, "network-config": self.files["network-config"]}
         keys = seed.authorized_keys(self.files)
@@ -203,14 +210,17 @@ def find_release(repo: Path, version: str | None, directory: Path) -> Release:
     return Release(chosen, files, repo)
 
 
-def _for_hardware(release: Release, directory: Path) -> Release:
-    """Return the variant with the generic kernel, if the release has one besides its default."""
-    repo = release.repository
-    version = release.version
-    for name in repository.variants(repo, [version])[version][1:]:
-        if variant.flavour(name) == variant.GENERIC:
-            return Release(version, repository.find_release(repo, version, directory, name), repo)
-    return release
+def choose_variant(available: Sequence[str], target: Architecture, *, is_physical: bool) -> str:
+    """Return the variant for a server. The first of the ``available`` ones is the default."""
+    usual = f"{target.name}-{variant.flavour(available[0])}"
+    if usual not in available:
+        raise UserError(
+            f"the server's processor is {target.name}, but the release was not built for that",
+            hint='add architectures = ["amd64", "arm64"] below [os] in the recipe, and ship a '
+            "release; in a fleet's directory, `proa deploy` does that",
+        )
+    generic = f"{target.name}-{variant.GENERIC}"
+    return generic if is_physical and generic in available else usual
 
 
 def _disk_name(old: Remote, given: str) -> str:

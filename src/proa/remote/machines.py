@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import ipaddress
 import re
 import shlex
@@ -20,6 +21,7 @@ from typing import IO, cast
 from proa.factory.takeover.remote import Remote, Unreachable
 from proa.wire import apps
 from proa.wire.apps import Outcome, Task
+from proa.wire.architecture import BY_MACHINE
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
 
@@ -159,6 +161,10 @@ class Machine:
         if done.returncode != 0:
             raise self.error(done.returncode, done.stderr)
         return done.stdout.decode(errors="replace")
+
+    @functools.cached_property
+    def architecture(self) -> str:
+        return BY_MACHINE[self.output(["uname", "-m"]).split()[-1]].name
 
     def perform(
         self, task: Task, progress: Report, note: Report, archive: Path | None = None

@@ -89,6 +89,8 @@ class Task:
     """The options that have added files and profiles, such as ``--profile debug``."""
     drops_options: bool = False
     """Whether the selection may lack an option of the current revision."""
+    architectures: tuple[str, ...] = ()
+    """For a plan: those of all machines, if they differ. Each image must exist for all."""
     file_count: int = 0
     """The number of entries in the archive, so that a lost connection shows."""
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)

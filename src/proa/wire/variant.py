@@ -1,4 +1,4 @@
-"""Variants: the builds of one version for different kernels, named ARCHITECTURE-FLAVOUR.
+"""Variants: the builds of one version for each processor and kernel: ARCHITECTURE-FLAVOUR.
 
 The default variant of a version is published as ``VERSION/FILE``, where machines that do not know
 variants look. The others are ``VERSION/VARIANT.FILE``, in the same signed metadata.
@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable
 
 CLOUD, GENERIC = "cloud", "generic"
 FLAVOURS = (CLOUD, GENERIC)
+ALL = tuple(f"{name}-{flavour}" for name in ("amd64", "arm64") for flavour in FLAVOURS)
 NAME = re.compile(r"[a-z][a-z0-9]{0,15}-[a-z]{1,16}")
 # The file in which a /usr names its variant.
 FILE = "/usr/share/proa/variant"
@@ -29,6 +30,21 @@ def of(architecture: str, kernel: str) -> str:
     return f"{architecture}-{CLOUD if '-cloud-' in kernel else GENERIC}"
 
 
+def architecture(name: str) -> str:
+    """Return the architecture of a variant."""
+    return name.partition("-")[0]
+
+
+def qualified(name: str, architecture: str) -> str:
+    """Return what an extension or an image is called for an architecture, such as nfs-arm64."""
+    return name if architecture == "amd64" else f"{name}-{architecture}"
+
+
+def unqualified(name: str, architecture: str) -> str:
+    """Reverse :func:`qualified`."""
+    return name.removesuffix(qualified("", architecture))
+
+
 def flavour(name: str) -> str:
     """Return the flavour of a variant."""
     return name.partition("-")[2]
@@ -41,7 +57,7 @@ def choose(own: str, available: Collection[str]) -> str:
     """
     if own in available:
         return own
-    generic = f"{own.partition('-')[0]}-{GENERIC}"
+    generic = f"{architecture(own)}-{GENERIC}"
     return generic if generic in available else ""
 
 

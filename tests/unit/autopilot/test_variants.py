@@ -26,7 +26,7 @@ def both(directory):
     return combine(make_release(directory), make_release(directory.with_suffix(".generic")))
 
 
-def test_an_approved_physical_server_needs_a_release(in_memory, small_repository, tmp_path):
+def test_each_approved_kind_of_server_needs_a_release(in_memory, small_repository, tmp_path):
     start = manifest_of(cloud(tmp_path / "cloud"))
     with fleet.opened(in_memory / "server.db", small_repository) as server:
         pilot = SimpleNamespace(
@@ -36,12 +36,17 @@ def test_an_approved_physical_server_needs_a_release(in_memory, small_repository
         server.ask(fleet.app("elsewhere", track="beta", variant="amd64-generic"))
         machines.approve_all(server.context)
         server.ask(fleet.app(variant="amd64-generic"))
-        assert notice.choose_flavours(pilot, start) == ("cloud",)
+        assert notice.choose_variants(pilot, start) == (("amd64",), ("cloud",))
         machines.approve_all(server.context)
-        flavours = notice.choose_flavours(pilot, start)
-    assert flavours == ("cloud", "generic")
-    assert notice.lacks(start, flavours)
-    assert not notice.lacks(manifest_of(both(tmp_path / "both")), flavours)
+        chosen = notice.choose_variants(pilot, start)
+        server.ask(fleet.app("arm", board="arm64-usr", variant="arm64-cloud"))
+        machines.approve_all(server.context)
+        with_arm64 = notice.choose_variants(pilot, start)
+    assert chosen == (("amd64",), ("cloud", "generic"))
+    assert with_arm64[0] == ("amd64", "arm64")
+    release = manifest_of(both(tmp_path / "both"))
+    assert notice.lacks(start, *chosen) and not notice.lacks(release, *chosen)
+    assert notice.lacks(release, *with_arm64)
 
 
 def test_the_packages_of_physical_servers_are_watched():

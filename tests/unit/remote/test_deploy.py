@@ -9,7 +9,7 @@ from proa.remote import deploy
 from proa.remote.bundle import Bundle
 from proa.remote.machines import Lost
 from proa.wire.apps import Action, Outcome, Pin, Task
-from proa.wire.errors import ErrorKind
+from proa.wire.errors import ErrorKind, UserError
 from proa.wire.health import Verdict
 
 
@@ -23,11 +23,15 @@ class Machine:
     keys: dict = field(default_factory=dict)
     deployed: Task | None = None
     lacks_certificate: bool = False
+    architecture: str = "amd64"
 
     def perform(self, task, _progress, _note, _archive=None):
         previous = self.current
         if task.action is Action.INSPECT:
             return Outcome(name=task.name, revision=previous, previous=previous, keys=self.keys)
+        if task.action is Action.PLAN:
+            assert task.architectures == ("amd64", "arm64")
+            return Outcome(name=task.name, verdict=self.fault or Verdict.GOOD)
         if task.action is Action.CERTIFY:
             self.lacks_certificate = False
             return Outcome(name=task.name)
@@ -99,3 +103,17 @@ def test_ctrl_c_starts_no_further_change():
     with pytest.raises(Lost) as raised:
         run(first, Machine("b", fault=KeyboardInterrupt()))
     assert (raised.value.code, first.current) == (130, 2)
+
+
+def test_each_architecture_pulls_the_same_digests_and_builds_once():
+    first, arm, second_arm = Machine("a"), *(Machine(name, architecture="arm64") for name in "bc")
+    run(first, arm, second_arm)
+    assert not arm.deployed.images and arm.deployed.chosen["shop"].reference == "shop@sha256:a"
+    assert second_arm.deployed.images["web"].reference == "shop@sha256:b"
+
+
+def test_an_image_that_lacks_an_architecture_changes_no_machine():
+    machines = Machine("a"), Machine("b", architecture="arm64", fault=Verdict.BAD)
+    with pytest.raises(UserError, match="nothing was deployed"):
+        run(*machines)
+    assert not any(machine.deployed for machine in machines)

@@ -10,6 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from proa.factory.debian import archive
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
 # A source for packages that are on this host. Only its index exists: apt never downloads from it.
@@ -65,13 +66,18 @@ def download(files: Sequence[tuple[str, Path, str]], mirrors: archive.Mirrors, w
         return b"".join(helper.communicate()[1] for helper in helpers).decode(errors="replace")
 
 
-def write_local_index(lists: Path, stanzas: Iterable[str]) -> None:
+def write_local_index(lists: Path, stanzas: Iterable[str], architecture: str) -> None:
     """Write the index of :data:`LOCAL_SOURCE` to the directory ``lists``."""
-    suite, architecture = archive.SUITE, archive.ARCHITECTURE
+    suite = archive.SUITE
     index = "".join(f"{stanza}\n\n" for stanza in stanzas)
     release = f"Suite: {suite}\nCodename: {suite}\nArchitectures: {architecture}\n"
     (lists / f"_proa_dists_{suite}_Release").write_text(f"{release}Components: main\n")
     (lists / f"_proa_dists_{suite}_main_binary-{architecture}_Packages").write_text(index, "utf-8")
+
+
+def for_architecture(name: str) -> dict[str, str]:
+    """Return the settings with which apt sees only the packages of one architecture."""
+    return {"APT::Architecture": name, "APT::Architectures": name}
 
 
 def tail(output: str, lines: int = 8) -> str:
@@ -97,8 +103,7 @@ def _environment(work: Path, more: Mapping[str, str | Path]) -> dict[str, str]:
         # These large files are not needed.
         "Dir::Cache::pkgcache": "",
         "Dir::Cache::srcpkgcache": "",
-        "APT::Architecture": archive.ARCHITECTURE,
-        "APT::Architectures": archive.ARCHITECTURE,
+        **for_architecture(HOST.name),
         "APT::Sandbox::User": "root",
         "Acquire::Languages": "none",
         "Acquire::Retries": "2",

@@ -14,12 +14,12 @@ from pathlib import Path
 
 from proa.factory.debian import host_apt
 from proa.factory.debian.host_apt import Source
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
 SUITE = "trixie"
 SUITES = (SUITE, f"{SUITE}-updates", f"{SUITE}-security")
 BACKPORTS = f"{SUITE}-backports"
-ARCHITECTURE = "amd64"
 FIRMWARE = "non-free-firmware"
 KEYRING = "/usr/share/keyrings/debian-archive-keyring.gpg"
 
@@ -40,6 +40,7 @@ class Mirrors:
     security: str
     firmware: bool = False
     backports: bool = False
+    architecture: str = HOST.name
 
     def suites(self) -> tuple[tuple[str, str], ...]:
         """Return the (base URL, suite) pairs that builds use packages from."""
@@ -50,7 +51,8 @@ class Mirrors:
     def sources_list(self) -> str:
         """Return the one-line-style sources.list of :meth:`suites`."""
         components = f"main {FIRMWARE}" if self.firmware else "main"
-        return "".join(f"deb {url} {suite} {components}\n" for url, suite in self.suites())
+        kind = "deb" if self.architecture == HOST.name else f"deb [arch={self.architecture}]"
+        return "".join(f"{kind} {url} {suite} {components}\n" for url, suite in self.suites())
 
 
 DEFAULT = Mirrors("http://deb.debian.org/debian", "http://deb.debian.org/debian-security")
@@ -61,7 +63,7 @@ def find_mirrors(environ: Mapping[str, str] = os.environ) -> Mirrors:
     security = environ.get("PROA_SECURITY_MIRROR", "").rstrip("/")
     if url := environ.get("PROA_MIRROR", "").rstrip("/"):
         return Mirrors(url, security or f"{url}-security")
-    sources = host_apt.sources(ARCHITECTURE)
+    sources = host_apt.sources(HOST.name)
     if environ.get("PROA_MIRROR_KEYRING"):  # a mirror with its own key can have its own origin
         sources = [
             replace(source, origin="") if source.origin != "Debian" else source

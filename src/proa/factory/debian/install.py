@@ -8,6 +8,7 @@ from pathlib import Path
 
 from proa.factory.debian import apt, archive, deb, store
 from proa.factory.debian.lock import Locked
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
 # With --dpkgopt, mmdebstrap would start a slow filter for each essential package. The directories
@@ -34,7 +35,7 @@ def make_source(directory: Path, packages: Sequence[Locked], kept: Path) -> None
     files = {package: store.path(kept, package) for package in packages}
     for package, file in files.items():
         deb.place(file, directory / "packages" / deb.file_name(package))
-    apt.write_local_index(directory / "lists", deb.stanzas(files))
+    apt.write_local_index(directory / "lists", deb.stanzas(files), HOST.name)
     (directory / "sources.list").write_text(apt.LOCAL_SOURCE)
 
 
@@ -45,7 +46,7 @@ def mmdebstrap(
     quoted, inside = shlex.quote(str(source)), '"$1"/var/cache/apt/archives'
     return [
         *("mmdebstrap", "--variant=minbase", "--mode=root"),
-        f"--architectures={archive.ARCHITECTURE}",
+        f"--architectures={HOST.name}",
         '--aptopt=APT::Install-Recommends "false"',
         '--aptopt=Acquire::Languages "none"',
         '--aptopt=APT::Sandbox::User "root"',

@@ -8,10 +8,11 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
 FILE = "packages.lock"
@@ -96,6 +97,19 @@ class Lock:
     """The packages that are not installed, but whose programs are copied."""
     backports: tuple[str, ...] | None = ()
     """The packages that the recipe takes from the backports. None in a lock of Proa 0.2.0."""
+    foreign: Mapping[str, Lock] = field(default_factory=dict)
+    """The same for each other architecture. Of its ``tools``, only files are used."""
+
+    @property
+    def architecture(self) -> str:
+        """The architecture of ``packages``. In a whole lock, it is that of the build machine."""
+        names = (package.architecture for package in self.packages)
+        return next((name for name in names if name != "all"), HOST.name)
+
+    @property
+    def parts(self) -> dict[str, Lock]:
+        """A lock for each single architecture."""
+        return {self.architecture: replace(self, foreign={}), **self.foreign}
 
     def system(self, flavour: str) -> list[Locked]:
         """Return the packages to install for the recipe's flavour or one of ``flavours``."""
@@ -107,12 +121,19 @@ class Lock:
     @property
     def shipped(self) -> tuple[Locked, ...]:
         """The packages that reach machines."""
-        return (*self.packages, *self.extensions, *self.kernels, *self.firmware, *self.binaries)
+        own = (*self.packages, *self.extensions, *self.kernels, *self.firmware, *self.binaries)
+        return (*own, *(package for part in self.foreign.values() for package in part.shipped))
+
+    @property
+    def all_tools(self) -> tuple[Locked, ...]:
+        """The packages of the SDK."""
+        foreign = (package for part in self.foreign.values() for package in part.tools)
+        return (*self.tools, *foreign)
 
     @property
     def everything(self) -> tuple[Locked, ...]:
         """All package files, each once."""
-        return tuple(dict.fromkeys((*self.shipped, *self.tools)))
+        return tuple(dict.fromkeys((*self.shipped, *self.all_tools)))
 
 
 def dump(lock: Lock) -> bytes:
@@ -133,6 +154,9 @@ def dump(lock: Lock) -> bytes:
         members["flavours"] = _mapping(lock.flavours)
     for name in (*_LISTS, *(name for name in _OPTIONAL_LISTS if getattr(lock, name))):
         members[name] = _block("[]", (json.dumps(asdict(one)) for one in getattr(lock, name)))
+    if lock.foreign:
+        parts = (f'"{name}": {dump(part).decode().strip()}' for name, part in lock.foreign.items())
+        members["foreign"] = _block("{}", (part.replace("\n", "\n  ") for part in parts))
     body = ",\n".join(f' "{name}": {text}' for name, text in members.items())
     return f"{{\n{body}\n}}\n".encode()
 
@@ -176,6 +200,7 @@ def _lock(document: Any) -> Lock:
     chosen = _table(document, "requested_extensions", _WORD)
     optional = {name: _packages(document.get(name, []), name) for name in _OPTIONAL_LISTS}
     flavours = _table(document, "flavours", _WORD) if "flavours" in document else {}
+    foreign = _table(document, "foreign", _WORD) if "foreign" in document else {}
     return Lock(
         packages,
         extensions,
@@ -192,6 +217,7 @@ def _lock(document: Any) -> Lock:
         firmware=optional["firmware"],
         binaries=optional["binaries"],
         backports=_names(document["backports"], "backports") if "backports" in document else None,
+        foreign={name: _lock(part) for name, part in foreign.items()},
     )
 
 

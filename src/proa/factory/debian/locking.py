@@ -7,18 +7,19 @@ import dataclasses
 import functools
 import hashlib
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory import atomic, cache
-from proa.factory.debian import archive, deb, download, lock, resolve, snapshot, store
+from proa.factory.debian import archive, deb, download, lock, multiarch, resolve, snapshot, store
 from proa.factory.debian.index import Index
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.resolve import Request
 from proa.factory.debian.snapshot import Snapshot
 from proa.factory.debian.solver import Solver
 from proa.factory.progress import WARNING, Report
+from proa.wire.architecture import HOST
 from proa.wire.debian import order
 from proa.wire.errors import UserError
 
@@ -39,9 +40,10 @@ class Locker:
 
     def __init__(self, caches: Path, directory: Path, report: Report) -> None:
         self._caches, self._store, self._report = caches, directory, report
+        self._architecture = HOST.name
         self._needs_firmware = False
         self._backports: tuple[str, ...] = ()
-        self._read_index = functools.cache(_read_index)
+        self._read_index = functools.lru_cache(maxsize=1)(_read_index)  # each one is large
 
     def make(
         self, request: Request, *, refresh: bool = False, mirrors: archive.Mirrors | None = None
@@ -51,9 +53,37 @@ class Locker:
         A cached snapshot can name packages that the mirror no longer has. Then the archive's
         current state is used instead. ``mirrors`` can have more suites than the request needs.
         """
-        self._needs_firmware = bool(request.firmware)
-        self._backports = request.backports
-        mirrors = mirrors or self._mirrors()
+        return self._make_parts(request, lambda part: self._current(part, refresh, mirrors))
+
+    def make_newest(self, request: Request) -> Result:
+        """Return the lock for the mirror's state now, or raise :class:`snapshot.MirrorError`.
+
+        Later builds use this state only if all its packages were downloaded.
+        """
+        return self._make_parts(request, self._newest)
+
+    def _make_parts(self, request: Request, make: Callable[[Request], Result]) -> Result:
+        """Lock each architecture with its own package lists, and join the results."""
+        locks = {}
+        kept_back: set[str] = set()
+        for part in multiarch.split(request):
+            self._architecture = part.architecture
+            self._needs_firmware = bool(part.firmware)
+            self._backports = part.backports
+            try:
+                result = make(part)
+            except UserError as error:
+                if request.foreign:
+                    error.message = f"{part.architecture}: {error.message}"
+                raise
+            locks[part.architecture] = result.lock
+            kept_back.update(result.kept_back)
+        own = locks.pop(request.architecture)
+        whole = dataclasses.replace(own, holds=request.holds, foreign=locks)
+        return Result(whole, tuple(sorted(kept_back)))
+
+    def _current(self, request: Request, refresh: bool, given: archive.Mirrors | None) -> Result:
+        mirrors = dataclasses.replace(given or self._mirrors(), architecture=request.architecture)
         self._report("reading the package lists")
         state = snapshot.current(mirrors, self._caches, refresh=refresh)
         try:
@@ -65,13 +95,7 @@ class Locker:
             self._report("the mirror has newer packages: starting again with these")
             return self._make(request, newer)
 
-    def make_newest(self, request: Request) -> Result:
-        """Return the lock for the mirror's state now, or raise :class:`snapshot.MirrorError`.
-
-        Later builds use this state only if all its packages were downloaded.
-        """
-        self._needs_firmware = bool(request.firmware)
-        self._backports = request.backports
+    def _newest(self, request: Request) -> Result:
         mirrors = self._mirrors()
         self._report("reading the package lists")
         known = snapshot.cached(mirrors, self._caches)
@@ -91,10 +115,12 @@ class Locker:
 
     def provide(self, content: Lock) -> None:
         """Put the packages of a lock into the store. This reads the mirror only to download."""
-        self._needs_firmware = bool(content.firmware)
-        self._backports = content.backports or ()
         with store.opened(self._store):
-            self._fill(content.everything, None)
+            for architecture, part in content.parts.items():
+                self._architecture = architecture
+                self._needs_firmware = bool(part.firmware)
+                self._backports = part.backports or ()
+                self._fill(part.everything, None)
             store.keep(self._store, content)
 
     def keep(self, content: Lock, *users: Path) -> None:
@@ -105,19 +131,26 @@ class Locker:
 
     def newer(self, holds: Mapping[str, str]) -> dict[str, Locked]:
         """Return a package of the newest version of each held source that the last lists exceed."""
-        state = None
-        with contextlib.suppress(UserError):  # a build from a lock needs no mirror
-            state = snapshot.cached(self._mirrors(), self._caches) if holds else None
         found = {}
-        for source, held in holds.items():
-            offered = self._index(state.directory).built_from(source) if state else []
-            if higher := [one for one in offered if order(one.source_version) > order(held)]:
-                found[source] = max(higher, key=lambda one: (order(one.source_version), one.suite))
+        for architecture in sorted({HOST.name, self._architecture}) if holds else ():
+            state = None
+            with contextlib.suppress(UserError):  # a build from a lock needs no mirror
+                mirrors = dataclasses.replace(self._mirrors(), architecture=architecture)
+                state = snapshot.cached(mirrors, self._caches)
+            for source, held in holds.items():
+                offered = self._index(state.directory).built_from(source) if state else []
+                if higher := [one for one in offered if order(one.source_version) > order(held)]:
+                    found[source] = max(
+                        higher, key=lambda one: (order(one.source_version), one.suite)
+                    )
         return found
 
     def _mirrors(self) -> archive.Mirrors:
         return dataclasses.replace(
-            archive.find_mirrors(), firmware=self._needs_firmware, backports=bool(self._backports)
+            archive.find_mirrors(),
+            firmware=self._needs_firmware,
+            backports=bool(self._backports),
+            architecture=self._architecture,
         )
 
     def _index(self, directory: Path) -> Index:
@@ -143,7 +176,8 @@ class Locker:
         with contextlib.suppress(download.Gone):
             self._fill(needed, state)
         found = dict.fromkeys([*needed, *replaced, *store.kept(self._store, request.holds)])
-        gone = (one for one in found if not index.find(one))
+        fitting = (one for one in found if one.architecture in (request.architecture, "all"))
+        gone = (one for one in fitting if not index.find(one))
         return [one for one in gone if deb.is_intact(store.path(self._store, one), one)]
 
     def _resolve(self, request: Request, state: Snapshot, kept: list[Locked]) -> Result:

@@ -18,6 +18,7 @@ from proa.factory.debian.index import Index
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.snapshot import NO_FIRMWARE_HINT
 from proa.factory.debian.solver import Choice, Conflict, Solver
+from proa.wire.architecture import HOST
 from proa.wire.debian import order
 from proa.wire.errors import ErrorKind, UserError
 
@@ -50,6 +51,9 @@ class Request:
     firmware: tuple[str, ...] = ()
     binaries: tuple[str, ...] = ()
     backports: tuple[str, ...] = ()
+    architecture: str = HOST.name
+    foreign: tuple[Request, ...] = ()
+    """The requests for other architectures. They get the rules for versions from this one."""
 
     @functools.cached_property
     def before(self) -> tuple[Locked, ...]:
@@ -205,6 +209,8 @@ class Resolver:
         tools = self._solver.solve(
             [*self._index.required, *request.tools], {*banned, *self._backported()}
         )
+        if request.architecture != HOST.name:  # their programs never run
+            tools = {choice for choice in tools if choice[0] in request.tools}
         return Lock(
             self._describe(system),
             self._describe(everything - system),

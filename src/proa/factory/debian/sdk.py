@@ -21,9 +21,20 @@ from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
 from proa.factory.progress import Report
+from proa.wire.architecture import AMD64, ARM64, HOST, Architecture
 from proa.wire.errors import UserError
 
+_BOOT_LOADERS = {
+    AMD64.name: ("grub-efi-amd64-bin", "grub-pc-bin", "systemd-boot-efi"),
+    ARM64.name: ("grub-efi-arm64-bin", "systemd-boot-efi"),
+}
+_EMULATORS = {
+    AMD64.name: ("ovmf", "qemu-system-x86"),
+    ARM64.name: ("qemu-efi-aarch64", "qemu-system-arm"),
+}
 PACKAGES = (
+    *_BOOT_LOADERS[HOST.name],
+    *_EMULATORS[HOST.name],
     "apt",
     "binutils",
     "ca-certificates",
@@ -35,8 +46,6 @@ PACKAGES = (
     "erofs-utils",
     "fdisk",
     "grub-common",
-    "grub-efi-amd64-bin",
-    "grub-pc-bin",
     "iproute2",
     "kmod",
     "linux-libc-dev",
@@ -45,15 +54,12 @@ PACKAGES = (
     "mtools",
     "musl-tools",
     "osslsigncode",
-    "ovmf",
     "python3",
     "python3-pefile",
-    "qemu-system-x86",
     "qemu-utils",
     "swtpm",
     "slirp4netns",
     "systemd",
-    "systemd-boot-efi",
     "systemd-repart",
     "systemd-ukify",
     "tar",
@@ -164,7 +170,7 @@ class Sdk:
 
     def library(self, name: str) -> Path:
         """Return a shared library of the SDK. The host can load it if it needs only libc."""
-        return self.path / "usr/lib/x86_64-linux-gnu" / name
+        return self.path / "usr/lib" / HOST.triplet / name
 
     def versions(self) -> dict[str, str]:
         """Return the versions of the installed build tools."""
@@ -196,6 +202,16 @@ def _unshared(command: Sequence[str], *, environment: Mapping[str, str]) -> tupl
     return result.returncode, result.stdout, result.stderr
 
 
+def cross_tools(target: Architecture) -> tuple[str, ...]:
+    """Return the packages for this host that compile for another architecture, and emulate it."""
+    return (f"gcc-{target.triplet.replace('_', '-')}", *_EMULATORS[target.name])
+
+
+def target_files(target: Architecture) -> tuple[str, ...]:
+    """Return the packages of another architecture whose files a build for it needs."""
+    return (*_BOOT_LOADERS[target.name], "musl-dev")
+
+
 def ensure(caches: Path, packages: Sequence[Locked], kept: Path, report: Report) -> Sdk:
     """Return the SDK with these packages from the store ``kept``. Create it unless it is cached."""
     listing = "\n".join(package.sha256 for package in packages)
@@ -211,16 +227,22 @@ def ensure(caches: Path, packages: Sequence[Locked], kept: Path, report: Report)
     return Sdk(cache.used(tree), key)
 
 
-def current(caches: Path, report: Report, packages: Sequence[str] = ()) -> tuple[Lock, Sdk]:
+def current(
+    caches: Path, report: Report, packages: Sequence[str] = (), target: Architecture = HOST
+) -> tuple[Lock, Sdk]:
     """Return a lock with today's ``packages``, and its SDK, for something that is no release.
 
     The store is in the cache: see :func:`cached_store`.
     """
     locker = Locker(caches, cached_store(caches), report)
     request = Request(tuple(packages), PACKAGES)
+    if target != HOST:
+        names = tuple(name.replace(HOST.name, target.name) for name in packages)  # kernels
+        foreign = Request(names, target_files(target), architecture=target.name)
+        request = Request(tuple(packages), (*PACKAGES, *cross_tools(target)), foreign=(foreign,))
     locked = locker.make(request, mirrors=snapshot.usual_mirrors(caches)).lock
     locker.keep(locked)
-    return locked, ensure(caches, locked.tools, cached_store(caches), report)
+    return locked, ensure(caches, locked.all_tools, cached_store(caches), report)
 
 
 def cached_store(caches: Path) -> Path:
@@ -228,15 +250,17 @@ def cached_store(caches: Path) -> Path:
     return caches / store.DIRECTORY
 
 
-def latest(caches: Path, program: str, report: Report) -> Sdk:
+def latest(caches: Path, program: str, report: Report, target: Architecture = HOST) -> Sdk:
     """Return the SDK that was used last and has ``program``, a path relative to its root.
 
     Use this if the version of the program does not matter. It creates an SDK only if the cache has
-    none with the program.
+    none with the program, and with the tools for ``target``.
     """
     trees = [tree for tree in (caches / "sdk").glob("*") if (tree / program).exists()]
+    if target != HOST:
+        trees = [tree for tree in trees if (tree / "usr/lib/grub" / target.grub).exists()]
     if not trees:
-        return current(caches, report)[1]
+        return current(caches, report, target=target)[1]
     tree = max(trees, key=lambda tree: tree.stat().st_mtime)
     return Sdk(cache.used(tree), tree.name)
 
@@ -245,6 +269,8 @@ def _create(tree: Path, packages: Sequence[Locked], kept: Path) -> None:
     """Extract the packages, and set up only what the tools need."""
     files = {package: store.path(kept, package) for package in packages}
     tree.mkdir()
+    foreign = [package for package in packages if package.architecture not in (HOST.name, "all")]
+    extract([files.pop(package) for package in foreign], tree)
     extract(files.values(), tree)
     status = "".join(f"{stanza}\nStatus: install ok installed\n\n" for stanza in deb.stanzas(files))
     (tree / "var/lib/dpkg/status").write_text(status, "utf-8")

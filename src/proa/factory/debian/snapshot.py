@@ -19,13 +19,11 @@ from pathlib import Path
 
 from proa.factory import atomic, cache
 from proa.factory.debian import apt, archive
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
 # Seconds until Proa checks the mirrors for new packages.
 FRESH_FOR = 24 * 3600
-
-_INDEX = f"main/binary-{archive.ARCHITECTURE}/Packages"
-_FIRMWARE_INDEX = f"{archive.FIRMWARE}/binary-{archive.ARCHITECTURE}/Packages"
 
 # apt does not download empty indices. A new suite of updates has one.
 _EMPTY = hashlib.sha256().hexdigest()
@@ -94,6 +92,7 @@ class Snapshot:
     directory: Path
     warning: str = field(default="", compare=False)
     dates: Mapping[str, int] = field(default_factory=dict, compare=False)
+    architecture: str = HOST.name
 
     @property
     def key(self) -> str:
@@ -105,13 +104,13 @@ class Snapshot:
         """Return the package index of a suite, with its firmware."""
         return "\n".join(
             _index(self.directory, suite, path).read_text("utf-8", "replace")
-            for name, path in _indices(suite).items()
+            for name, path in _indices(suite, self.architecture).items()
             if self.indices.get(name, _EMPTY) != _EMPTY
         )
 
     def stanzas(self, suite: str) -> Iterator[str]:
         """Yield the entries of :meth:`index`. As one text, they take four bytes per character."""
-        for name, path in _indices(suite).items():
+        for name, path in _indices(suite, self.architecture).items():
             if self.indices.get(name, _EMPTY) != _EMPTY:
                 for stanza in _index(self.directory, suite, path).read_bytes().split(b"\n\n"):
                     yield stanza.decode(errors="replace")
@@ -236,6 +235,8 @@ def load(directory: Path) -> Snapshot:
     dates: dict[str, int] = {}
     warning = ""
     sources = (directory / "sources.list").read_text()
+    named = re.search(r"^deb \[arch=(\w+)\]", sources)
+    architecture = named[1] if named else HOST.name
     has_firmware = f" {archive.FIRMWARE}\n" in sources
     has_backports = f" {archive.BACKPORTS} " in sources
     for suite in (*archive.SUITES, archive.BACKPORTS) if has_backports else archive.SUITES:
@@ -243,17 +244,18 @@ def load(directory: Path) -> Snapshot:
         until = re.search(r"^Valid-Until: (.+)$", release, re.MULTILINE)
         if until and (end := parsedate_to_datetime(until[1]).timestamp()) < time.time():
             warning = f"the package lists of {suite} expired on {day(end)}"
-        for name, path in _indices(suite).items():
-            if path == _INDEX or (has_firmware and f" {path}\n" in release):
+        for name, path in _indices(suite, architecture).items():
+            if name == suite or (has_firmware and f" {path}\n" in release):
                 indices[name], dates[suite] = parse_release(release, path)
                 _verify(directory, suite, path, indices[name])
     # The date must not go back when a recipe stops using the backports.
     date = max(dates[suite] for suite in archive.SUITES)
-    return Snapshot(indices, date, directory, warning, dates)
+    return Snapshot(indices, date, directory, warning, dates, architecture)
 
 
-def _indices(suite: str) -> dict[str, str]:
-    return {suite: _INDEX, f"{suite}-firmware": _FIRMWARE_INDEX}
+def _indices(suite: str, architecture: str) -> dict[str, str]:
+    file = f"binary-{architecture}/Packages"
+    return {suite: f"main/{file}", f"{suite}-firmware": f"{archive.FIRMWARE}/{file}"}
 
 
 def _verify(directory: Path, suite: str, path: str, expected: str) -> None:
@@ -295,7 +297,7 @@ def _fetch(
         (directory / "lists").mkdir(parents=True)
         (directory / "sources.list").write_text(mirrors.sources_list())
         shutil.copyfile(directory / "sources.list", work / "sources.list")
-        _update(work, keyring, settings)
+        _update(work, keyring, {**settings, **apt.for_architecture(mirrors.architecture)})
         for file in (work / "lists").iterdir():
             if file.is_file() and file.name != "lock":
                 # For a mirror on this host, apt only makes links.

@@ -32,11 +32,12 @@ class Solver:
 
     def __init__(self, work: Path, state: Snapshot, more: Sequence[str]) -> None:
         self._work = work
+        self._architecture = state.architecture
         (work / "archives/partial").mkdir(parents=True)
         (work / "lists").mkdir()
         for file in (state.directory / "lists").iterdir():
             (work / "lists" / file.name).symlink_to(file.absolute())
-        apt.write_local_index(work / "lists", more)
+        apt.write_local_index(work / "lists", more, state.architecture)
         # The backports that may be chosen are in ``more``.
         lines = (state.directory / "sources.list").read_text().splitlines(keepends=True)
         sources = "".join(line for line in lines if f" {archive.BACKPORTS} " not in line)
@@ -46,7 +47,8 @@ class Solver:
         """Return these packages and all that they need, in the highest versions not ``banned``."""
         pins = (f"Package: {name}\nPin: version {at}\nPin-Priority: -1\n\n" for name, at in banned)
         (self._work / "preferences").write_text("".join(pins))
-        settings = {
+        settings: dict[str, str | Path] = {
+            **apt.for_architecture(self._architecture),
             "Dir::Etc::preferences": self._work / "preferences",
             # With this file, only the first call reads the indices.
             "Dir::Cache::pkgcache": self._work / "pkgcache.bin",

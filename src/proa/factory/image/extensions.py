@@ -16,15 +16,26 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from proa.factory import digest, system
-from proa.factory.debian import archive, dpkg
+from proa.factory.debian import dpkg
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import images, leftovers, rootfs
 from proa.factory.recipe import Extension, Recipe
-from proa.wire import manifest
+from proa.wire import manifest, variant
+from proa.wire.architecture import Architecture
+from proa.wire.errors import UserError
 from proa.wire.version import Version
 
 # Where the defaults of an extension's files in /etc are.
 _SHARE = "usr/share/proa/extensions"
+
+
+def check_names(names: Collection[str], targets: Collection[Architecture]) -> None:
+    """Raise :class:`UserError` unless extensions can be published for these architectures."""
+    published = [variant.qualified(name, target.name) for name in names for target in targets]
+    for name in published:
+        if published.count(name) > 1 or not manifest.SHORT_NAME.fullmatch(name):
+            hint = "give it a name of at most 26 characters that does not end with -arm64"
+            raise UserError(f"cannot publish an extension as {name}", hint=hint)
 
 
 def make(
@@ -70,7 +81,7 @@ def make(
     }
     content = manifest.Manifest(
         version=version,
-        architecture=archive.ARCHITECTURE,
+        architecture=recipe.architecture.name,
         source_date_epoch=epoch,
         root_hash=usr.root_hash,
         kernel="",

@@ -20,6 +20,7 @@ from proa.factory import digest
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import zstd_cache
 from proa.factory.signing.secureboot import SecureBoot
+from proa.wire.architecture import Architecture
 from proa.wire.errors import UserError
 from proa.wire.manifest import MICROCODE
 from proa.wire.version import Version
@@ -34,8 +35,7 @@ _CLUSTER = 64 * 1024
 _SECTOR = 512
 _MIB = 1 << 20
 _TABLES = 8  # MiB
-_STUB = "/usr/lib/systemd/boot/efi/linuxx64.efi.stub"
-_BOOT_MANAGER = "usr/lib/systemd/boot/efi/systemd-bootx64.efi"
+SYSTEMD_BOOT = "usr/lib/systemd/boot/efi"
 _GRUB_MODULES = (
     *("biosdisk", "part_gpt", "fat", "search", "search_label", "normal", "configfile", "linux"),
     *("loadenv", "test", "echo", "serial", "terminal", "sleep", "reboot", "minicmd", "true"),
@@ -121,7 +121,13 @@ def rehearse_usr(work: Path, tools: Sdk, caches: Path) -> None:
 
 
 def make_uki(
-    work: Path, out: Path, tools: Sdk, release: str, command_line: str, epoch: int
+    work: Path,
+    out: Path,
+    tools: Sdk,
+    release: str,
+    command_line: str,
+    epoch: int,
+    target: Architecture,
 ) -> Path:
     """Make the unified kernel image ``out/proa.efi`` from the files in ``out``."""
     (work / "cmdline").write_text(command_line)
@@ -136,7 +142,7 @@ def make_uki(
             "--cmdline=@/work/cmdline",
             "--os-release=@/work/tree/usr/lib/os-release",
             f"--uname={release}",
-            f"--stub={_STUB}",
+            f"--stub=/{SYSTEMD_BOOT}/linux{target.efi}.efi.stub",
             "--output=/out/proa.efi",
         ],
         work=work,
@@ -154,13 +160,19 @@ def make_disk(
     command_line: str,
     boot: Path,
     epoch: int,
-    secure_boot: SecureBoot | None = None,
+    secure_boot: SecureBoot | None,
+    target: Architecture,
 ) -> None:
-    """Make ``out/disk.raw``, a disk that boots with UEFI and BIOS, with the release in slot a.
+    """Make ``out/disk.raw``, a disk for UEFI and, on amd64, BIOS, with the release in slot a.
 
     ``boot`` contains loader.conf and GRUB's files. The first boot creates the root partition.
     """
-    _esp_tree(work / "esp", out, tools, command_line, boot, epoch, secure_boot)
+    esp = work / "esp"
+    _add_systemd_boot(esp, out, tools, boot, epoch, secure_boot, target)
+    if target.has_bios:
+        _add_grub_files(esp, out, command_line, boot)
+    for path in esp.rglob("*"):
+        os.utime(path, (epoch, epoch))
     definitions = work / "repart"
     definitions.mkdir()
     source = work / "tree/usr/lib/repart.d"
@@ -173,6 +185,7 @@ def make_disk(
         [
             "systemd-repart",
             "--offline=yes",
+            f"--architecture={target.systemd}",
             "--empty=create",
             "--size=auto",
             "--dry-run=no",
@@ -184,7 +197,8 @@ def make_disk(
         epoch=epoch,
         binds={"/out": out},
     )
-    _install_grub(work, disk, tools, boot)
+    if target.has_bios:
+        _install_grub(work, disk, tools, boot)
 
 
 def write_boot(disk: Path, target: Path, tools: Sdk) -> None:
@@ -226,19 +240,19 @@ def _partition_content(name: str, usr: Usr) -> str | None:
             return f"UUID={stable_uuid(other)}\n"
 
 
-def _esp_tree(
+def _add_systemd_boot(
     esp: Path,
     out: Path,
     tools: Sdk,
-    command_line: str,
     boot: Path,
     epoch: int,
     secure_boot: SecureBoot | None,
+    target: Architecture,
 ) -> None:
-    for name in ("EFI/BOOT", "EFI/systemd", "EFI/Linux", "loader", "proa/a", "grub"):
+    for name in ("EFI/BOOT", "EFI/systemd", "EFI/Linux", "loader"):
         (esp / name).mkdir(parents=True)
-    boot_manager = esp / "EFI/systemd/systemd-bootx64.efi"
-    shutil.copyfile(tools.path / _BOOT_MANAGER, boot_manager)
+    boot_manager = esp / f"EFI/systemd/systemd-boot{target.efi}.efi"
+    shutil.copyfile(tools.path / SYSTEMD_BOOT / boot_manager.name, boot_manager)
     settings = (boot / "loader.conf").read_text()
     if secure_boot:
         secure_boot.sign(boot_manager, tools, epoch)
@@ -246,20 +260,22 @@ def _esp_tree(
         (esp / "loader/keys/auto").mkdir(parents=True)
         for name, data in secure_boot.variables().items():
             (esp / "loader/keys/auto" / name).write_bytes(data)
-    shutil.copyfile(boot_manager, esp / "EFI/BOOT/BOOTX64.EFI")
+    shutil.copyfile(boot_manager, esp / "EFI/BOOT" / target.default_boot_file)
     (esp / "loader/loader.conf").write_text(settings)
     (esp / "loader/entries.srel").write_text("type1\n")
     shutil.copyfile(out / "proa.efi", esp / "EFI/Linux/proa-a.efi")
-    # For GRUB, which cannot boot unified kernel images.
+
+
+def _add_grub_files(esp: Path, out: Path, command_line: str, boot: Path) -> None:
+    """Add the parts of the boot image as single files. GRUB cannot boot it as a whole."""
+    for name in ("proa/a", "grub"):
+        (esp / name).mkdir(parents=True)
     shutil.copyfile(out / "vmlinuz", esp / "proa/a/vmlinuz")
     parts = (out / name for name in (MICROCODE, "initrd") if (out / name).exists())
     (esp / "proa/a/initrd").write_bytes(b"".join(part.read_bytes() for part in parts))
     (esp / "proa/a/cmdline.cfg").write_text(grub_command_line(command_line))
     shutil.copyfile(boot / "grub.cfg", esp / "grub/grub.cfg")
     (esp / "grub/grubenv").write_bytes(grub_environment({"good": "a", "next": "a", "tries": "0"}))
-    for directory, names, files in os.walk(esp):
-        for name in [*names, *files]:
-            os.utime(Path(directory, name), (epoch, epoch))
 
 
 def grub_command_line(command_line: str) -> str:

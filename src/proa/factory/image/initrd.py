@@ -15,17 +15,14 @@ from pathlib import Path
 
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import frames
+from proa.wire.architecture import Architecture
 from proa.wire.errors import UserError
 from proa.wire.initrd import BUILTIN, LOAD, REQUIRED, module_name
 
 _TIME = 1  # seconds since 1970, the same in all releases, so that initrds rarely change
 
-_COMPILE = (
-    *("musl-gcc", "-std=gnu17", "-O2", "-Wall", "-Wextra", "-Werror", "-static"),
-    # Use the kernel's headers after those of the C library.
-    *("-idirafter", "/usr/include", "-idirafter", "/usr/include/x86_64-linux-gnu"),
-    *("-Wl,--build-id=none", "-s"),
-)
+_COMPILER_OPTIONS = ("-std=gnu17", "-O2", "-Wall", "-Wextra", "-Werror")
+_LINKER_OPTIONS = ("-static", "-Wl,--build-id=none", "-s")
 
 
 @dataclass(frozen=True)
@@ -51,6 +48,7 @@ def make(
     modules: Path,
     required: Iterable[str],
     drivers: Sequence[str],
+    architecture: Architecture,
 ) -> None:
     """Make the initrd ``target`` from ``program`` and the kernel modules in ``modules``.
 
@@ -64,7 +62,7 @@ def make(
     for name in ("bin", "lib", "lib64", "sbin"):
         (tree / name).symlink_to(f"usr/{name}")
     (tree / "etc").symlink_to("usr/share/proa/etc")
-    compile_program(program, tree / "init", work, tools)
+    compile_program(program, tree / "init", work, tools, architecture)
     kernel_modules = read_modules(modules)
     lines = load_list(kernel_modules, required, drivers)
     for name in {name for _, names in lines for name in names}:
@@ -75,11 +73,21 @@ def make(
     _pack(work, target, tools)
 
 
-def compile_program(source: Path, target: Path, work: Path, tools: Sdk) -> None:
+def compile_program(
+    source: Path, target: Path, work: Path, tools: Sdk, architecture: Architecture
+) -> None:
     """Compile a program in C, without libraries. ``target`` is below ``work``."""
     shutil.copyfile(source, work / source.name)
     output = f"/work/{target.relative_to(work)}"
-    tools.run([*_COMPILE, "-o", output, f"/work/{source.name}"], work=work)
+    command = [
+        f"{architecture.triplet}-gcc",
+        f"-specs=/usr/lib/{architecture.machine}-linux-musl/musl-gcc.specs",
+        *_COMPILER_OPTIONS,
+        # Use the kernel's headers after those of the C library.
+        *("-idirafter", "/usr/include", "-idirafter", f"/usr/include/{architecture.triplet}"),
+        *_LINKER_OPTIONS,
+    ]
+    tools.run([*command, "-o", output, f"/work/{source.name}"], work=work)
 
 
 def _pack(work: Path, target: Path, tools: Sdk) -> None:

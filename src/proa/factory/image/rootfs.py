@@ -18,11 +18,12 @@ from pathlib import Path
 
 from proa import paths
 from proa.factory import system
-from proa.factory.debian import archive, dpkg
+from proa.factory.debian import dpkg
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import defaults, leftovers, runc
 from proa.factory.recipe import Recipe
 from proa.wire import variant
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 from proa.wire.version import Version
 
@@ -156,7 +157,7 @@ def make(
     share = tree / "usr/share/proa"
     share.mkdir(parents=True, exist_ok=True)
     shutil.copyfile(root_json, share / "root.json")
-    (tree / variant.FILE[1:]).write_text(f"{variant.of(archive.ARCHITECTURE, kernel)}\n")
+    (tree / variant.FILE[1:]).write_text(f"{variant.of(recipe.architecture.name, kernel)}\n")
     settings = f"GROUP={recipe.group}\nSERVER={recipe.server}\n"
     (share / "update.conf").write_text(settings)
     known = {name: extension.packages for name, extension in sorted(recipe.extensions.items())}
@@ -173,7 +174,8 @@ def make(
         target.write_text(extra.content)
         target.chmod(extra.mode)
     leftovers.remove(tree, keep=[extra.path for extra in recipe.files])
-    tools.run(["ldconfig", "-r", "/work/tree"], work=tree.parent)
+    if recipe.architecture == HOST:  # without its cache, the loader searches the usual directories
+        tools.run(["ldconfig", "-r", "/work/tree"], work=tree.parent)
     _var(tree)
     defaults.arrange(tree)
     shutil.move(tree / "etc", share / "etc")

@@ -10,14 +10,16 @@ from pathlib import Path
 
 from proa.factory import cache, digest
 from proa.factory.debian.sdk import Sdk
+from proa.wire.architecture import HOST
 
 _SOURCE = Path(__file__).with_suffix(".c")
 _MARK = "<skipped by zstd_cache.c>"
 
 # The SDK has only musl's headers. They agree with glibc's about the few functions in use.
 _COMPILE = (
-    *("x86_64-linux-gnu-gcc", "-std=gnu17", "-O2", "-Wall", "-Wextra", "-Werror", "-nostdlib"),
-    *("-shared", "-fPIC", "-isystem", "/usr/include/x86_64-linux-musl", f'-DMARK="{_MARK}"'),
+    *(f"{HOST.triplet}-gcc", "-std=gnu17", "-O2", "-Wall", "-Wextra", "-Werror", "-nostdlib"),
+    *("-shared", "-fPIC", "-isystem", f"/usr/include/{HOST.machine}-linux-musl"),
+    f'-DMARK="{_MARK}"',
     *("-o", "/work/zstd_cache.so", "/work/zstd_cache.c", "-l:libxxhash.so.0", "-l:libc.so.6"),
 )
 

@@ -16,15 +16,16 @@ from pathlib import Path
 
 from proa.factory import atomic
 from proa.factory.cache import used
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 from proa.wire.manifest import Manifest
 from proa.wire.payload.codec import Codec, CodecError, Lz4, Zstd
 from proa.wire.payload.erofs import ErofsError, Image, PlainFile
 from proa.wire.payload.format import Head
 
-# lib/<architecture>/libzstd.so.1.5.7
-_ZSTD = re.compile(r"lib/[^/]+/libzstd\.so\.1\.[0-9.]+")
-_LZ4 = re.compile(r"lib/[^/]+/liblz4\.so\.1\.[0-9.]+")
+# This host can load only the libraries for its own architecture.
+_ZSTD = re.compile(rf"lib/{HOST.triplet}/libzstd\.so\.1\.[0-9.]+")
+_LZ4 = re.compile(rf"lib/{HOST.triplet}/liblz4\.so\.1\.[0-9.]+")
 _UPSTREAM = re.compile(r"[0-9]+(\.[0-9]+)*")
 _MAX_SIZE = 16 << 20
 
@@ -49,6 +50,8 @@ def of_image(usr: Path, content: Manifest, cache: Path) -> Compressor:
     the libraries.
     """
     zstd, lz4 = _extract(usr, cache)
+    if content.architecture != HOST.name:
+        zstd, lz4 = _same_for_host(f"zstd {_upstream(content)}", cache)
     try:
         version = Zstd(zstd).version
         if lz4:
@@ -86,6 +89,16 @@ def for_head(head: Head, images: Sequence[Path], cache: Path) -> Compressor:
         f"the payload needs {head.encoder}, but this host has {_name(None) or 'none'}",
         hint="add a release that contains it: --source DIR",
     )
+
+
+def _same_for_host(name: str, cache: Path) -> tuple[Path | None, Path | None]:
+    """Return this host's build of a libzstd, and a liblz4. All builds give the same bytes."""
+    for zstd in sorted(cache.glob(f"sdk/*/usr/lib/{HOST.triplet}/libzstd.so.1")):
+        if _name(zstd) == name:
+            lz4 = zstd.with_name("liblz4.so.1").read_bytes()
+            return _store(cache, "libzstd", zstd.read_bytes()), _store(cache, "liblz4", lz4)
+    earlier = sorted((cache / "libraries").glob("libzstd-*.so"))
+    return next((used(path) for path in earlier if _name(path) == name), None), None
 
 
 def _name(zstd: Path | None) -> str:

@@ -41,6 +41,7 @@ from proa.factory.payload.layout import (
 )
 from proa.factory.payload.workers import Workers
 from proa.wire import manifest
+from proa.wire.architecture import AMD64
 from proa.wire.errors import UserError
 from proa.wire.manifest import Manifest
 from proa.wire.payload import bzimage, verity
@@ -48,6 +49,7 @@ from proa.wire.payload import format as form
 from proa.wire.payload.codec import Codec, CodecError, Encoding
 from proa.wire.payload.erofs import Extent
 from proa.wire.payload.format import Frame, Image, Inner, Source
+from proa.wire.payload.patch import is_arm64
 
 Report = Callable[[str], None]
 
@@ -125,6 +127,8 @@ def make(old: Release | None, new: Release, out: Path, tools: Tools, report: Rep
         workers.started(tools.workers, Path(scratch)) as pool,
     ):
         source = _Patches(old_usr, new_usr, tools, pool, report)
+        if new.manifest.architecture == AMD64.name:
+            source.forget_arm64_files()
         source.prepare(parts)
         blobs = Path(scratch) / "blobs"
         with blobs.open("w+b") as body:
@@ -175,7 +179,7 @@ class _Patches:
     ) -> None:
         self.old, self.new, self._tools, self._pool = old, new, tools, pool
         self._report = report
-        self._counterparts = compare.counterparts(old, new) if old else {}
+        self._counterparts = dict(compare.counterparts(old, new)) if old else {}
         self._unused: dict[bytes, dict[range, patches.SizedPatch | None]] = {}
         """The patches of each file by their extents. Those of new files are made when needed."""
         self._kernels: dict[bytes, Kernel] = {}
@@ -185,6 +189,12 @@ class _Patches:
             if old and self.old_meta
             else b""
         )
+
+    def forget_arm64_files(self) -> None:
+        """Send changed programs for arm64 whole: earlier releases cannot apply their patches."""
+        for digest, file in list(self._counterparts.items()):
+            if self.old and file.sha256 != digest and is_arm64(self.old.plain(file.extents[:1])):
+                del self._counterparts[digest]
 
     def prepare(self, parts: Sequence[Part]) -> None:
         """Make the patches of all files in ``parts``."""

@@ -362,7 +362,7 @@ def _fields(data: bytes, layout: wire.Layout) -> _Fields:
 
 
 def _write(shadow: Bytes, fields: _Fields, labels: Ints) -> None:
-    for form, (_, width, *_) in enumerate(wire.FORMS):
+    for form, width in enumerate(wire.WIDTHS):
         chosen = fields.form == form
         at, value = fields.at[chosen], labels[chosen].astype(np.uint64)
         for byte in range(width):

@@ -10,6 +10,7 @@ from pathlib import Path
 from proa.factory import atomic
 from proa.factory.debian.sdk import Sdk
 from proa.factory.platforms import live
+from proa.wire.architecture import AMD64, Architecture
 from proa.wire.errors import UserError
 
 _MODULES = (
@@ -20,10 +21,13 @@ _MODULES = (
 # GRUB looks for the disk again, because it does not always know from which one it was started.
 _EARLY = "search --no-floppy --label PROA --set=root\nconfigfile ($root)/grub.cfg\n"
 
-_MENU = """\
+# On arm64, the firmware's console includes the serial port.
+_SERIAL = """\
 serial --unit=0 --speed=115200
 terminal_input serial console
 terminal_output serial console
+"""
+_MENU = """\
 set timeout=3
 menuentry "Proa VERSION, in memory" {
   echo "Loading Proa VERSION ..."
@@ -35,30 +39,37 @@ menuentry "Proa VERSION, in memory" {
 # No password on the console: anyone who can boot a CD already has full access to the machine.
 _LOGIN = "systemd.set_credential=agetty.autologin:core systemd.set_credential=login.noauth:yes"
 
-_SCRIPT = """
-cd /work
-modules="$*"
-grub-mkimage --format=x86_64-efi --output=BOOTX64.EFI --config=early.cfg --prefix=/ $modules
-grub-mkimage --format=i386-pc-eltorito --output=tree/bios.img --config=early.cfg --prefix=/ \
-  biosdisk $modules
+_MAKE_ESP = """
 truncate --size=4M tree/efi.img
 mkfs.vfat --invariant -n EFI tree/efi.img > /dev/null
 mmd -i tree/efi.img ::/EFI ::/EFI/BOOT
-mcopy -i tree/efi.img BOOTX64.EFI ::/EFI/BOOT/
+mcopy -i tree/efi.img BOOT*.EFI ::/EFI/BOOT/
 find tree -exec touch --date=@0 {} +
-xorriso -as mkisofs -quiet -volid PROA -rational-rock -output proa.iso \
-  -b bios.img -no-emul-boot -boot-load-size 4 -boot-info-table --grub2-boot-info \
-  --grub2-mbr /usr/lib/grub/i386-pc/boot_hybrid.img \
-  --efi-boot efi.img -efi-boot-part --efi-boot-image --protective-msdos-label tree
 """
+_XORRISO = ("xorriso", "-as", "mkisofs", "-quiet", "-volid", "PROA", "-rational-rock")
+_BIOS = (
+    *("-b", "bios.img", "-no-emul-boot", "-boot-load-size", "4", "-boot-info-table"),
+    *("--grub2-boot-info", "--grub2-mbr", "/usr/lib/grub/i386-pc/boot_hybrid.img"),
+)
+_UEFI = ("--efi-boot", "efi.img", "-efi-boot-part", "--efi-boot-image", "--protective-msdos-label")
 
 
-def write(target: Path, version: str, options: str, work: Path, tools: Sdk) -> None:
+def write(
+    target: Path, version: str, options: str, work: Path, tools: Sdk, architecture: Architecture
+) -> None:
     """Write the CD image ``target``. ``work/tree`` has the kernel, the initrd and ``config``."""
     menu = _MENU.replace("VERSION", version).replace("OPTIONS", f"{options} {_LOGIN}")
-    (work / "tree/grub.cfg").write_text(menu)
+    (work / "tree/grub.cfg").write_text(_SERIAL + menu if architecture == AMD64 else menu)
     (work / "early.cfg").write_text(_EARLY)
-    tools.run(["bash", "-ec", _SCRIPT, "iso", *_MODULES], work=work)
+    grub = ("grub-mkimage", "--config=early.cfg", "--prefix=/")
+    for_uefi = (f"--format={architecture.grub}", f"--output={architecture.default_boot_file}")
+    tools.run([*grub, *for_uefi, *_MODULES], work=work)
+    if architecture.has_bios:
+        for_bios = ("--format=i386-pc-eltorito", "--output=tree/bios.img", "biosdisk")
+        tools.run([*grub, *for_bios, *_MODULES], work=work)
+    tools.run(["sh", "-ec", _MAKE_ESP], work=work)
+    loaders = (*_BIOS, *_UEFI) if architecture.has_bios else _UEFI
+    tools.run([*_XORRISO, "-output", "proa.iso", *loaders, "tree"], work=work)
     shutil.move(work / "proa.iso", target)
 
 

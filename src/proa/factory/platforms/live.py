@@ -11,6 +11,7 @@ from proa.factory.debian.sdk import Sdk
 from proa.factory.image import cpio, images
 from proa.factory.payload.boot_recipe import section
 from proa.wire import manifest, pe
+from proa.wire.architecture import ARCHITECTURES
 from proa.wire.errors import UserError
 
 # The kernel cannot mount /usr from a file in a tmpfs. The machine keeps its ID if it starts again.
@@ -73,18 +74,26 @@ def unpack_boot_image(release: Path) -> None:
 
 
 def write_boot_image(
-    release: Path, kernel: str, initrd: Path, work: Path, tools: Sdk, epoch: int
+    release: Path, content: manifest.Manifest, initrd: Path, work: Path, tools: Sdk
 ) -> Path:
     """Write an EFI program that starts the release in memory, and return it.
 
-    ``kernel`` is the version of its kernel, and ``work`` a new directory.
+    ``work`` is a new directory.
     """
     (work / "tree/usr/lib").mkdir(parents=True)
     (work / "tree/usr/lib/os-release").write_bytes(_section(release, ".osrel").rstrip(b"\0"))
     (work / "out").mkdir()
     (work / "out/vmlinuz").hardlink_to(release / "vmlinuz")
     (work / "out/initrd").hardlink_to(initrd)
-    image = images.make_uki(work, work / "out", tools, kernel, command_line(release), epoch)
+    image = images.make_uki(
+        work,
+        work / "out",
+        tools,
+        content.kernel,
+        command_line(release),
+        content.source_date_epoch,
+        ARCHITECTURES[content.architecture],
+    )
     _hide_os_release(image)
     return image
 

@@ -28,6 +28,7 @@ from proa.factory.signing import ssh
 from proa.factory.signing.secureboot import SecureBoot
 from proa.factory.signing.targets import variant_directory
 from proa.wire import manifest, variant
+from proa.wire.architecture import ARCHITECTURES, Architecture
 from proa.wire.errors import UserError
 from proa.wire.manifest import File, Manifest
 
@@ -53,7 +54,12 @@ class Source:
 
     @property
     def version(self) -> str:
-        return str(self.manifest.version)
+        """The version in the names of images, with the architecture unless that is amd64."""
+        return variant.qualified(str(self.manifest.version), self.manifest.architecture)
+
+    @property
+    def architecture(self) -> Architecture:
+        return ARCHITECTURES[self.manifest.architecture]
 
     @property
     def disk(self) -> Path:
@@ -105,6 +111,7 @@ def make(
     config: bytes = b"",
     secure_boot: SecureBoot | None = None,
     flavour: str = "",
+    architecture: str = "",
 ) -> Mapping[str, Any]:
     """Make the images for ``platforms`` in the new directory ``out``, and return their index.
 
@@ -113,7 +120,7 @@ def make(
     """
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise UserError(f"{out} exists and is not empty", hint="choose another directory")
-    chosen = {each: choose(release, PLATFORMS[each], flavour) for each in platforms}
+    chosen = {each: choose(release, PLATFORMS[each], flavour, architecture) for each in platforms}
     names = {name: chosen[each] for each in platforms for name in PLATFORMS[each].files}
     with cache.scratch(caches) as work:
         report("checking the release")
@@ -129,7 +136,7 @@ def make(
             report(f"making {target.name}")
             _MAKERS[name](sources[directory], target)
         report("writing the index")
-        index = _index({each: sources[chosen[each]].manifest for each in platforms}, done)
+        index = _index({each: sources[chosen[each]] for each in platforms}, done)
         text = json.dumps(index, indent=1) + "\n"
         (done / INDEX).write_text(text)
         (done / f"{INDEX}.sig").write_text(ssh.sign(text.encode(), key, "proa-images"))
@@ -138,15 +145,27 @@ def make(
     return index
 
 
-def choose(release: Path, platform: Platform, flavour: str = "") -> Path:
+def architecture_of(release: Path, chosen: str) -> Architecture:
+    """Return the ``chosen`` architecture if a release has it, or by default its first one."""
+    default = _manifest(release)
+    if chosen not in ("", default.architecture, *map(variant.architecture, default.variants)):
+        hint = f'build a new version with "{chosen}" in the recipe\'s os.architectures'
+        raise UserError(f"{default.version} was not built for {chosen}", hint=hint)
+    return ARCHITECTURES[chosen or default.architecture]
+
+
+def choose(release: Path, platform: Platform, flavour: str = "", architecture: str = "") -> Path:
     """Return the directory of the variant with ``flavour``, or of the best for a platform."""
     default = _manifest(release)
-    found = {variant.flavour(name): variant_directory(release, name) for name in default.variants}
-    found[variant.flavour(default.variant)] = release
-    if flavour and flavour not in found:
+    found = {name: variant_directory(release, name) for name in default.variants}
+    found[default.variant] = release
+    prefix = architecture_of(release, architecture).name
+    if flavour and f"{prefix}-{flavour}" not in found:
         hint = f"build a new version with `proa build --flavours {flavour}`"
         raise UserError(f"{default.version} has no {flavour} kernel", hint=hint)
-    return found.get(flavour or (variant.GENERIC if platform.generic else ""), release)
+    usual = variant.flavour(default.variant)
+    best = flavour or (variant.GENERIC if platform.generic else usual)
+    return found.get(f"{prefix}-{best}") or found[f"{prefix}-{usual}"]
 
 
 def _manifest(release: Path) -> Manifest:
@@ -174,25 +193,25 @@ def _copy(source: Path, target: Path) -> None:
     subprocess.run(["cp", "--sparse=always", "--reflink=auto", source, target], check=True)
 
 
-def _index(platforms: Mapping[str, Manifest], directory: Path) -> Mapping[str, Any]:
+def _index(platforms: Mapping[str, Source], directory: Path) -> Mapping[str, Any]:
     files = {
         path.name: File(path.stat().st_size, digest.of_file(path)) for path in directory.iterdir()
     }
     first = next(iter(platforms.values()))
-    version, described = str(first.version), {}
-    for key, contents in platforms.items():
-        platform = PLATFORMS[key]
+    version, described = first.version, {}
+    for key, source in platforms.items():
+        platform = table.platforms_for(source.architecture)[key]
         described[key] = {
             "title": platform.title,
             "files": [name.replace("VERSION", version) for name in platform.files],
-            "variant": contents.variant,
+            "variant": source.manifest.variant,
             "memory": platform.memory,
             "configuration": platform.configuration,
             "start": [command.replace("VERSION", version) for command in platform.start],
         }
     return {
-        "version": version,
-        "kernel": first.kernel,
+        "version": str(first.manifest.version),
+        "kernel": first.manifest.kernel,
         "files": {name: vars(file) for name, file in sorted(files.items())},
         "platforms": described,
     }
@@ -280,7 +299,7 @@ def _live_boot_image(source: Source, target: Path) -> None:
     _live_initrd(source, work / "initrd")
     epoch = source.manifest.source_date_epoch
     image = live.write_boot_image(
-        source.release, source.manifest.kernel, work / "initrd", work, source.tools, epoch
+        source.release, source.manifest, work / "initrd", work, source.tools
     )
     if source.secure_boot:
         source.secure_boot.sign(image, source.tools, epoch)
@@ -294,7 +313,7 @@ def _iso(source: Source, target: Path) -> None:
     live.write_initrd(source.release, work / "tree/initrd", {})
     (work / "tree/config").write_bytes(live.config_archive(source.config))
     options = live.command_line(source.release)
-    iso.write(target, source.version, options, work, source.tools)
+    iso.write(target, source.version, options, work, source.tools, source.architecture)
 
 
 def archive(target: Path, files: Sequence[Path]) -> None:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+
+from proa.wire.architecture import AMD64, Architecture
 
 
 @dataclass(frozen=True)
@@ -174,3 +176,52 @@ PLATFORMS: Mapping[str, Platform] = {
         generic=True,
     ),
 }
+
+_GALLERY = "--resource-group GROUP --gallery-name proa"
+_START_ON_ARM64 = {
+    "ec2": (
+        *PLATFORMS["ec2"].start[:2],
+        "aws ec2 register-image --name proa-VERSION --architecture arm64 --ena-support"
+        " --virtualization-type hvm --boot-mode uefi --root-device-name /dev/xvda"
+        ' --block-device-mappings "DeviceName=/dev/xvda,Ebs={SnapshotId=SNAPSHOT}"',
+    ),
+    "gce": (
+        PLATFORMS["gce"].start[0],
+        f"gcloud compute images create proa-arm64 --source-uri gs://BUCKET/{GCE}"
+        " --architecture ARM64 --guest-os-features UEFI_COMPATIBLE,GVNIC",
+        "gcloud compute instances create web-1 --image proa-arm64 --machine-type c4a-standard-1"
+        " --metadata-from-file user-data=user-data",
+    ),
+    # Only the images of a gallery have an architecture.
+    "azure": (
+        PLATFORMS["azure"].start[0],
+        f"az sig create {_GALLERY}",
+        f"az sig image-definition create {_GALLERY} --gallery-image-definition proa-arm64"
+        " --publisher proa --offer proa --sku arm64 --os-type Linux --hyper-v-generation V2"
+        " --architecture Arm64",
+        f"az sig image-version create {_GALLERY} --gallery-image-definition proa-arm64"
+        " --gallery-image-version NUMBER --os-vhd-storage-account ACCOUNT"
+        f" --os-vhd-uri https://ACCOUNT.blob.core.windows.net/images/{FIXED_VHD}",
+    ),
+    "openstack": (
+        "openstack image create --disk-format qcow2 --container-format bare"
+        " --property hw_architecture=aarch64 --property hw_firmware_type=uefi"
+        f" --file {QCOW2} proa-VERSION",
+        PLATFORMS["openstack"].start[1],
+    ),
+    "qemu": (
+        "qemu-system-aarch64 -machine virt,gic-version=max -accel kvm -cpu host -m 1024"
+        f" -bios /usr/share/qemu-efi-aarch64/QEMU_EFI.fd -drive if=virtio,file={QCOW2}"
+        " -nic user,model=virtio,hostfwd=tcp:127.0.0.1:2222-:22 -nographic"
+        " -fw_cfg name=opt/org.proa/user-data,file=user-data",
+    ),
+    "iso": PLATFORMS["iso"].start,
+    "pxe": PLATFORMS["pxe"].start,
+}
+
+
+def platforms_for(architecture: Architecture) -> Mapping[str, Platform]:
+    """Return the platforms that have images for an architecture, with the commands for it."""
+    if architecture == AMD64:
+        return PLATFORMS
+    return {name: replace(PLATFORMS[name], start=start) for name, start in _START_ON_ARM64.items()}

@@ -9,6 +9,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from proa.factory.takeover import disks
+from proa.wire.architecture import BY_MACHINE, Architecture
 from proa.wire.errors import UserError
 
 # Each answer follows a line with its name. A missing program or file gives an empty answer.
@@ -24,6 +25,7 @@ show container systemd-detect-virt --container
 show hypervisor systemd-detect-virt --vm
 show vendor cat /sys/class/dmi/id/sys_vendor
 show kexec-disabled cat /proc/sys/kernel/kexec_load_disabled
+show uefi ls -d /sys/firmware/efi
 show lockdown cat /sys/kernel/security/lockdown
 show secure-boot sh -c 'od -An -t u1 -j 4 /sys/firmware/efi/efivars/SecureBoot-*'
 show shutdown sh -c 'test -x /sbin/kexec && echo kexec-tools
@@ -78,6 +80,11 @@ class Server:
     host_keys: Mapping[str, tuple[str, str]] = field(repr=False)
     network: Mapping[str, Any]
     answers: Mapping[str, str] = field(repr=False)
+
+    @property
+    def architecture(self) -> Architecture:
+        """Its processor. An unknown one is among the :func:`obstacles`."""
+        return BY_MACHINE[self.answers["architecture"]]
 
     @property
     def is_small(self) -> bool:
@@ -139,8 +146,10 @@ def obstacles(
     answers = server.answers
     if answers["container"] not in ("", "none"):
         yield f"it is a container ({answers['container']}), without a kernel of its own"
-    if answers["architecture"] != "x86_64":
-        yield f"its processor is {answers['architecture']}; Proa needs x86_64"
+    if answers["architecture"] not in BY_MACHINE:
+        yield f"its processor is {answers['architecture']}; Proa needs {' or '.join(BY_MACHINE)}"
+    elif not server.architecture.has_bios and not answers.get("uefi"):
+        yield "it does not boot with UEFI, which Proa needs on arm64"
     if platform := _NO_KEXEC.get(answers["hypervisor"]) or (
         "Google Cloud" if answers["vendor"] == "Google" else ""
     ):

@@ -52,17 +52,27 @@ _SHOW = (
 _REJECTIONS = ("denied", "verification failed", "authentication failures")
 _HEADER = b"#cloud-config\n"
 
-# kexec_file_load(2): every Debian and Ubuntu has perl, but few have kexec-tools.
+# kexec_file_load(2): every Debian and Ubuntu has perl, but few have kexec-tools. Debian's kernel
+# for arm64 has only the older system call, which needs them.
 _LOAD = r"""
 open(my $k, '<', $ARGV[0]) or die "$ARGV[0]: $!\n";
 open(my $i, '<', $ARGV[1]) or die "$ARGV[1]: $!\n";
 my $c = $ARGV[2] . "\0";
-syscall(320, fileno($k), fileno($i), length($c), $c, 0) == 0 or die "kexec: $!\n";
+exit if syscall(KEXEC, fileno($k), fileno($i), length($c), $c, 0) == 0;
+$!{ENOSYS} or die "kexec: $!\n";
+-x '/sbin/kexec' or system('export DEBIAN_FRONTEND=noninteractive; apt-get -qq update;
+  apt-get -qq -o DPkg::Lock::Timeout=300 install kexec-tools');
+exec('/sbin/kexec', '-c', '--load', $ARGV[0], "--initrd=$ARGV[1]", "--append=$ARGV[2]");
+die "this kernel needs the package kexec-tools; install it first\n";
 """
 
 # The same system call, without a kernel: otherwise, the next reboot would start the loaded one. It
 # fails as long as another program loads one.
-_UNLOAD = "perl -e 'for (1..60) { last if syscall(320, -1, -1, 0, 0, 1) == 0; sleep 1 }'"
+_UNLOAD = """perl -e 'for (1..60) {
+  last if syscall(KEXEC, -1, -1, 0, 0, 1) == 0;
+  exit system("/sbin/kexec -c --unload") if $!{ENOSYS};
+  sleep 1
+}'"""
 
 
 @dataclass(frozen=True)
@@ -157,6 +167,7 @@ def start(
     files = {"vmlinuz": kernel, "initrd": initrd}
     if server.is_small:
         files[manifest.USR] = initrd.with_name(manifest.USR)
+    system_call = str(server.architecture.kexec_file_load)
     old.run(f"rm -rf {_UPLOAD} && mkdir -m 700 {_UPLOAD}")
     try:
         for name, path in files.items():
@@ -165,14 +176,14 @@ def start(
         options = live.command_line(release.directory)
         old.run(
             f"perl - {_UPLOAD}/vmlinuz {_UPLOAD}/initrd '{options}'",
-            stdin=_LOAD.encode(),
+            stdin=_LOAD.replace("KEXEC", system_call).encode(),
             seconds=600,
         )
         old.run(f"rm {_UPLOAD}/vmlinuz {_UPLOAD}/initrd; sync")
         old.leave("systemctl kexec")
     except BaseException:
         with contextlib.suppress(UserError):
-            old.run(f"{_UNLOAD}; rm -rf {_UPLOAD}")
+            old.run(f"{_UNLOAD.replace('KEXEC', system_call)}; rm -rf {_UPLOAD}")
         raise
 
 

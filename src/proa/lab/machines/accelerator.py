@@ -18,6 +18,7 @@ from pathlib import Path
 from proa.lab.machines import qemu
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Accelerator
+from proa.wire.architecture import HOST
 
 _EXPECTED = b"Kernel panic"
 _TIMEOUT = 15.0  # seconds; with KVM the panic comes within two
@@ -27,7 +28,9 @@ _SPINNING_SECONDS = 3
 
 
 def choose(emulator: Emulator, kernel: Path, cache: Path) -> Accelerator:
-    """Return the fastest accelerator that can run ``kernel`` (a bzImage) on this host."""
+    """Return the fastest accelerator that can run ``kernel`` on this host."""
+    if emulator.architecture != HOST:
+        return Accelerator.TCG
     if os.environ.get("PROA_ACCEL"):
         return Accelerator(os.environ["PROA_ACCEL"])
     if not os.access("/dev/kvm", os.R_OK | os.W_OK):
@@ -72,11 +75,12 @@ def _kvm_runs(emulator: Emulator, kernel: Path) -> bool:
         serial = Path(directory, "serial")
         process = subprocess.Popen(
             emulator.system(
+                *("-machine", qemu.board(HOST)),
                 *qemu.accelerator_options(Accelerator.KVM),
                 *("-m", "256", "-nodefaults", "-display", "none", "-no-reboot"),
                 *("-serial", f"file:{serial}"),
                 *("-kernel", str(kernel)),
-                *("-append", "console=ttyS0 earlyprintk=serial rdinit=/none panic=-1"),
+                *("-append", f"console={HOST.console} earlyprintk=serial rdinit=/none panic=-1"),
             ),
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,

@@ -17,13 +17,14 @@ from proa.factory import build, cache
 from proa.factory.debian.sdk import Sdk
 from proa.factory.debian.tree import make_initrd
 from proa.factory.progress import Report
+from proa.wire.architecture import AMD64, HOST, Architecture
 
-PACKAGES = """
+PACKAGES = f"""
 apparmor apt-listchanges apt-utils bash-completion bind9-host ca-certificates cloud-guest-utils
 cloud-init cloud-initramfs-growroot curl e2fsprogs ethtool init iptables iputils-ping less
-libnss-myhostname libnss-resolve libpam-systemd linux-image-cloud-amd64 linux-sysctl-defaults man-db
-manpages nano netbase netplan.io openssh-server pciutils polkitd psmisc reportbug screen socat
-ssh-import-id sudo systemd-resolved systemd-timesyncd tcpdump traceroute unattended-upgrades
+libnss-myhostname libnss-resolve libpam-systemd linux-image-cloud-{HOST.name} linux-sysctl-defaults
+man-db manpages nano netbase netplan.io openssh-server pciutils polkitd psmisc reportbug screen
+socat ssh-import-id sudo systemd-resolved systemd-timesyncd tcpdump traceroute unattended-upgrades
 uuid-runtime vim vim-tiny whiptail xz-utils zstd
 """
 
@@ -54,29 +55,54 @@ _GRUB = (
     f"search --file --set=root /vmlinuz\nlinux /vmlinuz {COMMAND_LINE}\ninitrd /initrd.img\nboot\n"
 )
 _GRUB_MODULES = ("part_gpt", "ext2", "search", "search_fs_file", "linux", "boot")
+_INIT = """#!/busybox sh
+/busybox mount -t devtmpfs dev /dev
+/busybox insmod /virtio_blk.ko
+until /busybox mount -t ext4 -o ro /dev/vda2 /root; do /busybox sleep 1; done
+exec /busybox switch_root /root /sbin/init
+"""
+_PACK_INITRD = """
+depmod -b tree "$(ls tree/usr/lib/modules)"
+cd initrd
+mkdir dev root
+cp ../tree/usr/bin/busybox .
+xzcat ../tree/usr/lib/modules/*/kernel/drivers/block/virtio_blk.ko.xz > virtio_blk.ko
+chmod +x init
+find . | cpio --quiet -o -H newc > ../tree/boot/initrd.img
+"""
 
 
 def ensure(
-    caches: Path, report: Report, loader: Loader = "systemd-boot", *, mdadm: bool = False
+    caches: Path,
+    report: Report,
+    loader: Loader = "systemd-boot",
+    *,
+    mdadm: bool = False,
+    architecture: Architecture = HOST,
 ) -> Path:
     """Return a directory with ``disk.raw`` and ``vmlinuz``, like a release of Proa.
 
     It is cached until Debian's packages or this file change. With ``mdadm``, it can boot from RAID.
     """
-    _, tools, packages = build.prepare(PACKAGES.split() + ["mdadm"] * mdadm, caches, report)
+    more = ["mdadm"] if mdadm else []
+    name = f"{loader}-mdadm" if mdadm else loader
+    if architecture != HOST:
+        more.append("busybox-static")
+        name += f"-{architecture.name}"
+    _, tools, packages = build.prepare([*PACKAGES.split(), *more], caches, report, architecture)
     key = hashlib.sha256(packages.name.encode() + Path(__file__).read_bytes()).hexdigest()[:16]
-    target = caches / "debian" / (f"{loader}-mdadm" if mdadm else loader) / key
+    target = caches / "debian" / name / key
     if not target.exists():
         report("making a disk with plain Debian")
         with cache.scratch(caches) as work:
-            _make(work, tools, packages, loader)
+            _make(work, tools, packages, loader, architecture)
             shutil.rmtree(target.parent, ignore_errors=True)
             target.parent.mkdir(parents=True)
             (work / "made").rename(target)
     return target
 
 
-def _make(work: Path, tools: Sdk, packages: Path, loader: Loader) -> None:
+def _make(work: Path, tools: Sdk, packages: Path, loader: Loader, target: Architecture) -> None:
     tree, esp, output = work / "tree", work / "esp", work / "made"
     tree.mkdir()
     output.mkdir()
@@ -92,21 +118,22 @@ def _make(work: Path, tools: Sdk, packages: Path, loader: Loader) -> None:
     for folder in ("EFI/BOOT", "EFI/Linux", "loader"):
         (esp / folder).mkdir(parents=True)
     (kernel,) = (tree / "boot").glob("vmlinuz-*")
-    initrd = make_initrd(tree, tools)
+    initrd = make_initrd(tree, tools) if target == HOST else _small_initrd(tree, tools)
+    boot_file = f"EFI/BOOT/{target.default_boot_file}"
     shutil.copyfile(kernel, output / "vmlinuz")
     if loader == "grub":
         # systemd-repart leaves /boot empty, so these files replace the links to it.
         for name, file in (("vmlinuz", kernel), ("initrd.img", initrd)):
             (tree / name).unlink(missing_ok=True)
             shutil.copyfile(file, tree / name)
-        (work / "grub.cfg").write_text(_GRUB)
-        paths = ["--output=/work/esp/EFI/BOOT/BOOTX64.EFI", "--config=/work/grub.cfg"]
-        command = ["grub-mkimage", "--format=x86_64-efi", "--prefix=/boot/grub", *paths]
+        (work / "grub.cfg").write_text(_GRUB.replace(AMD64.console, target.console))
+        paths = [f"--output=/work/esp/{boot_file}", "--config=/work/grub.cfg"]
+        command = ["grub-mkimage", f"--format={target.grub}", "--prefix=/boot/grub", *paths]
         tools.run([*command, *_GRUB_MODULES], work=work)
     else:
         (esp / "loader/loader.conf").write_text("timeout 0\n")
-        image = tools.path / "usr/lib/systemd/boot/efi/systemd-bootx64.efi"
-        shutil.copyfile(image, esp / "EFI/BOOT/BOOTX64.EFI")
+        image = tools.path / f"usr/lib/systemd/boot/efi/systemd-boot{target.efi}.efi"
+        shutil.copyfile(image, esp / boot_file)
         linux = (
             f"--linux=/work/tree/boot/{kernel.name}",
             f"--initrd=/work/tree/boot/{initrd.name}",
@@ -121,3 +148,11 @@ def _make(work: Path, tools: Sdk, packages: Path, loader: Loader) -> None:
         (work / "repart" / name).write_text(text)
     command = ["systemd-repart", "--offline=yes", "--empty=create", "--size=auto", "--dry-run=no"]
     tools.run([*command, "--definitions=/work/repart", "/work/made/disk.raw"], work=work)
+
+
+def _small_initrd(tree: Path, tools: Sdk) -> Path:
+    """Make an initrd for another architecture, whose initramfs-tools cannot run here."""
+    tree.with_name("initrd").mkdir()
+    (tree.with_name("initrd") / "init").write_text(_INIT)
+    tools.run(["sh", "-ec", _PACK_INITRD], work=tree.parent)
+    return tree / "boot/initrd.img"

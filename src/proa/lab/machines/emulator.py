@@ -7,8 +7,9 @@ from pathlib import Path
 
 from proa.factory.debian import sdk
 from proa.factory.progress import Report
+from proa.wire.architecture import AMD64, ARM64, HOST, Architecture
 
-_SYSTEM = "qemu-system-x86_64"
+_FIRMWARE = {AMD64: "OVMF/OVMF_{}_4M", ARM64: "AAVMF/AAVMF_{}"}
 
 
 @dataclass(frozen=True)
@@ -20,34 +21,42 @@ class Emulator:
     """
 
     sdk: Path
+    architecture: Architecture = HOST
+    """That of its machines."""
 
     @classmethod
-    def from_cache(cls, caches: Path, report: Report, program: str = _SYSTEM) -> Emulator:
+    def from_cache(
+        cls, caches: Path, report: Report, program: str = "", architecture: Architecture = HOST
+    ) -> Emulator:
         """Return QEMU from the most recently used SDK with ``program``; without one, build an SDK.
 
         Any SDK can run any machine, so existing machines start offline, even after the SDK that
         created them was deleted.
         """
-        return cls(sdk.latest(caches, f"usr/bin/{program}", report).path)
+        path = f"usr/bin/{program or f'qemu-system-{architecture.machine}'}"
+        return cls(sdk.latest(caches, path, report, architecture).path, architecture)
 
     @property
     def uefi_code(self) -> Path:
-        return self.sdk / "usr/share/OVMF/OVMF_CODE_4M.fd"
+        return self._firmware("CODE", ".fd")
 
     @property
     def secure_boot_code(self) -> Path:
-        return self.sdk / "usr/share/OVMF/OVMF_CODE_4M.secboot.fd"
+        return self._firmware("CODE", ".secboot.fd")
 
     @property
     def uefi_variables(self) -> Path:
         """The empty UEFI variable store for new machines."""
-        return self.sdk / "usr/share/OVMF/OVMF_VARS_4M.fd"
+        return self._firmware("VARS", ".fd")
+
+    def _firmware(self, part: str, suffix: str) -> Path:
+        return self.sdk / "usr/share" / (_FIRMWARE[self.architecture].format(part) + suffix)
 
     def system(self, *arguments: str) -> list[str]:
         """Return the command line of qemu-system with these arguments."""
         share = self.sdk / "usr/share"
         firmware = ("-L", f"{share}/qemu", "-L", f"{share}/seabios")
-        return self.program(_SYSTEM, *firmware, *arguments)
+        return self.program(f"qemu-system-{self.architecture.machine}", *firmware, *arguments)
 
     def img(self, *arguments: str) -> list[str]:
         """Return the command line of qemu-img."""
@@ -55,8 +64,8 @@ class Emulator:
 
     def program(self, name: str, *arguments: str) -> list[str]:
         """Return the command line of a program in the SDK."""
-        loader = f"{self.sdk}/usr/lib64/ld-linux-x86-64.so.2"
-        libraries = f"{self.sdk}/usr/lib/x86_64-linux-gnu"
+        loader = f"{self.sdk}/usr/{HOST.loader}"
+        libraries = f"{self.sdk}/usr/lib/{HOST.triplet}"
         if name == "swtpm":
             libraries += f":{libraries}/swtpm"
         directory = "sbin" if (self.sdk / "usr/sbin" / name).exists() else "bin"

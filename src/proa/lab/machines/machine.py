@@ -38,6 +38,7 @@ from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Accelerator, Firmware, Hardware
 from proa.lab.machines.shell import USER, Shell, ShellError
 from proa.lab.process import Process
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
 DISK_SIZE = "8G"
@@ -88,6 +89,7 @@ class Record:
     qemu: Process | None = None
     server: Process | None = None
     started: float | None = None
+    architecture: str = HOST.name
 
 
 def create(
@@ -368,7 +370,10 @@ def free_port() -> int:
 
 def save(directory: Path, record: Record) -> None:
     """Write ``machine.json``."""
-    text = json.dumps(dataclasses.asdict(record), indent=1) + "\n"
+    document = dataclasses.asdict(record)
+    if record.architecture == HOST.name:  # earlier versions of proa reject the key
+        del document["architecture"]
+    text = json.dumps(document, indent=1) + "\n"
     new = directory / (RECORD + ".new")
     new.write_text(text)
     new.rename(directory / RECORD)

@@ -98,8 +98,8 @@ mount -t cgroup2 cgroup2 /sys/fs/cgroup
 [ ! -d "$cgroup" ] || find "$cgroup" -depth -type d -exec rmdir {} \;
 mkdir -p "$cgroup"; echo $$ > "$cgroup/cgroup.procs"
 export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
-lib=$base/usr/lib/x86_64-linux-gnu
-exec "$base/usr/lib64/ld-linux-x86-64.so.2" --library-path "$lib:$lib/systemd" \
+lib=$base/usr/lib/$(uname -m)-linux-gnu
+exec "$lib"/ld-linux-*.so.? --library-path "$lib:$lib/systemd" \
   "$base/usr/bin/systemd-nspawn" -q -D "$base/root" -M "$name" --register=no --keep-unit \
   --network-namespace-path="$base/net" --timezone=off --console=read-only \
   --system-call-filter='add_key keyctl bpf' "$@" -b < /dev/null

@@ -13,6 +13,7 @@ from pathlib import Path
 
 from proa.factory import memory
 from proa.lab.machines.emulator import Emulator
+from proa.wire.architecture import AMD64, ARM64, HOST, Architecture
 
 DISK = "disk.qcow2"
 VARS = "vars.qcow2"
@@ -28,9 +29,13 @@ BAYS = 6
 # The host's address in QEMU's user network.
 HOST_SEEN_FROM_GUEST = "10.0.2.2"
 
-# Without the "fast string" features, which make Linux and glibc copy memory with an instruction
-# that QEMU emulates byte by byte, and without a fifth level of page tables.
-_EMULATED_CPU = "max,erms=off,fsrm=off,fsrs=off,fzrm=off,fsrc=off,la57=off"
+_EMULATED_CPU = {
+    # Without the "fast string" features, which make Linux and glibc copy memory with an instruction
+    # that QEMU emulates byte by byte, and without a fifth level of page tables.
+    AMD64: "max,erms=off,fsrm=off,fsrs=off,fzrm=off,fsrc=off,la57=off",
+    # Like Graviton 2 and Ampere Altra. Later ones sign pointers, which is slow to emulate.
+    ARM64: "neoverse-n1",
+}
 
 
 class Firmware(StrEnum):
@@ -94,14 +99,23 @@ class Hardware:
     tap: Tap | None = None
 
 
-def accelerator_options(accelerator: Accelerator) -> list[str]:
+def board(architecture: Architecture, *, is_secure: bool = False) -> str:
+    """Return the value of QEMU's option ``-machine``."""
+    if architecture == ARM64:
+        return "virt,gic-version=max"
+    # No HPET, like libvirt's default: under TCG it can cause an interrupt storm after a warm
+    # reset, and the firmware hangs. With SMM, only the firmware can change its variables.
+    return f"q35,hpet=off,smm={'on' if is_secure else 'off'}"
+
+
+def accelerator_options(accelerator: Accelerator, architecture: Architecture = HOST) -> list[str]:
     if accelerator is Accelerator.KVM:
         return ["-accel", "kvm", "-cpu", "host"]
     if accelerator is Accelerator.ICOUNT:
         return ["-accel", "tcg,thread=single", "-icount", "shift=0", "-cpu", "max"]
     # QEMU's default for translated code, but from a control group's limit if there is one.
     code_mib = min(1024, (memory.limit() >> 20) // 8)
-    return ["-accel", f"tcg,thread=multi,tb-size={code_mib}", "-cpu", _EMULATED_CPU]
+    return ["-accel", f"tcg,thread=multi,tb-size={code_mib}", "-cpu", _EMULATED_CPU[architecture]]
 
 
 def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = None) -> list[str]:
@@ -109,10 +123,8 @@ def command(emulator: Emulator, hardware: Hardware, *, snapshot: str | None = No
     is_secure = hardware.firmware is Firmware.SECURE_BOOT
     arguments = [
         *("-name", "proa"),
-        # No HPET, like libvirt's default: under TCG it can cause an interrupt storm after a warm
-        # reset, and the firmware hangs. With SMM, only the firmware can change its variables.
-        *("-machine", f"q35,hpet=off,smm={'on' if is_secure else 'off'}"),
-        *accelerator_options(hardware.accelerator),
+        *("-machine", board(emulator.architecture, is_secure=is_secure)),
+        *accelerator_options(hardware.accelerator, emulator.architecture),
         *("-smp", str(hardware.cpus)),
         *("-m", str(hardware.memory_mib)),
         *("-nodefaults", "-no-user-config", "-display", "none"),
@@ -210,8 +222,9 @@ def _firmware(emulator: Emulator, firmware: Firmware) -> Sequence[str]:
         return ("-vga", "std")
     is_secure = firmware is Firmware.SECURE_BOOT
     code = emulator.secure_boot_code if is_secure else emulator.uefi_code
+    has_smm = is_secure and emulator.architecture == AMD64
     return (
-        *(("-global", "driver=cfi.pflash01,property=secure,value=on") if is_secure else ()),
+        *(("-global", "driver=cfi.pflash01,property=secure,value=on") if has_smm else ()),
         "-drive", f"if=pflash,format=raw,unit=0,readonly=on,file={code}",
         # qcow2, because snapshots require that format on every writable drive.
         "-drive", f"if=pflash,format=qcow2,unit=1,file={VARS}",

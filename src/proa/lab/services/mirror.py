@@ -30,9 +30,10 @@ from proa.factory.debian import archive
 from proa.lab.services import openpgp
 from proa.lab.services.repack import Upload, field, repack
 from proa.lab.services.upstream import SECURITY, Binary, Upstream
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
-INDEX = f"main/binary-{archive.ARCHITECTURE}/Packages"
+INDEX = f"main/binary-{HOST.name}/Packages"
 
 # Packages that are in neither the lab's releases nor the build tools: those for developers, and
 # all kernels but the cloud flavour.
@@ -191,7 +192,7 @@ def release_file(suite: str, index: str, date: str) -> str:
     content = index.encode()
     return (
         f"Origin: Debian\nLabel: Proa lab\nSuite: {suite}\nCodename: {suite}\nDate: {date}\n"
-        f"Architectures: {archive.ARCHITECTURE}\nComponents: main\n"
+        f"Architectures: {HOST.name}\nComponents: main\n"
         f"SHA256:\n {hashlib.sha256(content).hexdigest()} {len(content)} {INDEX}\n"
     )
 

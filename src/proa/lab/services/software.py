@@ -20,10 +20,11 @@ from proa.factory.debian.extract import extract
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
 from proa.factory.progress import Report
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
-_LOADER = "usr/lib64/ld-linux-x86-64.so.2"
-_LIBRARIES = "usr/lib/x86_64-linux-gnu"
+_LOADER = f"usr/{HOST.loader}"
+_LIBRARIES = f"usr/lib/{HOST.triplet}"
 _NEEDED = re.compile(r"^\t(\S+) => (/.+) \(0x", re.MULTILINE)
 
 

@@ -24,6 +24,7 @@ from proa.lab.tours.tour import (
     Tour,
     expect,
 )
+from proa.wire.architecture import HOST, Architecture
 
 MEMORY_MIB = 512
 HEALTH_TIMEOUT = 100  # seconds, for machines in systemd-nspawn
@@ -148,10 +149,12 @@ def recipe(version: str) -> str:
     return "\n".join(lines) + "\n"
 
 
-def boot_new(tour: Tour, name: str, firmware: Firmware, version: str = "1.0.0") -> list[str]:
+def boot_new(
+    tour: Tour, name: str, firmware: Firmware, version: str = "1.0.0", target: Architecture = HOST
+) -> list[str]:
     """Create a machine, and wait until it is healthy."""
-    release = tour.site.release(version)
-    emulator = Emulator.from_cache(tour.site.cache, tour.report)
+    release = up.images_for(tour.site.release(version), target)
+    emulator = Emulator.from_cache(tour.site.cache, tour.report, architecture=target)
     key = shell.make_key(tour.site.ssh_key)
     if tour.emulated:
         engine = accelerator.choose(emulator, release / "vmlinuz", tour.site.cache)
@@ -166,6 +169,7 @@ def boot_new(tour: Tour, name: str, firmware: Firmware, version: str = "1.0.0") 
         ssh_port=machine.free_port(),
         application_port=machine.free_port(),
         server_port=tour.server_port,
+        architecture=target.name,
     )
     # The steps reboot the machine.
     settings = up.update_conf(tour.server_port, REBOOT_STRATEGY="off")

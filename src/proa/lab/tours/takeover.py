@@ -15,6 +15,7 @@ from proa.lab.machines.machine import Machine, Record
 from proa.lab.machines.qemu import Firmware, Hardware
 from proa.lab.tours.actions import build
 from proa.lab.tours.tour import Step, StepFailed, Tour
+from proa.wire.architecture import HOST, Architecture
 
 NAME = "web-1"
 MEMORY_MIB = 1024
@@ -50,10 +51,10 @@ def publish(tour: Tour) -> list[str]:
     return evidence
 
 
-def start_debian(tour: Tour) -> list[str]:
+def start_debian(tour: Tour, target: Architecture = HOST) -> list[str]:
     """Start a server as providers deliver it: GRUB, netplan, cloud-init, and their own disk."""
-    image = debian.ensure(tour.site.cache, tour.report, "grub")
-    emulator = Emulator.from_cache(tour.site.cache, tour.report)
+    image = debian.ensure(tour.site.cache, tour.report, "grub", architecture=target)
+    emulator = Emulator.from_cache(tour.site.cache, tour.report, architecture=target)
     key = shell.make_key(tour.site.ssh_key)
     record = Record(
         name=NAME,
@@ -64,6 +65,7 @@ def start_debian(tour: Tour) -> list[str]:
         ssh_port=machine.free_port(),
         application_port=machine.free_port(),
         server_port=0,
+        architecture=target.name,
     )
     directory = tour.site.machines / NAME
     machine.create(

@@ -116,10 +116,15 @@ def provide(system: System, pins: Mapping[str, Pin], reporter: Reporter) -> dict
 
 def newest_digest(system: System, name: str) -> str:
     """Ask the registry for the digest of a tag, without pulling it. Return "" if that fails."""
+    return str(ask_registry(system, name).get("Descriptor", {}).get("digest", ""))
+
+
+def ask_registry(system: System, name: str) -> Model:
+    """Return what a registry says about an image without a login, or nothing."""
     url = f"http://docker/distribution/{urllib.parse.quote(name, safe='/:@')}/json"
     options = ("--fail", "--silent", "--noproxy", "*", "--unix-socket", "/run/docker.sock")
     done = system.run(["curl", *options, url], 30)
-    return json.loads(done.output)["Descriptor"]["digest"] if done.code == 0 else ""
+    return json.loads(done.output) if done.code == 0 else {}
 
 
 def release(app: App, needed: Iterable[Pin]) -> None:

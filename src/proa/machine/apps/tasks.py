@@ -12,6 +12,7 @@ from typing import IO
 from proa.machine import apps
 from proa.machine.apps import (
     acme,
+    architectures,
     compose,
     containers,
     images,
@@ -66,6 +67,10 @@ def received(app: App, task: Task, stream: IO[bytes]) -> Iterator[Path]:
 def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     """Return what a deployment would change. It pulls and builds nothing."""
     project = next_revision.read_project(app, task, unpacked, reporter)
+    if task.architectures:
+        architectures.check_registry(
+            app.system, project.model, project.builds, task.architectures, reporter
+        )
     current = app.current()
     pins = {}
     described = {}
@@ -107,6 +112,7 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
         if pins.keys() != project.model["services"].keys():
             raise AppError("this machine reads other services from the files than the first one")
         described = images.provide(app.system, pins, reporter)
+        architectures.check_pulled(app.system, project.model, described)
         revision = next_revision.make(app, task, project, pins, described, reporter)
     app.add_keys(task.keys)
     if revision.routes:

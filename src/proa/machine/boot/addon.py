@@ -8,6 +8,8 @@ from __future__ import annotations
 import struct
 from collections.abc import Sequence
 
+from proa.wire.architecture import HOST
+
 _PAGE, _SECTOR = 4096, 512
 _CODE, _DATA = 0x60000020, 0x40000040  # both are read-only
 
@@ -16,8 +18,8 @@ def make(arguments: Sequence[str]) -> bytes:
     """Return an add-on with these kernel arguments, which must fit in a page."""
     sections = ((b".text", b"\0", _CODE), (b".cmdline", " ".join(arguments).encode(), _DATA))
     headers = b"MZ".ljust(0x3C, b"\0") + struct.pack("<I", 0x40)
-    # x86-64, the sections, the size of the optional header, and "executable"
-    headers += b"PE\0\0" + struct.pack("<HH12xHH", 0x8664, len(sections), 240, 0x22)
+    # the processor, the sections, the size of the optional header, and "executable"
+    headers += b"PE\0\0" + struct.pack("<HH12xHH", HOST.pe_machine, len(sections), 240, 0x22)
     # PE32+, the entry point, the start of the code, and the alignments
     headers += struct.pack("<H14xII8xII", 0x20B, _PAGE, _PAGE, _PAGE, _SECTOR)
     # the sizes of image and headers, "EFI application", "NX compatible", and 16 empty directories

@@ -16,6 +16,7 @@ from uuid import UUID
 
 from proa.machine.boot import gpt
 from proa.machine.system.machine import System
+from proa.wire.architecture import HOST
 
 Signature = UUID | bytes
 """How an entry names a partition: by its ID in a GPT, or by the four bytes of an MBR's ID."""
@@ -25,7 +26,7 @@ _GLOBAL = "8be4df61-93ca-11d2-aa0d-00e098032b8c"
 _ENTRY = re.compile(rf"Boot([0-9A-F]{{4}})-{_GLOBAL}")
 _ATTRIBUTES = struct.pack("<I", 7)  # non-volatile, and visible before and after the boot
 _ACTIVE = 1
-_LOADER = r"\EFI\systemd\systemd-bootx64.efi"
+_LOADER = rf"\EFI\systemd\systemd-boot{HOST.efi}.efi"
 
 # Nodes of a device path: (type, subtype).
 _HARD_DRIVE = (4, 1)

@@ -40,7 +40,7 @@ _CUT_OFF = Outcome(Verdict.BAD, "the cluster did not answer any more")
 _START_SECONDS = 5.0
 """Services may fail some seconds after they have started."""
 _JOB_MINUTES = 30
-_TRIAL_MINUTES = 120  # longer than all waits together
+TRIAL_MINUTES = 120  # longer than all waits together
 _HEALTH_SECONDS = 60.0
 _CLUSTER_SECONDS = 12.0
 
@@ -101,7 +101,7 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
     work = Work(system, machine, changes)
     with trial.exclusive(machine):
         records = (history.STATE, group.DOCUMENT, group.APPLIED, app_trial.IMAGES)
-        minutes = _TRIAL_MINUTES + int(settings.read(system).health_timeout / 60)
+        minutes = TRIAL_MINUTES + int(settings.read(system).health_timeout / 60)
         trial.begin(machine, changes, minutes, records)
     try:
         with trial.exclusive(machine):

@@ -26,7 +26,6 @@ from proa.machine.system.machine import System, system_from_environment
 from proa.wire.health import Verdict
 
 _DOCUMENT = f"/{seed.DIRECTORY}/user-data"
-_TRIAL_MINUTES = 120
 _CONFIRM_SECONDS = 180
 
 
@@ -56,7 +55,7 @@ def _replace(system: System, machine: Machine, document: bytes) -> Outcome:
     paths = [path for change in wanted for path in change.paths if files.exists(system.root, path)]
     changes = [manual.with_restarts(change, paths) for change in wanted]
     with trial.exclusive(machine):
-        trial.begin(machine, changes, _TRIAL_MINUTES, (history.STATE, _DOCUMENT))
+        trial.begin(machine, changes, attempt.TRIAL_MINUTES, (history.STATE, _DOCUMENT))
     outcome = Outcome(Verdict.INCONCLUSIVE)
     try:
         system.files.replace(system.path(_DOCUMENT), document, 0o600)

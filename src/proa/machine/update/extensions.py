@@ -21,7 +21,7 @@ from proa.machine.update import EXTENSIONS, payload, plan, settings, static
 from proa.machine.update.offer import Offer
 from proa.machine.update.payload import SignedPayload, Unusable
 from proa.machine.update.stage import Release
-from proa.wire import manifest
+from proa.wire import manifest, variant
 from proa.wire.payload.format import Image
 
 BY_HAND = f"{EXTENSIONS}/by-hand"
@@ -116,7 +116,8 @@ def published(system: System, names: Collection[str]) -> dict[str, bool]:
     found = {}
     with contextlib.suppress(*_UNREADABLE):
         for name in names:
-            found[name] = target in _targets(f"{base}{manifest.EXTENSIONS}/{name}/")
+            part = variant.qualified(name, system.architecture)
+            found[name] = target in _targets(f"{base}{manifest.EXTENSIONS}/{part}/")
     return found
 
 
@@ -178,7 +179,8 @@ def _fetch(
     system: System, name: str, offer: Offer, patience: downloads.Patience, report: Report
 ) -> None:
     version = str(offer.version)
-    bases = tuple(f"{base}{manifest.EXTENSIONS}/{name}/" for base in offer.bases)
+    part = variant.qualified(name, system.architecture)
+    bases = tuple(f"{base}{manifest.EXTENSIONS}/{part}/" for base in offer.bases)
     offer = dataclasses.replace(offer, bases=bases)
     before = _newest(system, name)
     root_hash = before.with_suffix(".roothash").read_text().strip() if before else ""
@@ -187,7 +189,7 @@ def _fetch(
         from proa.machine.update import trust  # large; the child's memory is freed afterwards
 
         return trust.find_release(
-            system, offer, root_hash, patience, report, metadata=f"tuf-{name}"
+            system, offer, root_hash, patience, report, metadata=f"tuf-{part}"
         )
 
     try:

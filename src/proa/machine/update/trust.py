@@ -91,7 +91,7 @@ def _read_release(
             Code.WRONG_ARCHITECTURE,
             f"{version} is built for {content.architecture}, but this machine is "
             f"{system.architecture}",
-            "put this machine in a group whose channel has releases for its architecture",
+            f'ship a release whose recipe has "{system.architecture}" in os.architectures',
         )
     if not chosen:
         problem = f"{version} has only the cloud kernel, which lacks drivers this machine may need"

@@ -238,7 +238,7 @@ def _offer(
         return _refuse(Reason.NOT_PUBLISHED, f"{version} of {source} {catalogue.absence(version)}")
     if machine.version == version:
         return _refuse(Reason.UP_TO_DATE, f"already runs the version of {source}")
-    if not waves.has_architecture(machine, release.architecture):
+    if not waves.may_fit(machine, release.architecture):
         explanation = f"{version} is for {release.architecture}, the machine is {machine.board}"
         return _refuse(Reason.WRONG_ARCHITECTURE, explanation)
     if waves.running_version(machine.version) is None:

@@ -30,7 +30,8 @@ def unfit(rollout: Rollout, buckets: Mapping[Bucket, int]) -> list[str]:
     for bucket, number in buckets.items():
         if waves.is_left_out(bucket, rollout):
             obstacle = variants.obstacle(bucket, rollout.version, rollout.variants)
-            found[f"{obstacle}. {variants.remedy(bucket, rollout.version)}"] += number
+            remedy = variants.remedy(bucket, rollout.version, rollout.variants)
+            found[f"{obstacle}. {remedy}"] += number
     return [
         printable(f"{count(number)} cannot get this release: {text}")
         for text, number in found.most_common(_MAX_UNFIT)

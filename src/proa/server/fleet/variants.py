@@ -31,9 +31,12 @@ def obstacle(machine: Bucket | Machine, version: str, available: Sequence[str]) 
     return f"{version} lacks the variant {machine.variant}"
 
 
-def remedy(machine: Bucket | Machine, version: str) -> str:
+def remedy(machine: Bucket | Machine, version: str, available: Sequence[str]) -> str:
     """Return what the owner can do about the :func:`obstacle`, as a sentence."""
     if unreported_variant.applies(machine):
         return unreported_variant.remedy(machine, version)
+    architecture = variant.architecture(machine.variant)
+    if architecture not in map(variant.architecture, available):
+        return f'Ship a release whose recipe has "{architecture}" in `architectures` below `[os]`.'
     flavour = variant.flavour(machine.variant)
     return f'Ship a release whose recipe has "{flavour}" in `flavours` below `[kernel]`.'

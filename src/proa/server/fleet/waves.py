@@ -71,14 +71,14 @@ def is_left_out(machine: Bucket | Machine, rollout: Rollout) -> bool:
 
 
 def _lacks(machine: Bucket | Machine, rollout: Rollout) -> bool:
-    if machine.pin or not has_architecture(machine, rollout.architecture):
+    if machine.pin or not may_fit(machine, rollout.architecture):
         return False
     return is_older(machine.version, rollout.version)
 
 
-def has_architecture(machine: Bucket | Machine, architecture: str) -> bool:
-    """Return whether a machine has an architecture, or has not reported one."""
-    return machine.board.partition("-")[0] in ("", architecture)
+def may_fit(machine: Bucket | Machine, architecture: str) -> bool:
+    """Return False if a machine is known not to fit a default variant, and can use no other."""
+    return bool(machine.reports_variant) or machine.board.partition("-")[0] in ("", architecture)
 
 
 def has_place(machine: Bucket | Machine, rollout: Rollout) -> bool:

@@ -67,5 +67,5 @@ def _is_behind(bucket: Bucket, channel: Channel | None, catalogue: Catalogue) ->
     release = catalogue.releases.get(channel.version or "") if channel else None
     if release is None or bucket.pin or bucket.missing:
         return False
-    fits = waves.has_architecture(bucket, release.architecture)
+    fits = waves.may_fit(bucket, release.architecture)
     return fits and waves.is_older(bucket.version, release.version)

@@ -191,7 +191,7 @@ def _next(facts: _Facts, progress: overview.Overview | None) -> tuple[str, float
     if machine.next_version:
         return _without_offer(facts, machine.next_version)
     if unfit := facts.decision.unfit:
-        remedy = variants.remedy(machine, unfit.version)
+        remedy = variants.remedy(machine, unfit.version, unfit.variants)
         return f"It stays at {machine.version}: {facts.decision.explanation}. {remedy}", None
     if (
         rollout

@@ -49,11 +49,12 @@ def audit_fleet(
     with context.store.read() as db:
         buckets = machines.buckets(db)
     for bucket, number in buckets.items():
-        flavour = variant.flavour(bucket.variant)
-        counts[Build(bucket.version, flavour if flavour in variant.FLAVOURS else "")] += number
+        counts[Build(bucket.version, bucket.variant if bucket.variant in variant.ALL else "")] += (
+            number
+        )
     if release:
         contents.published(parts, release)
-        builds = (Build(release, flavour) for flavour in ("", *variant.FLAVOURS))
+        builds = (Build(release, name) for name in ("", *variant.ALL))
         counts = Counter({build: counts[build] for build in builds})
     with _ASSESSING:
         found = _assess(_choose(parts, counts), context.feed.tracker)
@@ -114,8 +115,8 @@ def _assess(releases: _Releases, tracker: Tracker | None) -> Exposure:
             raise
         except UserError:
             continue  # The audit reports the machines of a release whose manifest is lost.
-        flavours = sorted(build.flavour for build in releases.audited if build.version == version)
-        audited += (exposure.inventory(release, flavour) for flavour in flavours)
+        names = sorted(build.variant for build in releases.audited if build.version == version)
+        audited += (exposure.inventory(release, name) for name in names)
         if version in releases.published:
             published.append(exposure.inventory(release))
         logs = changelogs.merge([logs, release.changelogs()])

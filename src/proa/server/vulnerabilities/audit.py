@@ -15,7 +15,7 @@ from proa.server.vulnerabilities.entries import BACKPORT, RANK, Urgency
 from proa.server.vulnerabilities.exposure import Build, CodeLocation, Exposure, OpenVulnerability
 from proa.server.vulnerabilities.findings import CHANGELOG, UNTRACKED, SourceCode
 from proa.server.vulnerabilities.tracker import Feed
-from proa.wire import debian, words
+from proa.wire import debian, variant, words
 from proa.wire.text import printable
 
 _OUTDATED = timedelta(days=2)
@@ -166,7 +166,7 @@ def summarize(
         if total or select.release
         else "No machine has contacted this server yet.",
         complete=not gaps,
-        notes=(*gaps, *_remarks(exposure, shown, feed, select)),
+        notes=(*gaps, *_by_architecture(shown, running), *_remarks(exposure, shown, feed, select)),
         tracker_time=stamp(feed.tracker.updated) if feed.tracker else None,
         machines=total,
         affected=affected,
@@ -225,6 +225,20 @@ def _by_version(
             released=released,
             complete=is_complete,
         )
+
+
+def _by_architecture(
+    found: Sequence[OpenVulnerability], running: Mapping[Build, int]
+) -> Iterator[str]:
+    """Yield a note for each architecture, if the fleet has several."""
+    builds: dict[str, set[Build]] = {}
+    for build, number in running.items():
+        if build.variant and number:
+            builds.setdefault(variant.architecture(build.variant), set()).add(build)
+    for name in sorted(builds) if len(builds) > 1 else ():
+        ids = {finding.id for finding in found if not builds[name].isdisjoint(finding.builds)}
+        machines = words.count(sum(running[build] for build in builds[name]))
+        yield f"{name}: {len(ids):,} open, {machines}."
 
 
 def _by_source(

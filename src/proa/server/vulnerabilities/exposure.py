@@ -15,7 +15,7 @@ from proa.server.vulnerabilities import findings
 from proa.server.vulnerabilities.entries import TrackerEntry
 from proa.server.vulnerabilities.findings import CHANGELOG, TRACKER, UNTRACKED, SourceCode
 from proa.server.vulnerabilities.tracker import Tracker
-from proa.wire import debian, variant
+from proa.wire import debian
 from proa.wire.changelogs import Changelogs
 from proa.wire.version import Version
 
@@ -31,10 +31,10 @@ class CodeLocation(NamedTuple):
 
 
 class Build(NamedTuple):
-    """What a machine runs: a version, and its flavour, or "" for the default one."""
+    """What a machine runs: a version, and its variant, or "" for the default one."""
 
     version: str
-    flavour: str
+    variant: str
 
 
 @dataclass(frozen=True)
@@ -47,7 +47,7 @@ class ReleaseInventory:
     """The tracked source package for each name of a package."""
     extensions: frozenset[str]
     lists_libraries: bool
-    flavour: str = ""
+    variant: str = ""
 
 
 class OpenVulnerability(NamedTuple):
@@ -73,16 +73,18 @@ class Exposure:
     """The IDs that are open in the tracker, although the changelog of a newer upload names them."""
 
 
-def inventory(release: Contents, flavour: str | None = None) -> ReleaseInventory:
-    """Return the code in a release and its extensions: in all variants, or in one flavour."""
+def inventory(release: Contents, name: str | None = None) -> ReleaseInventory:
+    """Return the code in a release and its extensions: in all variants, or in the named one."""
     code: dict[CodeLocation, list[SourceCode]] = {}
     chosen = list(release.variants.values())
-    if flavour is not None:
-        chosen = [build for build in chosen if variant.flavour(build.system.variant) == flavour]
-    system = dict.fromkeys(
-        package for build in chosen or [release] for package in build.system.shipped
-    )
-    parts = {"": tuple(system), **{name: part.shipped for name, part in release.extensions.items()}}
+    if name is not None:
+        chosen = [release.variants.get(name, release)]
+    architectures = {build.system.architecture for build in chosen}
+    system = dict.fromkeys(package for build in chosen for package in build.system.shipped)
+    parts = {"": tuple(system)}
+    for extension, part in release.extensions.items():
+        if part.architecture in architectures:
+            parts[extension] = part.shipped
     for extension, packages in parts.items():
         for source_code in findings.code_of(packages):
             code.setdefault(
@@ -93,8 +95,8 @@ def inventory(release: Contents, flavour: str | None = None) -> ReleaseInventory
             ).append(source_code)
     sources = {place.source: place.source for place in code}
     for package in release.packages:
-        for name in (package.name, package.source):
-            sources.setdefault(name, debian.tracked(package)[0])
+        for alias in (package.name, package.source):
+            sources.setdefault(alias, debian.tracked(package)[0])
     has_libraries = findings.lists_libraries(release.packages)
     extensions = frozenset(release.extensions)
     return ReleaseInventory(
@@ -103,7 +105,7 @@ def inventory(release: Contents, flavour: str | None = None) -> ReleaseInventory
         sources=sources,
         extensions=extensions,
         lists_libraries=has_libraries,
-        flavour=flavour or "",
+        variant=name or "",
     )
 
 
@@ -152,7 +154,7 @@ def _at(
             release for release in candidates if audited[indices[-1]].version < release.version
         ]
         return tuple(
-            Build(str(audited[index].version), audited[index].flavour) for index in indices
+            Build(str(audited[index].version), audited[index].variant) for index in indices
         ), newer
 
     for name, entry in entries.items():

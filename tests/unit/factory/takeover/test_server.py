@@ -86,7 +86,8 @@ def disks(second: dict[str, str], first: dict[str, Any] = ROOT, **more: object) 
     ("changes", "reason"),
     [
         ({"container": "lxc"}, "a container"),
-        ({"architecture": "aarch64"}, "aarch64"),
+        ({"architecture": "riscv64"}, "riscv64"),
+        ({"architecture": "aarch64"}, "does not boot with UEFI"),
         ({"hypervisor": "microsoft"}, "Azure"),
         ({"vendor": "Google"}, "Google Cloud"),
         ({"kexec_disabled": "1"}, "kexec_load_disabled"),

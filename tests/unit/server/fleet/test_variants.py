@@ -18,6 +18,7 @@ pytestmark = pytest.mark.parametrize(
 )
 
 CLOUD, GENERIC = "amd64-cloud", "amd64-generic"
+ARM = "arm64-cloud"
 HOUR = 3600
 FILES = (catalogue.ReleaseFile("usr.erofs", 1, "c2hh", ""),)
 QUICK = Rules(healthy_seconds=60, silent_seconds=300, patience_seconds=1200)
@@ -73,6 +74,7 @@ def switch_off(server, some):
         ("<b>", GENERIC, (CLOUD, GENERIC), False),
         # The release that these run was never published.
         ("", None, (CLOUD,), True),
+        ("", None, (CLOUD, ARM), True),
         ("", None, (GENERIC, CLOUD), True),
         ("", None, (CLOUD, GENERIC), False),
     ],
@@ -236,3 +238,24 @@ def test_a_disk_problem_shows_until_it_ends(server):
 
 def texts(server):
     return [issue.text for issue in status.fleet_status(server.context).issues]
+
+
+def test_arm64_is_in_the_first_wave(server, join):
+    join(30, variant=CLOUD)
+    check = app("arm", board="arm64-usr", variant=ARM)
+    server.ask(check)
+    machines.approve_all(server.context)
+    publish(server, "1.1.0", CLOUD, ARM)
+    start(server)
+    server.run(300, step=60)
+    assert server.ask(check).update_check.version == "1.1.0"
+    assert server.rollout.wave == 1
+
+
+def test_the_owner_learns_that_a_release_lacks_arm64(server, join):
+    join(1, variant=CLOUD)
+    check = app("arm", board="arm64-usr", variant=ARM)
+    server.ask(check)
+    machines.approve_all(server.context)
+    assert '"arm64" in `architectures`' in start(server).notes[0]
+    assert not server.ask(check).update_check.version

@@ -233,3 +233,18 @@ def test_the_server_keeps_its_data_when_the_tracker_breaks(host, tmp_path, monke
         assert audit_with("a web page, not JSON").startswith("69 vulnerabilities")
         assert len(laptop.json("changes 1.0.0 1.2.0")["fixes"]["found"]) == 64
         assert laptop.run("audit --tracker debian").status == 2
+
+
+def test_each_architecture_is_audited_with_its_own_packages(tmp_path):
+    fixed = fill(releases.make_release(tmp_path / "amd64"), [package("openssl", "2")])
+    behind = fill(releases.make_release(tmp_path / "arm64"), [package("openssl", "1")])
+    release = releases.combine(fixed, releases.edit(behind, architecture="arm64"))
+    keys.init(tmp_path / "keys", fleet.START)
+    repository.publish(release, tmp_path / "r", tmp_path / "keys", fleet.START)
+    feed = Feed(tracker({"openssl": {"CVE-2026-1": entry("2")}}))
+    with fleet.opened(tmp_path / "server.db", tmp_path / "r") as opened:
+        opened.ask(fleet.app("a", variant="amd64-cloud"))
+        opened.ask(fleet.app("b", variant="arm64-generic"))
+        found = audit_fleet(replace(opened.context, feed=feed))
+    assert found.affected == 1
+    assert {"amd64: 0 open, 1 machine.", "arm64: 1 open, 1 machine."} <= {*found.notes}

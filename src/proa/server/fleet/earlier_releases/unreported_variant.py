@@ -38,8 +38,9 @@ def received(machine: Bucket | Machine, available: Sequence[str]) -> str:
     """Return the default variant of a release if it is safe for a machine, or else ""."""
     if machine.variant:
         return variant.choose(machine.variant, available[:1])
-    # A release has several variants because some machines need the generic one. This may be one.
-    is_risky = len(available) > 1 and variant.flavour(available[0]) != variant.GENERIC
+    # A release has several kernels because some machines need the generic one. This may be one.
+    flavours = set(map(variant.flavour, available))
+    is_risky = len(flavours) > 1 and variant.flavour(available[0]) != variant.GENERIC
     return available[0] if available and not is_risky else ""
 
 

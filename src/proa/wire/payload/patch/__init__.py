@@ -21,21 +21,21 @@ from proa.wire.payload.patch.base import MAX_BTF, PIECE, PatchError, Reader, Str
 from proa.wire.payload.patch.btf import BTF_OWN, BTF_STRINGS, BTF_TYPES, Btf, btf_region, read_btf
 from proa.wire.payload.patch.control import ELF, PLAIN, read_control
 from proa.wire.payload.patch.decode import apply
-from proa.wire.payload.patch.layout import Layout, predict, read_layout
-from proa.wire.payload.patch.references import FORMS, INDEX, QUAD, SECTION, WORD
+from proa.wire.payload.patch.layout import Layout, is_arm64, predict, read_layout
+from proa.wire.payload.patch.references import INDEX, QUAD, SECTION, WIDTHS, WORD
 
 __all__ = [
     "BTF_OWN",
     "BTF_STRINGS",
     "BTF_TYPES",
     "ELF",
-    "FORMS",
     "INDEX",
     "MAX_BTF",
     "PIECE",
     "PLAIN",
     "QUAD",
     "SECTION",
+    "WIDTHS",
     "WORD",
     "AddressMap",
     "Btf",
@@ -48,6 +48,7 @@ __all__ = [
     "address_steps",
     "apply",
     "btf_region",
+    "is_arm64",
     "predict",
     "read_btf",
     "read_control",

@@ -1,4 +1,4 @@
-"""Read the headers of an x86-64 ELF file."""
+"""Read the headers of an ELF file for x86-64 or arm64."""
 
 from __future__ import annotations
 
@@ -24,12 +24,13 @@ RELA = struct.Struct("<QQq")
 SYMBOL = struct.Struct("<IBBHQQ")
 
 ET_REL, ET_EXEC, ET_DYN = 1, 2, 3
-_EM_X86_64 = 62
+_EM_X86_64, _EM_AARCH64 = 62, 183
 _PT_LOAD = 1
 SHT_PROGBITS, SHT_SYMTAB, SHT_RELA, SHT_NOBITS, SHT_DYNSYM = 1, 2, 4, 8, 11
 SHF_WRITE, SHF_ALLOC, SHF_EXECINSTR = 1, 2, 4
 STT_SECTION, STT_TLS = 3, 6
-R_RELATIVE, R_IRELATIVE = 8, 37
+# The types RELATIVE and IRELATIVE.
+_RELATIVE_X86_64, _RELATIVE_AARCH64 = (8, 37), (1027, 1032)
 R_PC32, R_PLT32 = 2, 4
 
 # Addresses of sections without content in a relocatable file.
@@ -74,10 +75,20 @@ class ElfFile:
     sections: tuple[Section, ...]
     headers: int
     names: int
+    is_arm64: bool
+
+    @property
+    def relative_types(self) -> tuple[int, int]:
+        """The types of relocations whose addend is an address."""
+        return _RELATIVE_AARCH64 if self.is_arm64 else _RELATIVE_X86_64
 
     @property
     def relocatable(self) -> bool:
         return self.kind == ET_REL
+
+
+def is_arm64_elf(start: bytes) -> bool:
+    return start[:4] == b"\x7fELF" and int.from_bytes(start[18:20], "little") == _EM_AARCH64
 
 
 def read_headers(old: Reader, size: int) -> ElfFile:
@@ -86,8 +97,8 @@ def read_headers(old: Reader, size: int) -> ElfFile:
     (ident, kind, machine, _, _, phoff, shoff, _, _, phentsize, phnum, shentsize, shnum, names) = (
         _HEADER.unpack(read_old(old, 0, _HEADER.size, size))
     )
-    if ident[:6] != b"\x7fELF\x02\x01" or machine != _EM_X86_64:
-        raise PatchError("the old file is not an ELF file of x86-64")
+    if ident[:6] != b"\x7fELF\x02\x01" or machine not in (_EM_X86_64, _EM_AARCH64):
+        raise PatchError("the old file is not an ELF file of x86-64 or arm64")
     if phnum > MAX_SEGMENTS or shnum > MAX_SECTIONS:
         raise PatchError("the old file has too many sections")
     if (phnum and phentsize != _PROGRAM.size) or (shnum and shentsize != SECTION_HEADER.size):
@@ -126,7 +137,9 @@ def read_headers(old: Reader, size: int) -> ElfFile:
         sections.append(
             Section(index, text, s_type, flags, address, offset, s_size, link, info, entry)
         )
-    return ElfFile(size, kind, kernel, segments, tuple(sections), shoff, names)
+    return ElfFile(
+        size, kind, kernel, segments, tuple(sections), shoff, names, machine == _EM_AARCH64
+    )
 
 
 def section_symbols(

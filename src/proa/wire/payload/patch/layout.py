@@ -6,7 +6,9 @@ from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
 
+from proa.wire.payload.patch import arm64_kernel
 from proa.wire.payload.patch.addresses import AddressMap, Segments
+from proa.wire.payload.patch.arm64 import relocate, scan_arm64
 from proa.wire.payload.patch.base import MAX_BTF, Reader, read_old
 from proa.wire.payload.patch.btf import BTF_TYPES, btf_region
 from proa.wire.payload.patch.elf import (
@@ -27,13 +29,16 @@ from proa.wire.payload.patch.elf import (
     ElfFile,
     Section,
     eh_frame_entries,
+    is_arm64_elf,
     read_headers,
     section_symbols,
 )
 from proa.wire.payload.patch.references import (
+    BRANCH,
     FORMS,
     HERE,
     QUAD,
+    U32,
     WORD,
     ZERO,
     Part,
@@ -85,14 +90,23 @@ class Layout:
                 yield from region.scan(Part(piece, start, low, high, region.start))
 
 
+def is_arm64(start: bytes) -> bool:
+    """Return whether the patches of a file that starts so need a decoder that knows arm64."""
+    return is_arm64_elf(start) or arm64_kernel.is_kernel(start)
+
+
 def read_layout(old: Reader, size: int, btf_strings: int | None = None) -> Layout:
-    """Find the references of an x86-64 ELF file by its headers.
+    """Find the references of an ELF file by its headers, or those of an arm64 kernel.
 
     ``btf_strings`` is the size of the kernel's BTF strings. In a module's BTF, larger string
     offsets are those of the module. For the kernel itself, it is 0. If it is None, BTF is ignored.
 
     Raises :class:`PatchError` for other files, and if the headers do not fit the size.
     """
+    if arm64_kernel.is_kernel(read_old(old, 0, min(size, 64), size)):
+        sections = arm64_kernel.guess_sections(old, size)
+        regions = arm64_kernel.regions(old, size, sections, btf_strings)
+        return Layout(Segments((), 0), regions, sections)
     file = read_headers(old, size)
     return Layout(file.segments, _regions(old, file, btf_strings), file.sections)
 
@@ -122,7 +136,7 @@ def _regions(old: Reader, file: ElfFile, btf_strings: int | None) -> Iterator[Re
         bias = section.address - section.offset
         if section.type == SHT_RELA and section.entry == RELA.size:
             if not file.relocatable:
-                scan = partial(scan_rela_dyn, symbols=link.address)
+                scan = partial(scan_rela_dyn, symbols=link.address, relative=file.relative_types)
             elif section.info < len(sections):
                 target = sections[section.info].address
                 if link.index not in symbols:
@@ -147,26 +161,35 @@ def _regions(old: Reader, file: ElfFile, btf_strings: int | None) -> Iterator[Re
         elif section.name == b".BTF_ids" and btf_strings is not None:
             scan = partial(scan_words, form=WORD, first=1, last=1 << 24, shift=BTF_TYPES)
         elif section.type == SHT_PROGBITS and section.flags & SHF_EXECINSTR:
-            first, last = section.address, section.address + section.size
-            if not file.relocatable:
-                first, last = low, high
-            scan = partial(scan_x86, bias=bias, first=first, last=last)
-            if section.name == b".plt":
-                table = next((s.address for s in sections if s.name == b".rela.plt"), 0)
-                scan = partial(scan_plt, code=scan, relocations=table)
-            elif file.kernel:
-                scan = partial(scan_absolute, code=scan, first=low, last=high)
+            scan = _code_scanner(file, section, low, high)
         elif file.relocatable or not section.flags & SHF_ALLOC:
             continue
         elif section.flags & SHF_WRITE or file.kind != ET_DYN:
             base = KERNEL if file.kernel else 0
             first, last = max(low + base, 1), high + base
             scan = partial(scan_words, form=QUAD, first=first, last=last, shift=-base)
-        elif section.name.startswith(b".rodata") and code:
+        elif section.name.startswith(b".rodata") and code and not file.is_arm64:
             first, last = code[0].address, code[-1].address + code[-1].size
             scan = partial(scan_jump_tables, bias=bias, first=first, last=last)
         if scan is not None:
             yield Region(section.offset, section.end, scan)
+
+
+def _code_scanner(file: ElfFile, section: Section, low: int, high: int) -> Scanner:
+    """Return the scanner for a section with code. The file is loaded from ``low`` to ``high``."""
+    bias = section.address - section.offset
+    first, last = low, high
+    if file.relocatable:
+        first, last = section.address, section.address + section.size
+    if file.is_arm64:
+        return partial(
+            scan_arm64, bias=bias, first=first, last=last, is_linked=not file.relocatable
+        )
+    scan = partial(scan_x86, bias=bias, first=first, last=last)
+    if section.name == b".plt":
+        table = next((s.address for s in file.sections if s.name == b".rela.plt"), 0)
+        return partial(scan_plt, code=scan, relocations=table)
+    return partial(scan_absolute, code=scan, first=low, last=high) if file.kernel else scan
 
 
 def predict(
@@ -179,8 +202,15 @@ def predict(
     """
     starts, deltas = addresses.starts, addresses.deltas
     out: bytearray | None = None
+    new_address = start + layout.segments.bias(start) + shift
     for at, form, target, base in layout.references(start, piece):
         change = deltas[bisect_right(starts, target) - 1 if target > 0 else 0]
+        if form >= BRANCH:
+            if out is None:
+                out = bytearray(piece)
+            (word,) = U32.unpack_from(piece, at)
+            U32.pack_into(out, at, relocate(word, form, target + change, new_address + at))
+            continue
         if base == HERE:
             change -= shift
         elif base != ZERO:

@@ -26,6 +26,12 @@ FORMS = (
 )
 
 
+# Further forms: fields of arm64 instructions, which `arm64.relocate` changes.
+BRANCH, PAGE, PAGE_OFFSET = range(5, 8)
+
+WIDTHS = (*(width for _, width, *_ in FORMS), 4, 4, 4)
+"""The bytes of each form."""
+
 I32 = struct.Struct("<i")
 U32 = struct.Struct("<I")
 

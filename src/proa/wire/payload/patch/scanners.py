@@ -11,10 +11,8 @@ from collections.abc import Iterator
 from proa.wire.payload.patch.addresses import UNLOADED
 from proa.wire.payload.patch.elf import (
     KERNEL,
-    R_IRELATIVE,
     R_PC32,
     R_PLT32,
-    R_RELATIVE,
     RELA,
     SECTION_HEADER,
     STT_TLS,
@@ -67,12 +65,12 @@ def scan_x86(part: Part, bias: int, first: int, last: int) -> Iterator[Reference
                 done = at + 4
 
 
-def scan_rela_dyn(part: Part, symbols: int) -> Iterator[Reference]:
+def scan_rela_dyn(part: Part, symbols: int, relative: tuple[int, int]) -> Iterator[Reference]:
     for at, (offset, info, addend) in part.records(RELA):
         yield at, QUAD, offset, ZERO
         if info > 0xFFFFFFFF:
             yield at + 12, INDEX, symbols + 24 * (info >> 32), symbols
-        if info & 0xFFFFFFFF in (R_RELATIVE, R_IRELATIVE):
+        if info & 0xFFFFFFFF in relative:
             yield at + 16, QUAD, addend, ZERO
 
 
