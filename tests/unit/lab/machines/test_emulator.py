@@ -33,5 +33,5 @@ def test_an_sdk_is_built_only_if_no_cached_one_has_qemu(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     built = sdk.Sdk(tmp_path / "made", "made")
-    monkeypatch.setattr(sdk, "current", lambda _caches, _report: (None, built))
+    monkeypatch.setattr(sdk, "current", lambda _caches, _report, target: (None, built))
     assert Emulator.from_cache(tmp_path, print) == Emulator(built.path)
