@@ -10,6 +10,7 @@ from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
 
 from proa import __version__, paths
+from proa.factory import system
 from proa.lab import up
 from support.releases import make_release
 from support.wheel import Installed
@@ -31,6 +32,12 @@ def test_files_links_and_programs_are_those_of_the_checkout(installed):
     file, digest = installed.run("python", "-c", code).split()
     assert file.startswith(str(installed.directory))
     assert digest == up.digest_of_sources("")
+
+
+def test_a_laptop_needs_no_program_to_read_its_files(installed, tmp_path):
+    code = "from proa.factory import system; print(system.fingerprint())"
+    script = f"python=$(command -v python); PATH=/none PROA_CACHE={tmp_path} $python -c '{code}'"
+    assert installed.run("sh", "-c", script).strip() == system.fingerprint()
 
 
 def test_the_wheel_requires_every_library_that_the_code_imports(installed):

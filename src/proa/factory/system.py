@@ -7,7 +7,7 @@ in an archive, which hatch_build.py writes.
 from __future__ import annotations
 
 import hashlib
-import subprocess
+import tarfile
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -33,12 +33,20 @@ def directory() -> Path:
     with cache.locked(unpacked.with_name("lock")):
         if not unpacked.exists():
             with cache.scratch(paths.cache_dir()) as work:
-                command = ["tar", "-C", str(work), "--no-same-owner", "-xpf", str(archive)]
-                result = subprocess.run(command, capture_output=True, text=True, check=False)
-                if result.returncode:
-                    raise UserError(f"cannot unpack {archive}: {result.stderr.strip()}")
+                _unpack(archive, work)
                 (work / "os").rename(unpacked)
     return unpacked
+
+
+def _unpack(archive: Path, target: Path) -> None:
+    """Unpack Proa's own archive. A laptop needs no program for that."""
+    try:
+        with tarfile.open(archive) as tar:
+            # Newer Pythons would reject its absolute links, and 3.11.2 has no argument `filter`.
+            tar.extraction_filter = lambda member, _: member
+            tar.extractall(target)  # noqa: S202
+    except (OSError, tarfile.TarError) as error:
+        raise UserError(f"cannot unpack {archive}: {error}") from None
 
 
 def fingerprint(*, with_server: bool = False) -> str:
