@@ -61,7 +61,9 @@ _INIT = """#!/busybox sh
 until /busybox mount -t ext4 -o ro /dev/vda2 /root; do /busybox sleep 1; done
 exec /busybox switch_root /root /sbin/init
 """
-_PACK_INITRD = """
+_FINISH_FOREIGN = """
+# dpkg rejects the fields that only a package index has.
+sed -Ei '/^(Filename|Size|SHA256):/d' tree/var/lib/dpkg/status
 depmod -b tree "$(ls tree/usr/lib/modules)"
 cd initrd
 mkdir dev root
@@ -118,7 +120,7 @@ def _make(work: Path, tools: Sdk, packages: Path, loader: Loader, target: Archit
     for folder in ("EFI/BOOT", "EFI/Linux", "loader"):
         (esp / folder).mkdir(parents=True)
     (kernel,) = (tree / "boot").glob("vmlinuz-*")
-    initrd = make_initrd(tree, tools) if target == HOST else _small_initrd(tree, tools)
+    initrd = make_initrd(tree, tools) if target == HOST else _finish_foreign(tree, tools)
     boot_file = f"EFI/BOOT/{target.default_boot_file}"
     shutil.copyfile(kernel, output / "vmlinuz")
     if loader == "grub":
@@ -150,9 +152,9 @@ def _make(work: Path, tools: Sdk, packages: Path, loader: Loader, target: Archit
     tools.run([*command, "--definitions=/work/repart", "/work/made/disk.raw"], work=work)
 
 
-def _small_initrd(tree: Path, tools: Sdk) -> Path:
-    """Make an initrd for another architecture, whose initramfs-tools cannot run here."""
+def _finish_foreign(tree: Path, tools: Sdk) -> Path:
+    """Make a tree of another architecture bootable without its programs. Return its initrd."""
     tree.with_name("initrd").mkdir()
     (tree.with_name("initrd") / "init").write_text(_INIT)
-    tools.run(["sh", "-ec", _PACK_INITRD], work=tree.parent)
+    tools.run(["sh", "-ec", _FINISH_FOREIGN], work=tree.parent)
     return tree / "boot/initrd.img"
