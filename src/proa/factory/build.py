@@ -130,7 +130,7 @@ def build(options: BuildOptions, report: Report) -> Path:
     locked = _lock(plan, options, locker, given_lock)
     if options.warn_of_holds:
         holds = {**locked.holds, **plan.hold}
-        for line in locks.describe_holds(locked, holds, locker.newer(holds)):
+        for line in locks.describe_holds(locked, holds, locker.newer(locked, holds)):
             report(line)
     tools = sdk.ensure(caches, locked.all_tools, kept, report if others else timed)
 

@@ -87,7 +87,7 @@ def write(options: LockOptions, report: Report) -> LockResult:
         lock=made.lock,
         changes=_changes(request.old, made.lock) if request.old else (),
         holds=request.holds,
-        newer=locker.newer(request.holds),
+        newer=locker.newer(made.lock, request.holds),
         kept_back=made.kept_back,
     )
 

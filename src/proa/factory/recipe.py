@@ -160,7 +160,10 @@ class Recipe:
             return self
 
         def translate(words: Iterable[str]) -> tuple[str, ...]:
-            return tuple(new for word in words for new in _ON_ARM64.get(word, (word,)))
+            translated: list[str] = []
+            for word in words:
+                translated += _ON_ARM64.get(word, [word])
+            return tuple(translated)
 
         removals = (path.replace(AMD64.triplet, target.triplet) for path in self.remove)
         return dataclasses.replace(

@@ -9,14 +9,17 @@ from __future__ import annotations
 import re
 from collections.abc import Collection, Iterable
 
-CLOUD, GENERIC = "cloud", "generic"
+from proa.wire.architecture import AMD64, ARCHITECTURES
+
+CLOUD = "cloud"
+GENERIC = "generic"
 FLAVOURS = (CLOUD, GENERIC)
-ALL = tuple(f"{name}-{flavour}" for name in ("amd64", "arm64") for flavour in FLAVOURS)
+ALL = tuple(f"{name}-{flavour}" for name in ARCHITECTURES for flavour in FLAVOURS)
 NAME = re.compile(r"[a-z][a-z0-9]{0,15}-[a-z]{1,16}")
 # The file in which a /usr names its variant.
 FILE = "/usr/share/proa/variant"
 
-_KERNEL = re.compile(r"[0-9].*-(amd64|arm64)")
+_KERNEL = re.compile(f"[0-9].*-({'|'.join(ARCHITECTURES)})")
 
 
 def of_kernel(release: str) -> str:
@@ -37,7 +40,7 @@ def architecture(name: str) -> str:
 
 def qualified(name: str, architecture: str) -> str:
     """Return what an extension or an image is called for an architecture, such as nfs-arm64."""
-    return name if architecture == "amd64" else f"{name}-{architecture}"
+    return name if architecture == AMD64.name else f"{name}-{architecture}"
 
 
 def unqualified(name: str, architecture: str) -> str:

@@ -19,7 +19,6 @@ from proa.factory.debian.resolve import Request
 from proa.factory.debian.snapshot import Snapshot
 from proa.factory.debian.solver import Solver
 from proa.factory.progress import WARNING, Report
-from proa.wire.architecture import HOST
 from proa.wire.debian import order
 from proa.wire.errors import UserError
 
@@ -39,10 +38,9 @@ class Locker:
     """Makes locks with the cache ``caches`` and the store ``directory``."""
 
     def __init__(self, caches: Path, directory: Path, report: Report) -> None:
-        self._caches, self._store, self._report = caches, directory, report
-        self._architecture = HOST.name
-        self._needs_firmware = False
-        self._backports: tuple[str, ...] = ()
+        self._caches = caches
+        self._store = directory
+        self._report = report
         self._read_index = functools.lru_cache(maxsize=1)(_read_index)  # each one is large
 
     def make(
@@ -53,53 +51,98 @@ class Locker:
         A cached snapshot can name packages that the mirror no longer has. Then the archive's
         current state is used instead. ``mirrors`` can have more suites than the request needs.
         """
-        return self._make_parts(request, lambda part: self._current(part, refresh, mirrors))
+        return _join(request, lambda part: self._for(part).make_current(part, refresh, mirrors))
 
     def make_newest(self, request: Request) -> Result:
         """Return the lock for the mirror's state now, or raise :class:`snapshot.MirrorError`.
 
         Later builds use this state only if all its packages were downloaded.
         """
-        return self._make_parts(request, self._newest)
+        return _join(request, lambda part: self._for(part).make_newest(part))
 
-    def _make_parts(self, request: Request, make: Callable[[Request], Result]) -> Result:
-        """Lock each architecture with its own package lists, and join the results."""
-        locks = {}
-        kept_back: set[str] = set()
-        for part in multiarch.split(request):
-            self._architecture = part.architecture
-            self._needs_firmware = bool(part.firmware)
-            self._backports = part.backports
-            try:
-                result = make(part)
-            except UserError as error:
-                if request.foreign:
-                    error.message = f"{part.architecture}: {error.message}"
-                raise
-            locks[part.architecture] = result.lock
-            kept_back.update(result.kept_back)
-        own = locks.pop(request.architecture)
-        whole = dataclasses.replace(own, holds=request.holds, foreign=locks)
-        return Result(whole, tuple(sorted(kept_back)))
+    def provide(self, content: Lock) -> None:
+        """Put the packages of a lock into the store. This reads the mirror only to download."""
+        with store.opened(self._store):
+            for part in content.parts.values():
+                self._for(part).fill(part.everything, None)
+            store.keep(self._store, content)
 
-    def _current(self, request: Request, refresh: bool, given: archive.Mirrors | None) -> Result:
-        mirrors = dataclasses.replace(given or self._mirrors(), architecture=request.architecture)
-        self._report("reading the package lists")
-        state = snapshot.current(mirrors, self._caches, refresh=refresh)
+    def keep(self, content: Lock, *users: Path) -> None:
+        """Keep the packages of a lock while one of ``users`` exists, and remove expired ones."""
+        with store.opened(self._store):
+            store.keep(self._store, content, users)
+            store.prune(self._store)
+
+    def newer(self, content: Lock, holds: Mapping[str, str]) -> dict[str, Locked]:
+        """Return a package of the newest version of each held source that the last lists exceed."""
+        found: dict[str, Locked] = {}
+        if holds:
+            for part in content.parts.values():
+                found |= self._for(part).newer(holds)
+        return found
+
+    def _for(self, part: Request | Lock) -> _ArchitectureLocker:
+        return _ArchitectureLocker(
+            architecture=part.architecture,
+            needs_firmware=bool(part.firmware),
+            backports=part.backports or (),
+            caches=self._caches,
+            store=self._store,
+            report=self._report,
+            read_index=self._read_index,
+        )
+
+
+def _join(request: Request, make: Callable[[Request], Result]) -> Result:
+    """Lock each architecture with its own package lists, and join the results."""
+    locks = {}
+    kept_back: set[str] = set()
+    for part in multiarch.split(request):
+        try:
+            result = make(part)
+        except UserError as error:
+            if request.foreign:
+                error.message = f"{part.architecture}: {error.message}"
+            raise
+        locks[part.architecture] = result.lock
+        kept_back.update(result.kept_back)
+    own = locks.pop(request.architecture)
+    whole = dataclasses.replace(own, holds=request.holds, foreign=locks)
+    return Result(whole, tuple(sorted(kept_back)))
+
+
+@dataclass(frozen=True, kw_only=True)
+class _ArchitectureLocker:
+    """Does the work of a :class:`Locker` with the package lists of one architecture."""
+
+    architecture: str
+    needs_firmware: bool
+    backports: tuple[str, ...]
+    caches: Path
+    store: Path
+    report: Report
+    read_index: Callable[[Path, tuple[str, ...]], Index]
+
+    def make_current(
+        self, request: Request, refresh: bool, given: archive.Mirrors | None
+    ) -> Result:
+        mirrors = dataclasses.replace(given or self._mirrors(), architecture=self.architecture)
+        self.report("reading the package lists")
+        state = snapshot.current(mirrors, self.caches, refresh=refresh)
         try:
             return self._make(request, state)
         except snapshot.OutdatedSnapshot:
-            newer = snapshot.current(mirrors, self._caches, refresh=True)
+            newer = snapshot.current(mirrors, self.caches, refresh=True)
             if newer.key == state.key:
                 raise
-            self._report("the mirror has newer packages: starting again with these")
+            self.report("the mirror has newer packages: starting again with these")
             return self._make(request, newer)
 
-    def _newest(self, request: Request) -> Result:
+    def make_newest(self, request: Request) -> Result:
         mirrors = self._mirrors()
-        self._report("reading the package lists")
-        known = snapshot.cached(mirrors, self._caches)
-        state = snapshot.fetch(mirrors, self._caches)
+        self.report("reading the package lists")
+        known = snapshot.cached(mirrors, self.caches)
+        state = snapshot.fetch(mirrors, self.caches)
         problem = snapshot.went_back(known, state) if known else ""
         if request.old and state.date < request.old.date:
             problem = "the mirror's package lists are older than those of the old lock"
@@ -110,59 +153,43 @@ class Locker:
             hint = "check the clock, or use another PROA_MIRROR; PROA_ACCEPT_EXPIRED=1 accepts them"
             raise snapshot.MirrorError(state.warning, hint=hint)
         result = self._make(request, state)
-        snapshot.adopt(state, mirrors, self._caches)
+        snapshot.adopt(state, mirrors, self.caches)
         return result
 
-    def provide(self, content: Lock) -> None:
-        """Put the packages of a lock into the store. This reads the mirror only to download."""
-        with store.opened(self._store):
-            for architecture, part in content.parts.items():
-                self._architecture = architecture
-                self._needs_firmware = bool(part.firmware)
-                self._backports = part.backports or ()
-                self._fill(part.everything, None)
-            store.keep(self._store, content)
-
-    def keep(self, content: Lock, *users: Path) -> None:
-        """Keep the packages of a lock while one of ``users`` exists, and remove expired ones."""
-        with store.opened(self._store):
-            store.keep(self._store, content, users)
-            store.prune(self._store)
-
     def newer(self, holds: Mapping[str, str]) -> dict[str, Locked]:
-        """Return a package of the newest version of each held source that the last lists exceed."""
-        found = {}
-        for architecture in sorted({HOST.name, self._architecture}) if holds else ():
+        try:
+            state = snapshot.cached(self._mirrors(), self.caches)
+        except UserError:  # a build from a lock needs no mirror
             state = None
-            with contextlib.suppress(UserError):  # a build from a lock needs no mirror
-                mirrors = dataclasses.replace(self._mirrors(), architecture=architecture)
-                state = snapshot.cached(mirrors, self._caches)
-            for source, held in holds.items():
-                offered = self._index(state.directory).built_from(source) if state else []
-                if higher := [one for one in offered if order(one.source_version) > order(held)]:
-                    found[source] = max(
-                        higher, key=lambda one: (order(one.source_version), one.suite)
-                    )
+        if state is None:
+            return {}
+        found = {}
+        for source, held in holds.items():
+            offered = self._index(state.directory).built_from(source)
+            higher = [package for package in offered if order(package.source_version) > order(held)]
+            higher.sort(key=lambda package: (order(package.source_version), package.suite))
+            if higher:
+                found[source] = higher[-1]
         return found
 
     def _mirrors(self) -> archive.Mirrors:
         return dataclasses.replace(
             archive.find_mirrors(),
-            firmware=self._needs_firmware,
-            backports=bool(self._backports),
-            architecture=self._architecture,
+            firmware=self.needs_firmware,
+            backports=bool(self.backports),
+            architecture=self.architecture,
         )
 
     def _index(self, directory: Path) -> Index:
-        return self._read_index(directory, self._backports)
+        return self.read_index(directory, self.backports)
 
     def _make(self, request: Request, state: Snapshot) -> Result:
         if state.warning:
-            self._report(f"{WARNING}{state.warning}. The release may lack security fixes.")
-        with store.opened(self._store):
+            self.report(f"{WARNING}{state.warning}. The release may lack security fixes.")
+        with store.opened(self.store):
             result = self._resolve(request, state, self._kept(request, state))
-            self._fill(result.lock.everything, state)
-            store.keep(self._store, result.lock)
+            self.fill(result.lock.everything, state)
+            store.keep(self.store, result.lock)
         return result
 
     def _kept(self, request: Request, state: Snapshot) -> list[Locked]:
@@ -172,22 +199,26 @@ class Locker:
         index = self._index(state.directory)
         needed, replaced = resolve.dropped(request, index)
         # A hold that lacks a package gets its own error.
-        self._fill([one for one in needed if one.source not in request.holds], state)
+        self.fill([package for package in needed if package.source not in request.holds], state)
         with contextlib.suppress(download.Gone):
-            self._fill(needed, state)
-        found = dict.fromkeys([*needed, *replaced, *store.kept(self._store, request.holds)])
-        fitting = (one for one in found if one.architecture in (request.architecture, "all"))
-        gone = (one for one in fitting if not index.find(one))
-        return [one for one in gone if deb.is_intact(store.path(self._store, one), one)]
+            self.fill(needed, state)
+        candidates = dict.fromkeys([*needed, *replaced, *store.kept(self.store, request.holds)])
+        return [
+            package
+            for package in candidates
+            if package.architecture in (self.architecture, "all")
+            and not index.find(package)
+            and deb.is_intact(store.path(self.store, package), package)
+        ]
 
     def _resolve(self, request: Request, state: Snapshot, kept: list[Locked]) -> Result:
         key = hashlib.sha256(repr((_REVISION, state.key, request, kept)).encode()).hexdigest()
-        cached = self._caches / "locks" / key[:16]
+        cached = self.caches / "locks" / key[:16]
         with contextlib.suppress(UserError, FileNotFoundError):
             return Result(lock.read(cache.used(cached)))
-        self._report("choosing the packages")
-        with cache.scratch(self._caches) as work:
-            stanzas = deb.stanzas({one: store.path(self._store, one) for one in kept})
+        self.report("choosing the packages")
+        with cache.scratch(self.caches) as work:
+            stanzas = deb.stanzas({package: store.path(self.store, package) for package in kept})
             index = self._index(state.directory)
             solver = Solver(work, state, [*stanzas, *index.backported])
             resolver = resolve.Resolver(request, index, kept, solver)
@@ -198,12 +229,12 @@ class Locker:
             atomic.write(cached, lock.dump(result.lock))
         return result
 
-    def _fill(self, packages: Iterable[Locked], state: Snapshot | None) -> None:
+    def fill(self, packages: Iterable[Locked], state: Snapshot | None) -> None:
         def index() -> Index:
-            found = state or snapshot.current(self._mirrors(), self._caches, refresh=True)
+            found = state or snapshot.current(self._mirrors(), self.caches, refresh=True)
             return self._index(found.directory)
 
-        download.fill(packages, self._store, self._caches, index, self._report)
+        download.fill(packages, self.store, self.caches, index, self.report)
 
 
 def _read_index(directory: Path, backports: tuple[str, ...]) -> Index:

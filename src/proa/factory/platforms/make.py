@@ -198,7 +198,8 @@ def _index(platforms: Mapping[str, Source], directory: Path) -> Mapping[str, Any
         path.name: File(path.stat().st_size, digest.of_file(path)) for path in directory.iterdir()
     }
     first = next(iter(platforms.values()))
-    version, described = first.version, {}
+    version = first.version
+    described = {}
     for key, source in platforms.items():
         platform = table.platforms_for(source.architecture)[key]
         described[key] = {

@@ -31,9 +31,6 @@ HELD = "/run/proa-identity/held"
 # Runs a command in a unit of its own, for programs whose own units have few rights.
 UNCONFINED = ("systemd-run", "--quiet", "--collect", "--pipe", "--wait")
 
-# By the output of uname -m. Release manifests have Debian's names.
-_ARCHITECTURES = {"x86_64": "amd64", "aarch64": "arm64"}
-
 _SHORTAGES = (errno.ENOMEM, errno.EMFILE, errno.ENFILE)
 
 
@@ -151,7 +148,10 @@ class System:
 
     @property
     def architecture(self) -> str:
-        return _ARCHITECTURES.get(self.hardware, self.hardware)
+        """Debian's name of the processor, as in release manifests."""
+        from proa.wire.architecture import BY_MACHINE  # not at every boot
+
+        return BY_MACHINE[self.hardware].name if self.hardware in BY_MACHINE else self.hardware
 
     def text(self, absolute: str, default: str = "") -> str:
         """Return the content of a small file without the last newline.
