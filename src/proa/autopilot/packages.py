@@ -90,7 +90,7 @@ def _packages_of(release: Path) -> Sequence[Package | Locked]:
         return contents.built(release).packages
     locked = lock.read(file)
     # The build tools can have another version of a backported package. The later entry counts.
-    return (*locked.all_tools, *locked.shipped)
+    return (*locked.all_tools, *locked.software)
 
 
 def compare(pilot: Autopilot, release: Path, new: Lock, report: Report) -> tuple[list[Update], str]:

@@ -24,8 +24,8 @@ _BOOTED = (
 def between(old: Iterable[Package | Locked], new: Lock, fixes: Iterable[Fix] = ()) -> list[Update]:
     """Return the source packages that both lists have in different versions or builds."""
     before = _by_source(old)
-    after = _by_source((*new.all_tools, *new.shipped))
-    shipped = {package.source for package in new.shipped}
+    after = _by_source((*new.all_tools, *new.software))
+    shipped = {package.source for package in new.software}
     fixed = defaultdict[str, list[str]](list)
     for fix in fixes:
         fixed[fix.source].append(fix.id)

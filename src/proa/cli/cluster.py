@@ -11,6 +11,7 @@ from proa.cli import exits, options, progress, target
 from proa.server.cluster import admin
 from proa.server.cluster.admin import ListedCluster
 from proa.server.store.clusters import ClusterMachine
+from proa.wire import kubernetes
 from proa.wire.errors import ErrorKind
 
 EPILOG = """\
@@ -20,6 +21,7 @@ the cluster, and all later ones join it. Keep the URL secret: it lets machines j
 examples:
   proa cluster new > cluster.yaml        create a cluster of three members
   proa cluster new test --size 1         a single member, which can grow later
+  proa cluster new --kubernetes 1.34     its members become control planes, all others workers
   proa cluster token default --valid 1h  print a new join URL
   proa cluster list                      show clusters, machines and join tokens
   proa cluster revoke 4f2c81d0           let no more machines join with this token
@@ -48,6 +50,12 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         metavar="N",
         help="how many machines store the cluster's data (default: %(default)s)",
     )
+    new.add_argument(
+        "--kubernetes",
+        type=_kubernetes_version,
+        metavar="VERSION",
+        help="run this minor version of Kubernetes; os.kubernetes in the recipe must have it",
+    )
     token = actions.add_parser("token", help="print a new join URL")
     token.add_argument("name", help="the cluster")
     for action in (new, token):
@@ -74,6 +82,12 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     show = actions.add_parser("list", help="list clusters, their machines and join tokens")
     for action in (new, token, revoke, expel, delete, show):
         target.add_options(action, repo=False)
+
+
+def _kubernetes_version(text: str) -> str:
+    if not kubernetes.is_version(text):
+        raise argparse.ArgumentTypeError(f"{text!r} is not {kubernetes.EXPECTED}")
+    return text
 
 
 def run(args: argparse.Namespace) -> int:
@@ -107,7 +121,7 @@ def _invite(server: target.Target, args: argparse.Namespace) -> None:
             machines = "a machine" if args.size == 1 else f"at least {args.size} machines"
             print(f"Cluster {args.name}: start {machines} with this cloud-config.", file=sys.stderr)
             print(f"Machines can join until {invitation.expires_at}.\n", file=sys.stderr)
-        text = f"#cloud-config\nproa:\n  cluster:\n    join: {invitation.join}"
+        text = invitation.cloud_config(args.kubernetes or "")
     else:
         invitation = server.call(admin.invite, args.name, **details)
         text = invitation.join

@@ -55,6 +55,7 @@ def run(args: argparse.Namespace, deploy_app: DeployApp) -> int:
             changes.send_configuration(fleet, collected, document, PROGRESS, dry_run=dry_run)
         )
         if all(change.state is not ChangeState.UNDONE for change in sent):
+            sent += _shown(changes.send_cluster(fleet, collected, dry_run=dry_run))
             for found in changed:
                 statuses[found.name] = deploy_app(_as_last_time(args, fleet, found), found)
             with access.connected(fleet, fleet.first) as first:

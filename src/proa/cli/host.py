@@ -40,6 +40,7 @@ NEEDS = {
     "deploy": _SSH,
     "image": _BUILD,
     "install": _SSH,
+    "kubeconfig": _SSH,
     "lock": _LOCK,
     "ssh": _SSH,
     "test": _BUILD | _SSH | _TEST,

@@ -37,6 +37,7 @@ _GROUPS = {
     "run applications": {
         "ssh": "open a shell on a machine",
         "apps": "list applications; show their logs and history; roll back or remove them",
+        "kubeconfig": "let kubectl on this computer use your Kubernetes",
     },
     "test machines": {
         "try": "build your recipe, update the machine to it, and show the verdict",

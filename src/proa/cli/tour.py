@@ -19,6 +19,7 @@ from proa.lab.tours import (
     deploy,
     health,
     install,
+    kubernetes,
     metal,
     production,
     reboots,
@@ -46,6 +47,7 @@ examples:
   proa tour autopilot         a security fix appears in Debian, and reaches three machines
   proa tour containers        run an application in four ways, then update the system
   proa tour deploy            deploy Compose files with HTTPS, lose a machine, restore its data
+  proa tour kubernetes        four nodes serve without a gap through a reboot and a broken release
   proa tour install           an empty machine boots from the network; Proa is installed
   proa tour takeover          a server with Debian becomes a machine with Proa, over SSH
   proa tour metal             a server with mirrored, encrypted disks loses one, then the other
@@ -71,6 +73,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "autopilot": autopilot.STEPS,
     "containers": containers.STEPS,
     "deploy": deploy.STEPS,
+    "kubernetes": kubernetes.STEPS,
     "install": install.STEPS,
     "takeover": takeover.STEPS,
     "metal": metal.STEPS,
@@ -105,7 +108,7 @@ def run(args: argparse.Namespace) -> int:
         hint = 'run it with sudo, such as: sudo "$(command -v proa)" tour'
         raise UserError("this tour needs root", hint=hint, kind=ErrorKind.USAGE)
     with tour.stage(paths.cache_dir(), keep=args.keep, emulated=args.qemu) as new_tour:
-        if not args.qemu:
+        if not args.qemu and args.topic != "kubernetes":  # which has releases of its own
             new_tour.later_releases = tuple(actions.RELEASES)
         for step in steps:
             with progress.announced(step.title) as current:

@@ -13,7 +13,7 @@ import os
 import shutil
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from proa.factory import atomic, cache, digest, locks, privileges, recipe, system, warm_up
@@ -30,8 +30,11 @@ from proa.factory.image import (
     kernel,
     rootfs,
 )
+from proa.factory.image.files import Sources
 from proa.factory.progress import WARNING, Report, with_time_left
 from proa.factory.signing import secureboot
+from proa.factory.upstream.fetch import Texts
+from proa.factory.upstream.locking import FileLocker, for_debian
 from proa.wire import changelogs as changelogs_file
 from proa.wire import manifest, variant
 from proa.wire.architecture import AMD64, HOST, Architecture
@@ -105,6 +108,8 @@ class Additions:
     """The directories of the other variants, which move into the release."""
     binaries: Sequence[Path] = ()
     """The files of the packages whose programs are copied."""
+    sources: Sources = field(default_factory=lambda: Sources(HOST))
+    """Where the files of the recipe are."""
 
 
 def build(options: BuildOptions, report: Report) -> Path:
@@ -127,7 +132,8 @@ def build(options: BuildOptions, report: Report) -> Path:
     timed = with_time_left(report, stages(options.cache))
     caches, kept = options.cache, options.store or sdk.cached_store(options.cache)
     locker = Locker(caches, kept, report if others else timed)
-    locked = _lock(plan, options, locker, given_lock)
+    file_locker = FileLocker(plan.source_files(options.extensions), targets, kept, report)
+    locked = _lock(plan, options, locker, file_locker, given_lock, report)
     if options.warn_of_holds:
         holds = {**locked.holds, **plan.hold}
         for line in locks.describe_holds(locked, holds, locker.newer(locked, holds)):
@@ -152,6 +158,7 @@ def build(options: BuildOptions, report: Report) -> Path:
             firmware=[debs[name] for name in plan.translated(target).firmware([flavour])],
             variants=variants,
             binaries=[store.path(source, package) for package in part.binaries],
+            sources=Sources(target, part.files, kept),
         )
         return build_from(packages, locked, tools, own, report, more)
 
@@ -189,13 +196,24 @@ def _install(
     return transplant.ensure(native, packages, target, tools, caches, kept, report)
 
 
-def _lock(plan: recipe.Recipe, options: BuildOptions, locker: Locker, locked: Lock | None) -> Lock:
-    """Return the lock to build from. The store then has its packages."""
+def _lock(
+    plan: recipe.Recipe,
+    options: BuildOptions,
+    locker: Locker,
+    file_locker: FileLocker,
+    locked: Lock | None,
+    report: Report,
+) -> Lock:
+    """Return the lock to build from. The store then has its packages and files."""
     if locked is None:
         request = locks.request(plan, options.extensions, options.flavours, options.architectures)
-        return locker.make(request, refresh=options.refresh).lock
+        packages = for_debian(request, plan.source_files(options.extensions))
+        locked = locker.make(packages, refresh=options.refresh).lock
+        texts = Texts(options.cache, report, refresh=options.refresh)
+        return file_locker.add(locked, request, texts)
     locks.check(locked, plan, options.extensions, options.flavours, options.architectures)
     locker.provide(locked)
+    file_locker.provide(locked)
     return locked
 
 
@@ -252,7 +270,16 @@ def build_from(
         report("making /usr")
         copied = binaries.add(root, more.binaries, tools, target)
         owners |= copied.owners
-        rootfs.make(root, plan, options.version, epoch, tools, own / "rootfs", options.root_json)
+        rootfs.make(
+            root,
+            plan,
+            options.version,
+            epoch,
+            tools,
+            own / "rootfs",
+            options.root_json,
+            more.sources,
+        )
 
         if more.firmware and (unknown := firmware.unknown(modules, plan.firmware_drivers)):
             report(f"{WARNING}firmware.drivers: there is no driver {', '.join(unknown)}")
@@ -310,7 +337,8 @@ def build_from(
 
             report("writing the manifest")
             serial = images.stable_uuid(f"sbom {usr.root_hash}")
-            sbom = inventory.sbom(installed, plan.name, options.version, epoch, serial)
+            taken = more.sources.entries(plan.source_files(options.extensions))
+            sbom = inventory.sbom(installed, plan.name, options.version, epoch, serial, taken)
             inventory.write(out, root, owners, sbom)
             (out / lock.FILE).write_bytes(lock.dump(locked))
             (out / manifest.CHANGELOGS).write_bytes(changelogs_file.dump(named))
@@ -361,6 +389,8 @@ def build_from(
                     dataclasses.replace(plan, compression=compression),
                     options.version,
                     epoch,
+                    more.sources,
+                    options.cache,
                 )
         atomic.move_directory(out, options.out)
     return options.out

@@ -25,6 +25,7 @@ KEEP: Mapping[str, int] = {
     "lxc": 2,
     "software": 16,
     "compression": 2,
+    "upstream": 200,
 }
 
 _PATCH = re.compile(r"\.?([0-9a-f]{64})(?:\.[0-9]+)?", re.ASCII)

@@ -13,8 +13,11 @@ from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
 from proa.factory.progress import Report
+from proa.factory.upstream.fetch import Texts
+from proa.factory.upstream.locking import FileLocker, for_debian
 from proa.wire.debian import order
 from proa.wire.errors import ErrorKind, UserError
+from proa.wire.manifest import Package
 
 
 @dataclass(frozen=True)
@@ -73,21 +76,27 @@ def write(options: LockOptions, report: Report) -> LockResult:
     if a held or old version is not available.
     """
     request = make_request(options)
+    plan = recipe.load(options.recipe)
+    files = plan.source_files(plan.chosen_extensions(options.extensions))
     locker = Locker(options.cache, options.store, report)
+    file_locker = FileLocker(files, plan.targets(options.architectures), options.store, report)
+    texts = Texts(options.cache, report, refresh=options.refresh)
     try:
-        made = locker.make_newest(request) if options.refresh else locker.make(request)
+        make = locker.make_newest if options.refresh else locker.make
+        made = make(for_debian(request, files))
+        locked = file_locker.add(made.lock, request, texts)
     except snapshot.MirrorError as error:
         raise UserError(error.message, hint=error.hint, kind=ErrorKind.MIRROR) from None
     except download.Gone as error:
         raise UserError(error.message, hint=error.hint, kind=ErrorKind.HOLD) from None
     options.out.absolute().parent.mkdir(parents=True, exist_ok=True)
-    atomic.write(options.out.resolve(), lock.dump(made.lock))
-    locker.keep(made.lock, options.out, options.recipe)
+    atomic.write(options.out.resolve(), lock.dump(locked))
+    locker.keep(locked, options.out, options.recipe)
     return LockResult(
-        lock=made.lock,
-        changes=_changes(request.old, made.lock) if request.old else (),
+        lock=locked,
+        changes=_changes(request.old, locked) if request.old else (),
         holds=request.holds,
-        newer=locker.newer(made.lock, request.holds),
+        newer=locker.newer(locked, request.holds),
         kept_back=made.kept_back,
     )
 
@@ -111,13 +120,17 @@ def make_request(options: LockOptions) -> Request:
 
 
 def _changes(old: Lock, new: Lock) -> tuple[SourceChange, ...]:
-    different = set(old.everything) ^ set(new.everything)
+    different = set(_contents(old)) ^ set(_contents(new))
     return tuple(
         SourceChange(source, old=_version(old, source), new=_version(new, source))
         for source in sorted({package.source for package in different})
     )
 
 
+def _contents(content: Lock) -> list[Locked | Package]:
+    return [*content.all_tools, *content.software]
+
+
 def _version(content: Lock, source: str) -> str:
-    packages = (package for package in content.everything if package.source == source)
+    packages = (package for package in _contents(content) if package.source == source)
     return max((package.source_version for package in packages), key=order, default="")

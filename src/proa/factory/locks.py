@@ -12,6 +12,7 @@ from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.resolve import Request
 from proa.factory.progress import WARNING
 from proa.factory.recipe import Recipe
+from proa.factory.upstream import locking
 from proa.wire.architecture import HOST, Architecture
 from proa.wire.errors import ErrorKind, UserError
 
@@ -113,10 +114,16 @@ def check(
     for target in (HOST, *plan.targets(architectures)):
         if problems := "; ".join(_misfits(lock, plan.translated(target), extensions, flavours)):
             raise UserError(f"the lock does not fit the recipe: {problems}", hint=hint)
-    for one in lock.everything:
-        held = plan.hold.get(one.source, one.source_version)
-        if held != one.source_version:
-            problem = f"{one.source} is held at {held}, but the lock has {one.source_version}"
+    for target in plan.targets(architectures):
+        for file in plan.source_files(extensions):
+            if locking.find(lock.parts[target.name].files, file, target) is None:
+                problem = f"it was made without {file.path}, or with another source for it"
+                raise UserError(f"the lock does not fit the recipe: {problem}", hint=hint)
+    for package in (*lock.all_tools, *lock.software):
+        version = package.source_version
+        held = plan.hold.get(package.source, version)
+        if held != version:
+            problem = f"{package.source} is held at {held}, but the lock has {version}"
             raise UserError(
                 f"the lock does not fit the recipe: {problem}", hint=hint, kind=ErrorKind.HOLD
             )
@@ -175,7 +182,7 @@ def _names(names: Collection[str]) -> str:
 
 def describe_holds(lock: Lock, holds: Mapping[str, str], newer: Mapping[str, Locked]) -> list[str]:
     """Return a warning for each hold. ``newer`` has the versions that the holds keep out."""
-    shipped = {package.source for package in lock.shipped}
+    shipped = {package.source for package in lock.software}
     lines = []
     for source, version in sorted(holds.items()):
         line = f"{WARNING}{source} is held at {version}"

@@ -7,6 +7,7 @@ extend another recipe: single values replace those of the base, and lists are ad
 from __future__ import annotations
 
 import dataclasses
+import functools
 import hashlib
 import os
 import re
@@ -15,8 +16,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from proa.factory import needs, system, toml
+from proa.factory import needs, recipe_files, system, toml
 from proa.factory.debian import lock
+from proa.factory.recipe_files import File, SourceFile
+from proa.factory.upstream import kubernetes as upstream
+from proa.wire import kubernetes
 from proa.wire.architecture import AMD64, ARCHITECTURES, HOST, Architecture
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import CHANNEL_NAME, RECIPE_FILE, RECIPE_KEY, SHORT_NAME
@@ -62,24 +66,16 @@ class RecipeError(UserError):
 
 
 @dataclass(frozen=True)
-class ExtraFile:
-    """A file that a recipe adds to the image."""
-
-    path: str
-    content: str
-    mode: int = 0o644
-
-
-@dataclass(frozen=True)
 class Extension:
-    """A system extension: packages that a machine can add to its /usr, and units to start.
+    """A system extension: packages and files to add to /usr, and units to start.
 
     It also has those that it ``recommends``, but a system with its ``packages`` does not need it.
     """
 
-    packages: tuple[str, ...]
+    packages: tuple[str, ...] = ()
     units: tuple[str, ...] = ()
     recommends: tuple[str, ...] = ()
+    files: tuple[File, ...] = ()
 
 
 @dataclass(frozen=True)
@@ -102,6 +98,7 @@ class Recipe:
     server: str = ""
     update_server: bool = field(default=False, repr=False)  # its packages show in ``include``
     architectures: tuple[str, ...] = field(default=(), repr=False)  # they show in the variants
+    kubernetes: tuple[str, ...] = field(default=(), repr=False)  # they show in the extensions
     architecture: Architecture = field(default=AMD64, repr=False)
     """The one that its names of packages, paths and modules are for."""
     kernel: str = CLOUD
@@ -122,7 +119,7 @@ class Recipe:
     enable: tuple[str, ...] = ()
     mask: tuple[str, ...] = ()
     remove_units: tuple[str, ...] = ()
-    files: tuple[ExtraFile, ...] = ()
+    files: tuple[File, ...] = ()
     extensions: Mapping[str, Extension] = field(default_factory=dict)
     built_extensions: tuple[str, ...] = ()
     hold: Mapping[str, str] = field(default_factory=dict)
@@ -190,6 +187,14 @@ class Recipe:
             raise UserError(message, kind=ErrorKind.USAGE)
         return tuple(sorted(self.extensions if ALL in names else names))
 
+    def source_files(self, extensions: Iterable[str]) -> list[SourceFile]:
+        """Return the files that the system and these extensions take from URLs and paths."""
+        files = [
+            *self.files,
+            *(file for name in extensions for file in self.extensions[name].files),
+        ]
+        return [file for file in files if isinstance(file, SourceFile)]
+
     def firmware(self, flavours: Iterable[str]) -> tuple[str, ...]:
         """Return the packages with microcode and firmware that these flavours need, sorted."""
         names = {*MICROCODE} if self.microcode else set()
@@ -213,6 +218,7 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
         "extensions": "built_extensions",
         "update_server": "update_server",
         "architectures": "architectures",
+        "kubernetes": "kubernetes",
     },
     "kernel": {
         "flavour": "kernel",
@@ -232,7 +238,6 @@ _KEYS: Mapping[str, Mapping[str, str]] = {
     "remove": {"paths": "remove"},
     "units": {"enable": "enable", "mask": "mask", "remove": "remove_units"},
 }
-_FILE_KEYS = ("path", "content", "mode")
 _PACKAGE = re.compile(r"[a-z0-9][a-z0-9+.-]+")
 _UNIT = re.compile(r"[A-Za-z0-9:_.\\@-]+\.(service|socket|timer|target|mount|automount|path)")
 _EXTENSION_KEYS = {"packages": _PACKAGE, "recommends": _PACKAGE, "units": _UNIT}
@@ -291,7 +296,7 @@ def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe
     changes: dict[str, Any] = {}
     for table, content in document.items():
         if table == "files":
-            changes["files"] = base.files + _files(content, source)
+            changes["files"] = base.files + _files(content, table, source)
             continue
         if table == "extensions":
             changes["extensions"] = {**base.extensions, **_extensions(content, source)}
@@ -317,6 +322,8 @@ def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe
             old = changes.get(field, getattr(base, field))
             if field == "hold":
                 changes[field] = {**old, **_holds(value, source)}
+            elif field == "kubernetes":
+                changes[field] = tuple(sorted({*old, *_kubernetes_versions(value, source)}))
             elif isinstance(old, str | bool):
                 if type(value) is not type(old):
                     kind = "a string" if isinstance(old, str) else "true or false"
@@ -353,26 +360,16 @@ def _homes(key: str) -> str:
     return " or ".join(f"[{table}]" for table, keys in _KEYS.items() if key in keys)
 
 
-def _files(content: Any, source: _Source) -> tuple[ExtraFile, ...]:
-    if not isinstance(content, list) or not all(isinstance(item, dict) for item in content):
-        raise source.error("files", "", "write each file as [[files]]")
-    result = []
-    for item in content:
-        for key in item:
-            if key not in _FILE_KEYS:
-                raise source.error("files", key, toml.unknown("key", key, list(_FILE_KEYS)))
-        path, text, mode = item.get("path"), item.get("content"), item.get("mode", "0644")
-        if not isinstance(path, str) or not _is_clean(path):
-            raise source.error("files", "path", "must be an absolute path below /usr or /etc")
-        if f"{path}/".startswith("/usr/local/"):
-            what = f"{path} would be hidden, because machines mount their own /usr/local"
-            raise source.error("files", "path", what)
-        if not isinstance(text, str):
-            raise source.error("files", "content", f"must be a string (file {path})")
-        if not isinstance(mode, str) or not re.fullmatch(r"0?[0-7]{3}", mode):
-            raise source.error("files", "mode", f'must be like "0644", not {mode!r}')
-        result.append(ExtraFile(path, text, int(mode, 8)))
-    return tuple(result)
+def _kubernetes_versions(value: Any, source: _Source) -> list[str]:
+    versions = value if isinstance(value, list) else [value]
+    if not all(isinstance(text, str) and kubernetes.is_version(text) for text in versions):
+        raise source.error("os", "kubernetes", f"must be {kubernetes.EXPECTED}, in quotes")
+    return versions
+
+
+def _files(content: Any, table: str, source: _Source) -> tuple[File, ...]:
+    error = functools.partial(source.error, table)
+    return recipe_files.read(content, table, source.path.parent, error)
 
 
 def _extensions(content: Any, source: _Source) -> dict[str, Extension]:
@@ -386,23 +383,23 @@ def _extensions(content: Any, source: _Source) -> dict[str, Extension]:
         if not isinstance(values, dict):
             problem = "must be a table with packages; os.extensions lists those to build"
             raise source.error("extensions", name, problem)
-        for key, words in values.items():
+        lists = {key: words for key, words in values.items() if key != "files"}
+        for key, words in lists.items():
             pattern = _EXTENSION_KEYS.get(key)
             if pattern is None:
-                raise source.error(table, key, toml.unknown("key", key, list(_EXTENSION_KEYS)))
+                raise source.error(
+                    table, key, toml.unknown("key", key, [*_EXTENSION_KEYS, "files"])
+                )
             if not isinstance(words, list) or not all(
                 isinstance(word, str) and pattern.fullmatch(word) for word in words
             ):
                 kind = "units" if pattern is _UNIT else "packages"
                 raise source.error(table, key, f"must be a list of {kind}")
-        if not values.get("packages"):
-            raise source.error(table, "", "needs packages")
-        found[name] = Extension(**{key: tuple(words) for key, words in values.items()})
+        files = _files(values.get("files", []), f"{table}.files", source)
+        if not values.get("packages") and not files:
+            raise source.error(table, "", "needs packages or files")
+        found[name] = Extension(files=files, **{key: tuple(words) for key, words in lists.items()})
     return found
-
-
-def _is_clean(path: str) -> bool:
-    return path.startswith(("/usr/", "/etc/")) and not {"", ".", ".."} & {*path.split("/")[1:]}
 
 
 def _check(recipe: Recipe, source: _Source) -> None:
@@ -449,6 +446,8 @@ def _complete(recipe: Recipe, source: _Source) -> Recipe:
     """Return the recipe with its warnings, or reject it if its machines would not work."""
     if recipe.update_server:
         recipe = _with_server(recipe, source)
+    for version in recipe.kubernetes:
+        recipe = _with_kubernetes(recipe, version, source)
     for name in recipe.built_extensions:
         if name not in (ALL, *recipe.extensions):
             raise source.error("os", "extensions", _unknown_extension(name, recipe))
@@ -473,6 +472,21 @@ def _with_server(recipe: Recipe, source: _Source) -> Recipe:
     for name in sorted({"caddy", *SERVER_PACKAGES} - {*recipe.packages, *recipe.copied_packages}):
         raise source.error("os", "update_server", f"needs the package {name}")
     return recipe
+
+
+def _with_kubernetes(recipe: Recipe, version: str, source: _Source) -> Recipe:
+    """Add the extension for a minor version, and build it with each release."""
+    name = kubernetes.extension(version)
+    if name in recipe.extensions:
+        raise source.error("os", "kubernetes", f"defines the extension {name}; rename yours")
+    for package in sorted({*upstream.SYSTEM_PACKAGES} - {*recipe.packages}):
+        raise source.error("os", "kubernetes", f"needs the package {package}")
+    extension = Extension(upstream.PACKAGES, upstream.UNITS, files=upstream.files(version))
+    return dataclasses.replace(
+        recipe,
+        extensions={**recipe.extensions, name: extension},
+        built_extensions=(*recipe.built_extensions, name),
+    )
 
 
 def _named_packages(recipe: Recipe) -> set[str]:
@@ -531,7 +545,8 @@ def fingerprints(recipe: Recipe) -> dict[str, str]:
         f"{RECIPE_KEY}{table}.{key}": getattr(recipe, name)
         for table, keys in _KEYS.items()
         for key, name in keys.items()
-        if name not in ("", "version", "update_server", "architectures") and key != "cmdline_extra"
+        if name not in ("", "version", "update_server", "architectures", "kubernetes")
+        if key != "cmdline_extra"
     }
     values[f"{RECIPE_KEY}extensions"] = recipe.extensions
     values |= {f"{RECIPE_FILE}{file.path}": file for file in recipe.files}

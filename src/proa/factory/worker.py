@@ -14,7 +14,7 @@ import subprocess
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from types import FrameType
 from typing import IO, Any, TypeVar, cast
@@ -65,15 +65,18 @@ class _Raised:
 
 
 def call_as_root(
-    function: Callable[[Options, Report], Result], options: Options, report: Report
+    function: Callable[[Options, Report], Result],
+    options: Options,
+    report: Report,
+    variables: Mapping[str, str] = {},
 ) -> Result:
-    """Return ``function(options, report)`` from a child process.
+    """Return ``function(options, report)`` from a child process, which also gets ``variables``.
 
     Its :class:`UserError` or :class:`OSError` is raised here. Any other end raises :class:`Crash`.
     """
     privileges.check()
     reading, writing = os.pipe()
-    with open(reading, "rb") as messages, _child(writing) as child:  # noqa: PTH123
+    with open(reading, "rb") as messages, _child(writing, variables) as child:  # noqa: PTH123
         _send(child, function, options)
         ending = _receive(messages, report)
         status = child.wait()
@@ -93,7 +96,7 @@ def call_as_root(
 @contextlib.contextmanager
 def in_background(function: Callable[[Options, Report], None], options: Options) -> Iterator[None]:
     """Run a function in a child process, at most as long as the body. Its result is ignored."""
-    with _child(os.open(os.devnull, os.O_WRONLY)) as child:
+    with _child(os.open(os.devnull, os.O_WRONLY), {}) as child:
         _send(child, function, options)
         yield
         _stop(child)
@@ -117,7 +120,7 @@ def _receive(messages: IO[bytes], report: Report) -> object:
 
 
 @contextlib.contextmanager
-def _child(pipe: int) -> Iterator[subprocess.Popen[bytes]]:
+def _child(pipe: int, variables: Mapping[str, str]) -> Iterator[subprocess.Popen[bytes]]:
     """Start the child. If this process is interrupted or killed, the child may clean up first."""
     # Not fork(): the threads of this process may hold locks.
     python = [sys.executable, "-P", "-c", f"import {__name__} as worker; worker.serve({pipe})"]
@@ -127,7 +130,7 @@ def _child(pipe: int) -> Iterator[subprocess.Popen[bytes]]:
     try:
         child = subprocess.Popen(
             command,
-            env={**os.environ, "PYTHONPATH": str(paths.PACKAGE.parent)},
+            env={**os.environ, **variables, "PYTHONPATH": str(paths.PACKAGE.parent)},
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             pass_fds=[pipe],

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from proa.factory.takeover.remote import Remote, Unreachable
-from proa.fleet import access, config, setup, transfer
+from proa.fleet import access, config, kubernetes, setup, transfer
 from proa.fleet.directory import Fleet
 from proa.fleet.inputs import Inputs
 from proa.paths import FLEET_FILE
@@ -84,6 +84,25 @@ def send_configuration(
         yield SentChange(name, what, ChangeState.UNDONE if reason else ChangeState.SENT, reason)
         if reason:
             return
+
+
+def send_cluster(fleet: Fleet, inputs: Inputs, *, dry_run: bool) -> Iterator[SentChange]:
+    """Let the machines that are not in Kubernetes yet join it, the first machine first."""
+    if not inputs.recipe.kubernetes:
+        return
+    what = "the settings for Kubernetes"
+    for name in sorted(fleet.machines, key=lambda name: name != fleet.first):
+        try:
+            with access.connected(fleet, name) as remote:
+                if not kubernetes.is_missing(fleet, remote, inputs.recipe):
+                    continue
+                if not dry_run:
+                    with access.api(fleet) as server:
+                        kubernetes.join(fleet, remote, server, inputs.recipe)
+        except Unreachable as error:
+            yield SentChange(name, what, ChangeState.UNREACHABLE, error.message)
+        else:
+            yield SentChange(name, what, ChangeState.PLANNED if dry_run else ChangeState.SENT)
 
 
 def send_inputs(

@@ -16,6 +16,7 @@ from proa.fleet import transfer
 from proa.fleet.transfer import Files
 from proa.remote import project, variables
 from proa.server.monitoring import webhook
+from proa.wire.architecture import ARCHITECTURES
 from proa.wire.errors import ErrorKind, UserError
 
 ENVIRONMENT = "server.env"
@@ -62,6 +63,8 @@ def collect(directory: Path) -> Inputs:
         )
     used = [directory / settings.FILE, *_named_files(chosen)]
     used += [source for source in plan.sources if source != recipe.DEFAULT]
+    for file in plan.source_files(plan.extensions):
+        used += filter(None, map(file.local_file, ARCHITECTURES.values()))
     directories = {"source": _own_source()}
     if (directory / ENVIRONMENT).exists():  # it is not in git, so another person may lack it
         values = _environment(directory / ENVIRONMENT)

@@ -21,7 +21,7 @@ from proa.factory.signing import keys, storage
 from proa.factory.takeover.look import Server
 from proa.factory.takeover.remote import Remote, Unreachable
 from proa.factory.takeover.run import Release
-from proa.fleet import access, changes, inputs, setup, signing, transfer
+from proa.fleet import access, changes, inputs, kubernetes, setup, signing, transfer
 from proa.fleet.directory import PORT, Fleet
 from proa.fleet.new_server import NewServer, certify
 from proa.release.keys import Keys
@@ -89,10 +89,13 @@ def add_machine(
         return _Joining(fleet, options, owner, progress, work).run()
 
 
-def obstacles(server: Server) -> Iterator[str]:
+def obstacles(server: Server, *, with_kubernetes: bool = False) -> Iterator[str]:
     """Yield the reasons why a server is too small to be the first machine."""
-    if server.memory >> 20 < _MEMORY_MIB:
-        yield f"it has {server.memory >> 20} MiB of memory; the first machine needs 2 GB"
+    memory = server.memory >> 20
+    if with_kubernetes and memory < 2 * _MEMORY_MIB:
+        yield f"it has {memory} MiB of memory; to build and run Kubernetes, it needs 4 GB"
+    elif memory < _MEMORY_MIB:
+        yield f"it has {memory} MiB of memory; the first machine needs 2 GB"
     disk_gb = min((disk.size for disk in server.layout.targets), default=0) // 10**9
     if 0 < disk_gb < _DISK_GB:
         yield f"its disk has {disk_gb} GB; the first machine needs {_DISK_GB} GB"
@@ -135,6 +138,8 @@ class _Joining:
             version = access.version_of(remote)
         if name != fleet.first:
             self._enrol(name)
+            if self._inputs.recipe.kubernetes:
+                kubernetes.grow(fleet, self._progress)
             return Joined(name, version, ())
         self._set_up_first()
         present = {name, *filter(self._follows, sorted(fleet.machines.keys() - {name}))}
@@ -211,7 +216,8 @@ class _Joining:
         chosen = replace(self._options.install, instance_id=access.instance_id(fleet))
         installation = install.Installation(old, chosen, self._work, self._progress)
         server = installation.server
-        problems = list(obstacles(server)) if self._becomes_first else []
+        too_small = obstacles(server, with_kubernetes=bool(self._inputs.recipe.kubernetes))
+        problems = list(too_small) if self._becomes_first else []
         if self._becomes_first and not old.run("command -v apt-get || true"):
             problems.append("the first machine builds with apt; start with Debian or Ubuntu")
         installation.check(problems)
@@ -341,6 +347,8 @@ class _Joining:
         ):
             setup.follow_server(fleet, name, remote, self._inputs.settings.channel)
             setup.enrol(fleet, name, remote, server)
+            if kubernetes.is_missing(fleet, remote, self._inputs.recipe):
+                kubernetes.join(fleet, remote, server, self._inputs.recipe)
 
     def _follows(self, name: str) -> bool:
         """Point a machine to a new first one. Only the owner knows whether a silent one is lost."""

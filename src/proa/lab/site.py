@@ -122,7 +122,7 @@ class Site:
             architectures=tuple(architectures),
             store=self.home / store.DIRECTORY,
         )
-        worker.call_as_root(build.build, options, report)
+        worker.call_as_root(build.build, options, report, self.variables)
 
     def publish(
         self,

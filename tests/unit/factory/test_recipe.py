@@ -10,6 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from proa.factory import recipe
+from proa.factory.recipe_files import ExtraFile
 from support import released
 
 BASE = '[os]\nextends = "proa"\n'
@@ -45,7 +46,7 @@ def test_a_recipe_adds_to_lists_and_replaces_values(tmp_path: Path) -> None:
     assert "linux-image-amd64" in mine.packages
     assert "linux-image-cloud-amd64" not in mine.packages
     assert mine.cmdline == (*own.cmdline, "quiet")
-    assert mine.files == (recipe.ExtraFile("/usr/share/x", "y", 0o755),)
+    assert mine.files == (ExtraFile("/usr/share/x", "y", 0o755),)
 
 
 def test_a_recipe_can_define_an_extension(tmp_path: Path) -> None:

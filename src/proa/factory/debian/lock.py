@@ -14,6 +14,7 @@ from typing import Any
 
 from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
+from proa.wire.manifest import Package
 
 FILE = "packages.lock"
 FORMAT = "proa-lock/1"
@@ -39,6 +40,13 @@ _FIELDS = {
 }
 _LISTS = ("packages", "extensions", "tools")
 _OPTIONAL_LISTS = ("kernels", "firmware", "binaries")
+_FILE_FIELDS = {
+    "origin": re.compile(r"[^\x00-\x1f]{1,4096}"),
+    "sha256": _SHA256,
+    "source": re.compile(f"({NAME.pattern})?"),
+    "version": re.compile(f"({VERSION.pattern})?"),
+    "architecture": _WORD,
+}
 
 
 @dataclass(frozen=True)
@@ -64,6 +72,25 @@ class Locked:
     def is_backport(self) -> bool:
         """Whether the package is from the backports."""
         return self.suite.endswith("-backports")
+
+
+@dataclass(frozen=True)
+class LockedFile:
+    """A file that is not from Debian."""
+
+    origin: str
+    """Its URL, or its path in the recipe."""
+    sha256: str
+    size: int
+    source: str
+    """The series whose newest release Proa has chosen, such as ``kubernetes-1.34``, or ""."""
+    version: str
+    """That release, or ""."""
+    architecture: str
+
+    @property
+    def name(self) -> str:
+        return self.origin.partition("?")[0].rpartition("/")[2]
 
 
 @dataclass(frozen=True)
@@ -97,6 +124,8 @@ class Lock:
     """The packages that are not installed, but whose programs are copied."""
     backports: tuple[str, ...] | None = ()
     """The packages that the recipe takes from the backports. None in a lock of Proa 0.2.0."""
+    files: tuple[LockedFile, ...] = ()
+    """The files that the recipe and its extensions take from URLs and paths."""
     foreign: Mapping[str, Lock] = field(default_factory=dict)
     """The same for each other architecture. Of its ``tools``, only files are used."""
 
@@ -135,6 +164,26 @@ class Lock:
         """All package files, each once."""
         return tuple(dict.fromkeys((*self.shipped, *self.all_tools)))
 
+    @property
+    def all_files(self) -> tuple[LockedFile, ...]:
+        """The ``files`` of all architectures."""
+        return tuple(file for part in self.parts.values() for file in part.files)
+
+    @property
+    def software(self) -> tuple[Locked | Package, ...]:
+        """All that has a version and reaches machines: ``shipped``, and the series of files."""
+        return (*self.shipped, *as_packages(self.all_files))
+
+
+def as_packages(files: Iterable[LockedFile]) -> tuple[Package, ...]:
+    """Return a package for each series among some files, so that releases can be compared."""
+    packages = (
+        Package(file.source, file.version, file.architecture, file.source, file.version)
+        for file in files
+        if file.source
+    )
+    return tuple(dict.fromkeys(packages))
+
 
 def dump(lock: Lock) -> bytes:
     """Return the content of a lock file."""
@@ -152,7 +201,7 @@ def dump(lock: Lock) -> bytes:
         members["backports"] = _block("[]", map(json.dumps, lock.backports))
     if lock.flavours:
         members["flavours"] = _mapping(lock.flavours)
-    for name in (*_LISTS, *(name for name in _OPTIONAL_LISTS if getattr(lock, name))):
+    for name in (*_LISTS, *(name for name in (*_OPTIONAL_LISTS, "files") if getattr(lock, name))):
         members[name] = _block("[]", (json.dumps(asdict(one)) for one in getattr(lock, name)))
     if lock.foreign:
         parts = (f'"{name}": {dump(part).decode().strip()}' for name, part in lock.foreign.items())
@@ -217,6 +266,7 @@ def _lock(document: Any) -> Lock:
         firmware=optional["firmware"],
         binaries=optional["binaries"],
         backports=_names(document["backports"], "backports") if "backports" in document else None,
+        files=_files(document.get("files", [])),
         foreign={name: _lock(part) for name, part in foreign.items()},
     )
 
@@ -232,6 +282,19 @@ def _packages(value: Any, where: str) -> tuple[Locked, ...]:
             raise ValueError(f"{where} lists {texts['name']} twice")
         found[texts["name"]] = Locked(size=_number(entry.get("size"), f"{at}.size"), **texts)
     return tuple(found.values())
+
+
+def _files(value: Any) -> tuple[LockedFile, ...]:
+    if not isinstance(value, list) or not all(isinstance(entry, dict) for entry in value):
+        raise ValueError("files is not a list of files")
+    found = []
+    for number, entry in enumerate(value):
+        at = f"files[{number}]"
+        texts = {
+            key: _text(entry.get(key), form, f"{at}.{key}") for key, form in _FILE_FIELDS.items()
+        }
+        found.append(LockedFile(size=_number(entry.get("size"), f"{at}.size"), **texts))
+    return tuple(found)
 
 
 def _table(document: Mapping[str, Any], name: str, keys: re.Pattern[str]) -> dict[str, Any]:

@@ -1,6 +1,7 @@
 """The store: the package files of releases, kept after Debian has dropped them.
 
     SHA256.deb         a package
+    SHA256.file        a file that a recipe takes from a URL or a path
     locks/SHA256.lock  a lock that needs packages; its time stamp is its last use
     users.json         the lock of each lock file, and the last lock of each recipe
 
@@ -43,6 +44,11 @@ class KeptLock:
 def path(directory: Path, locked: Locked) -> Path:
     """Return the file of a package in the store ``directory``."""
     return directory / f"{locked.sha256}.deb"
+
+
+def file_path(directory: Path, sha256: str) -> Path:
+    """Return where the store has a file that is not from Debian."""
+    return directory / f"{sha256}.file"
 
 
 @contextlib.contextmanager
@@ -92,7 +98,9 @@ def prune(directory: Path, now: float | None = None) -> None:
     # A lock that cannot be read, such as one of a later Proa, may need any package.
     if len(entries) == len(files):
         packages = {path(directory, one) for entry in staying for one in entry.lock.everything}
-        for file in {*directory.glob("*.deb")} - packages:
+        hashes = {locked.sha256 for entry in staying for locked in entry.lock.all_files}
+        others = {file_path(directory, sha256) for sha256 in hashes}
+        for file in {*directory.glob("*.deb"), *directory.glob("*.file")} - packages - others:
             file.unlink()
 
 

@@ -16,11 +16,12 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 
 from proa.factory import digest, system
-from proa.factory.debian import dpkg
+from proa.factory.debian import dpkg, lock
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import images, leftovers, rootfs
+from proa.factory.image.files import Sources
 from proa.factory.recipe import Extension, Recipe
-from proa.wire import manifest, variant
+from proa.wire import kubernetes, manifest, variant
 from proa.wire.architecture import Architecture
 from proa.wire.errors import UserError
 from proa.wire.version import Version
@@ -48,6 +49,8 @@ def make(
     recipe: Recipe,
     version: Version,
     epoch: int,
+    sources: Sources,
+    caches: Path,
 ) -> None:
     """Make the directory ``out`` with an extension.
 
@@ -72,8 +75,11 @@ def make(
     rootfs.remove(tree, removals)
     for package in sorted(packages):
         rootfs.overlay(system.directory() / "extensions" / package, tree)
+    if name in map(kubernetes.extension, recipe.kubernetes):
+        rootfs.add_kubernetes(tree, tools)
+    sources.write(extension.files, tree)
     _complete(tree, name, extension, version, recipe.id)
-    usr = images.make_usr(work, out, tools, version, epoch, recipe.compression, name)
+    usr = images.make_usr(work, out, tools, version, epoch, recipe.compression, name, caches)
     (out / manifest.UKI).touch()
     files = {
         path.name: manifest.File(path.stat().st_size, digest.of_file(path))
@@ -86,7 +92,10 @@ def make(
         root_hash=usr.root_hash,
         kernel="",
         files=files,
-        packages=tuple(package for package in details if package.name in packages),
+        packages=(
+            *(package for package in details if package.name in packages),
+            *lock.as_packages(sources.entries(extension.files)),
+        ),
         inputs={
             "compression": recipe.compression,
             "recipe": hashlib.sha256(repr((recipe, extension)).encode()).hexdigest(),

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from uuid import UUID
 
-from cyclonedx.model import Property, XsUri
+from cyclonedx.model import HashAlgorithm, HashType, Property, XsUri
 from cyclonedx.model.bom import Bom, BomMetaData
 from cyclonedx.model.component import Component, ComponentType
 from cyclonedx.model.contact import OrganizationalEntity
@@ -18,6 +18,7 @@ from cyclonedx.output.json import JsonV1Dot6
 from packageurl import PackageURL
 
 from proa.factory.debian.dpkg import Details
+from proa.factory.debian.lock import LockedFile
 from proa.wire.version import Version
 
 # The file of a release with the paths below /usr of each package, as JSON.
@@ -55,10 +56,17 @@ def write(out: Path, tree: Path, owners: Mapping[str, str], bill: str) -> None:
     (out / FILES).write_text(json.dumps(names) + "\n")
 
 
-def sbom(packages: Sequence[Details], name: str, version: Version, epoch: int, serial: UUID) -> str:
+def sbom(
+    packages: Sequence[Details],
+    name: str,
+    version: Version,
+    epoch: int,
+    serial: UUID,
+    others: Sequence[LockedFile] = (),
+) -> str:
     """Return the software bill of materials as CycloneDX 1.6 JSON.
 
-    The same arguments always give the same text.
+    ``others`` are the files that are not from Debian. The same arguments always give the same text.
     """
     system = Component(
         name=name,
@@ -66,7 +74,7 @@ def sbom(packages: Sequence[Details], name: str, version: Version, epoch: int, s
         type=ComponentType.OPERATING_SYSTEM,
         bom_ref=f"{name}@{version}",
     )
-    components = [_component(details) for details in packages]
+    components = [*map(_component, packages), *map(_file_component, others)]
     bom = Bom(
         components=components,
         metadata=BomMetaData(component=system, timestamp=datetime.fromtimestamp(epoch, UTC)),
@@ -102,6 +110,22 @@ def _component(details: Details) -> Component:
             Property(name="debian:source", value=package.source),
             Property(name="debian:source-version", value=package.source_version),
         ],
+    )
+
+
+def _file_component(file: LockedFile) -> Component:
+    details = {"checksum": f"sha256:{file.sha256}"}
+    if "://" in file.origin:
+        details["download_url"] = file.origin
+    name = file.name or file.origin
+    purl = PackageURL("generic", None, name, file.version or None, details)
+    return Component(
+        name=name,
+        version=file.version or None,
+        type=ComponentType.APPLICATION if file.source else ComponentType.FILE,
+        hashes=[HashType(alg=HashAlgorithm.SHA_256, content=file.sha256)],
+        purl=purl,
+        bom_ref=f"{file.origin} {file.sha256}",
     )
 
 

@@ -21,6 +21,7 @@ from proa.factory import system
 from proa.factory.debian import dpkg
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import defaults, leftovers, runc
+from proa.factory.image.files import Sources
 from proa.factory.recipe import Recipe
 from proa.wire import variant
 from proa.wire.architecture import HOST
@@ -29,6 +30,8 @@ from proa.wire.version import Version
 
 _SOURCE = Path(__file__).parents[2]
 _MACHINE_PACKAGES = ("wire", "machine")
+_KUBERNETES = "machine/kubernetes"
+"""The package that only the extensions with Kubernetes have."""
 _LIBRARIES = "usr/lib/python3/dist-packages"
 _PYTHON = f"{_LIBRARIES}/proa"
 
@@ -59,6 +62,7 @@ _SERVER_PROGRAMS = {
     "usr/lib/proa/proa": "proa.cli.main",
     "usr/lib/proa/server-database": "proa.fleet.database",
 }
+_KUBERNETES_PROGRAMS = {"usr/lib/proa/kubernetes": "proa.machine.kubernetes.main"}
 _COMPILER_OPTIONS = ("--invalidation-mode", "unchecked-hash", "-s", "/work/tree", "-p", "/")
 # -I ignores modules in the current directory and in PYTHONPATH, -S those in /usr/local.
 # Imports create many objects and little garbage, so the collector runs less often and skips them.
@@ -121,6 +125,7 @@ def make(
     tools: Sdk,
     files: Path,
     root_json: Path,
+    sources: Sources,
 ) -> None:
     """Turn the packages in ``tree`` into Proa's ``/usr``.
 
@@ -165,14 +170,10 @@ def make(
     built_in = (
         name
         for name, extension in sorted(recipe.extensions.items())
-        if {*extension.packages} <= {*recipe.packages} and not extension.units
+        if {*extension.packages} <= {*recipe.packages} and not (extension.units or extension.files)
     )
     (share / "extensions.built-in").write_text("".join(f"{name}\n" for name in built_in))
-    for extra in recipe.files:
-        target = tree / extra.path.lstrip("/")
-        target.parent.mkdir(parents=True, exist_ok=True)
-        target.write_text(extra.content)
-        target.chmod(extra.mode)
+    sources.write(recipe.files, tree)
     leftovers.remove(tree, keep=[extra.path for extra in recipe.files])
     if recipe.architecture == HOST:  # without its cache, the loader searches the usual directories
         tools.run(["ldconfig", "-r", "/work/tree"], work=tree.parent)
@@ -357,6 +358,22 @@ def _programs(tree: Path, tools: Sdk) -> None:
     for name in _MACHINE_PACKAGES:
         (target / name).mkdir()
         overlay(_SOURCE / name, target / name)
+    shutil.rmtree(target / _KUBERNETES)
+    _compile(tree, tools)
+    _write_programs(tree, _PROGRAMS)
+
+
+def add_kubernetes(tree: Path, tools: Sdk) -> None:
+    """Add Proa's units and code to the tree of an extension with Kubernetes."""
+    overlay(system.directory() / "kubernetes", tree)
+    (tree / _PYTHON / _KUBERNETES).mkdir(parents=True)
+    overlay(_SOURCE / _KUBERNETES, tree / _PYTHON / _KUBERNETES)
+    _compile(tree, tools)
+    _write_programs(tree, _KUBERNETES_PROGRAMS)
+
+
+def _compile(tree: Path, tools: Sdk) -> None:
+    target = tree / _PYTHON
     for cache in sorted(target.rglob("__pycache__")):
         shutil.rmtree(cache)
     # Each boot loads this byte code, so it has no docstrings, assertions or column numbers.
@@ -364,7 +381,6 @@ def _programs(tree: Path, tools: Sdk) -> None:
     tools.run([*compiler, *_COMPILER_OPTIONS, f"/work/tree/{_PYTHON}"], work=tree.parent)
     for file in sorted(target.rglob("*.opt-2.pyc")):  # only "python3 -OO" would find these
         file.rename(file.with_name(file.name.replace(".opt-2", "")))
-    _write_programs(tree, _PROGRAMS)
 
 
 def _server_programs(tree: Path, tools: Sdk) -> None:

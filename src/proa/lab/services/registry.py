@@ -8,7 +8,7 @@ import hashlib
 import json
 import ssl
 import urllib.request
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from email.message import Message
 from pathlib import Path
@@ -33,18 +33,25 @@ class Registry:
     caches: Path
     report: Report
 
-    def push(self, image: Image, name: str, variables: Mapping[str, str] | None = None) -> str:
+    def push(
+        self,
+        image: Image,
+        name: str,
+        variables: Mapping[str, str] | None = None,
+        more: Sequence[bytes] = (),
+    ) -> str:
         """Push an image as ``REPOSITORY:TAG``. Return the name under which machines pull it.
 
-        ``variables`` are added to its environment, so they make another version of it.
+        ``variables`` are added to its environment, so they make another version of it. ``more``
+        are further layers, as tar archives.
         """
         repository, _, tag = name.partition(":")
-        layer = images.archive(self.caches, image, self.report).read_bytes()
+        layers = [images.archive(self.caches, image, self.report).read_bytes(), *more]
         image = replace(image, environment={**image.environment, **(variables or {})})
         config = {
             "architecture": "amd64",
             "os": "linux",
-            "rootfs": {"type": "layers", "diff_ids": [_digest(layer)]},
+            "rootfs": {"type": "layers", "diff_ids": list(map(_digest, layers))},
             "config": {
                 "Env": image.variables(),
                 "Entrypoint": image.entrypoint,
@@ -56,12 +63,12 @@ class Registry:
             },
         }
         # Compression would take longer than the transfer.
-        packed = gzip.compress(layer, compresslevel=0, mtime=0)
+        packed = (gzip.compress(layer, compresslevel=0, mtime=0) for layer in layers)
         manifest = {
             "schemaVersion": 2,
             "mediaType": _MANIFEST,
             "config": self._upload(repository, _CONFIG, json.dumps(config).encode()),
-            "layers": [self._upload(repository, _LAYER, packed)],
+            "layers": [self._upload(repository, _LAYER, layer) for layer in packed],
         }
         url = f"{self._url}/{repository}/manifests/{tag}"
         self._send("PUT", url, json.dumps(manifest).encode(), _MANIFEST)

@@ -28,6 +28,7 @@ from proa.wire.errors import UserError
 
 if TYPE_CHECKING:
     from proa.lab.hosting import Hosting
+    from proa.lab.kubernetes import Lab
     from proa.lab.provider import Provider
     from proa.lab.services.inbox import Inbox
     from proa.lab.services.mirror import Mirror
@@ -74,6 +75,7 @@ class Tour:
     builder: Builder | None = None
     hosting: Hosting | None = None
     provider: Provider | None = None
+    kubernetes: Lab | None = None
     services: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     failed: str = ""
     later_releases: tuple[str, ...] = ()

@@ -47,9 +47,12 @@ def plan(machine: Machine, file: str, content: bytes) -> Plan:
 
 
 def _is_needless_default(machine: Machine, change: Change) -> bool:
-    """Return whether the default for a cluster would replace the machine's settings of Docker."""
+    """Return whether a default would replace Docker's settings, or the version of Kubernetes."""
     is_default = isinstance(change, WriteFile) and not change.overwrite and not change.root_parents
-    return is_default and change.paths == (DOCKER_CONF,) and files.exists(machine.root, DOCKER_CONF)
+    kept = (DOCKER_CONF, update.KUBERNETES_EXTENSION)
+    return is_default and any(
+        path in kept and files.exists(machine.root, path) for path in change.paths
+    )
 
 
 def _as_addition(change: Change, existing: Sequence[str]) -> Change:

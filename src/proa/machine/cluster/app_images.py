@@ -50,7 +50,7 @@ def exchange(system: System, name: str, own: Verdicts, current: Revision) -> Ver
                 for image, rejection in merged.rejected.items()
             }
             named = replace(merged, rejected=rejected)
-            if _facts(named) == _facts(shared):
+            if _facts(named) == _facts(shared) or not joining.may_sign(system):
                 return merged
             signed = joining.sign(system, {"key": key, **asdict(named)})
             if await etcd.replace(key, signed, entry.changed if entry else 0):
@@ -104,7 +104,7 @@ def publish(system: System, version: Version, images: Images) -> None:
             entry = await etcd.get(key)
             stored = _opened(system, key, entry)
             known = stored["apps"] if stored.get("pushed") == version.time else {}
-            if own.keys() <= known.keys():
+            if own.keys() <= known.keys() or not joining.may_sign(system):
                 return
             document = {"key": key, "pushed": version.time, "apps": {**own, **known}}
             signed = joining.sign(system, document)

@@ -114,23 +114,33 @@ def was_used(system: System) -> bool:
 
 
 def encrypt(system: System, text: str, others: Collection[Reader]) -> str:
-    """Encrypt a text for this machine and the others."""
+    """Encrypt a version for this machine and the others."""
+    stored = seal(system, text, others)
+    system.path(_USED).touch()
+    return stored
+
+
+def seal(system: System, text: str, others: Collection[Reader]) -> str:
+    """Encrypt any text for this machine and the others."""
     everyone = {own_reader(system, ready=True), *others}
     with tempfile.TemporaryDirectory() as directory:
         recipients = _genuine(system, everyone, Path(directory))
         # With -keyid, a machine can still decrypt after it has renewed its certificate.
         options = ("-encrypt", "-binary", "-aes-256-gcm", "-keyid", "-outform", "DER")
         data = openssl("cms", *options, *recipients, stdin=zlib.compress(text.encode()))
-    system.path(_USED).touch()
     keys = sorted({reader.key for reader in everyone})
     return json.dumps({"for": keys, "data": b64encode(data).decode()})
+
+
+def is_one_certificate(text: str) -> bool:
+    return _ONE_CERTIFICATE.fullmatch(text) is not None
 
 
 def _genuine(system: System, everyone: Iterable[Reader], directory: Path) -> Iterator[str]:
     """Yield a file for each certificate that the cluster's authority has issued."""
     paths = []
     for number, certificate in enumerate({reader.certificate for reader in everyone}):
-        if _ONE_CERTIFICATE.fullmatch(certificate):
+        if is_one_certificate(certificate):
             paths.append(path := directory / f"{number}.pem")
             path.write_text(certificate)
     authority = ("-CAfile", str(system.path(AUTHORITY)), "-no-CApath", "-no-CAstore")
@@ -140,14 +150,19 @@ def _genuine(system: System, everyone: Iterable[Reader], directory: Path) -> Ite
 
 
 def decrypt(system: System, stored: str) -> str:
-    """Return the text, or raise :class:`MachineError`."""
+    """Return what :func:`encrypt` has got, or raise :class:`MachineError`."""
+    text = unseal(system, stored)
+    if not was_used(system):
+        system.path(_USED).touch()
+    return text
+
+
+def unseal(system: System, stored: str) -> str:
+    """Return what :func:`seal` has got, or raise :class:`MachineError`."""
     own = ("-recip", str(system.path(CERTIFICATE)), "-inkey", str(system.path(KEY)))
     try:
         data = b64decode(str(KeyValue(stored, 0, 0).document.get("data")))
         packed = openssl("cms", "-decrypt", "-binary", "-inform", "DER", *own, stdin=data)
-        text = zlib.decompressobj().decompress(packed, _MAX_BYTES).decode()
+        return zlib.decompressobj().decompress(packed, _MAX_BYTES).decode()
     except (ValueError, zlib.error):
         raise MachineError(Code.UNEXPECTED, "the encrypted version is damaged") from None
-    if not was_used(system):
-        system.path(_USED).touch()
-    return text

@@ -7,13 +7,14 @@ import json
 import shutil
 import socket
 import ssl
+import tempfile
 import threading
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from typing import Any
 from urllib.parse import urlsplit
 
-from proa.machine.system import FetchError, http
+from proa.machine.system import FetchError, http, kubernetes
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.etcd_settings import AUTHORITY, CERTIFICATE, KEY
@@ -61,7 +62,8 @@ def read_settings(system: System) -> Settings | None:
     except FileNotFoundError:
         return None
     url, _, secret = values.get("JOIN", "").partition("#")
-    only = values.get("CERTIFICATES_ONLY") == "true"
+    # Pods in the host's network are local programs, too.
+    only = values.get("CERTIFICATES_ONLY") == "true" or kubernetes.is_enabled(system)
     return Settings(url, secret, values.get("ADDRESS", ""), only) if url else None
 
 
@@ -186,8 +188,26 @@ def key_signature(system: System, message: bytes) -> str:
     return openssl("dgst", "-sha256", "-sign", str(system.path(KEY)), stdin=message).hex()
 
 
+def _signers(system: System) -> list[str]:
+    """Return the only machines whose signatures count, or none if those of all machines do.
+
+    What is signed runs as root, so a worker of Kubernetes could take over its control planes.
+    """
+    return system.text(kubernetes.SIGNERS).split() if kubernetes.is_enabled(system) else []
+
+
+def may_sign(system: System) -> bool:
+    """Return whether other machines accept the signature of this one."""
+    signers = _signers(system)
+    answer = joined(system)
+    return not signers or (answer is not None and answer.name in signers)
+
+
 def sign(system: System, document: Mapping[str, object]) -> str:
     """Return a document with the signature of this machine."""
+    if not may_sign(system):
+        message = "in a cluster with Kubernetes, only a control plane can do this"
+        raise MachineError(Code.UNEXPECTED, message, "`sudo proactl kubernetes status` names them")
     signer = ("-signer", str(system.path(CERTIFICATE)), "-inkey", str(system.path(KEY)))
     options = ("-sign", "-binary", "-nodetach", "-outform", "PEM", "-md", "sha256")
     return openssl("cms", *options, *signer, stdin=json.dumps(document).encode()).decode()
@@ -199,7 +219,15 @@ def verify(system: System, signed: str) -> Any:
     authority = ("-CAfile", str(system.path(AUTHORITY)), "-no-CApath", "-no-CAstore")
     # The certificate was valid when it was used, and may have expired since.
     options = ("-verify", "-binary", "-inform", "PEM", "-purpose", "any", "-no_check_time")
-    return json.loads(openssl("cms", *options, *authority, stdin=signed.encode()))
+    command = ("cms", *options, *authority)
+    if not (signers := _signers(system)):
+        return json.loads(openssl(*command, stdin=signed.encode()))
+    with tempfile.NamedTemporaryFile() as certificate:
+        content = openssl(*command, "-signer", certificate.name, stdin=signed.encode())
+        subject = openssl("x509", "-noout", "-subject", "-nameopt=RFC2253", "-in", certificate.name)
+    if subject.decode().strip().removeprefix("subject=CN=") not in signers:
+        raise MachineError(Code.METADATA_UNTRUSTED, "it was not signed by a control plane")
+    return json.loads(content)
 
 
 def _address_towards(host: str | None) -> str:

@@ -102,6 +102,13 @@ def _member(entry: Mapping[str, Any]) -> Member:
     )
 
 
+async def size(etcd: Etcd, joined: Answer) -> int:
+    """Return how many members there should be."""
+    entry = await etcd.get(SIZE)
+    valid = entry is not None and entry.value.isascii() and entry.value.isdigit()
+    return int(entry.value[:2]) if entry is not None and valid else joined.size
+
+
 async def resize(etcd: Etcd, size: int) -> None:
     """Set the number of members. Other machines become members until there are enough."""
     await etcd.put(SIZE, str(size))
@@ -116,6 +123,21 @@ async def add(etcd: Etcd, peer_url: str) -> None:
 async def remove(etcd: Etcd, member_id: str) -> None:
     """Remove a member for good. etcd refuses this if the cluster would stop."""
     await etcd.call("/v3/cluster/member/remove", {"ID": member_id}, repeat=False)
+
+
+async def remove_others(etcd: Etcd, name: str) -> None:
+    """Remove all members but ``name``, those that are down first."""
+    end = time.monotonic() + 60
+    others = [member for member in await listed(etcd) if member.name != name]
+    up = {member.id: await is_up(member, etcd.context) for member in others}
+    for other in sorted(others, key=lambda member: up[member.id]):
+        while other.id in {member.id for member in await listed(etcd)}:
+            try:
+                await remove(etcd, other.id)
+            except Unavailable:  # there is no leader after it was removed
+                if time.monotonic() > end:
+                    raise
+                await asyncio.sleep(1)
 
 
 async def promote(etcd: Etcd, member_id: str) -> None:

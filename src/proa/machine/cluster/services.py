@@ -15,6 +15,7 @@ from typing import Any
 from urllib.parse import quote
 
 from proa.machine.cluster import etcd
+from proa.machine.system import kubernetes
 from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import listing
 from proa.machine.system.machine import System
@@ -57,7 +58,8 @@ async def ports(system: System) -> set[int]:
     """Return the ports of this machine's services, even of those that are not healthy yet."""
     running = containers(await _running_containers(system), only_healthy=False)
     declared = {int(values["PORT"]) for _, values in _declared(system)}
-    return declared | {service.port for service in running}
+    between_nodes = kubernetes.NODE_PORTS if kubernetes.is_enabled(system) else ()
+    return {*declared, *between_nodes, *(service.port for service in running)}
 
 
 def _declared(system: System) -> list[tuple[str, dict[str, str]]]:

@@ -27,12 +27,18 @@ _SMALL = 16 << 20
 _SECONDS = 300.0
 
 
-def save_snapshot(system: System, url: str, size: int) -> None:
+def save_snapshot(
+    system: System,
+    url: str,
+    size: int,
+    snapshots: str = SNAPSHOTS,
+    client_files: Sequence[str] = (AUTHORITY, CERTIFICATE, KEY),
+) -> None:
     """Save a copy of the data of ``size`` bytes, unless there is one from today.
 
     It has the keys of etcd's v3 API only.
     """
-    directory = system.path(SNAPSHOTS)
+    directory = system.path(snapshots)
     directory.mkdir(mode=0o700, exist_ok=True)
     saved = sorted(directory.glob(_NAME))
     now = system.now()
@@ -40,10 +46,8 @@ def save_snapshot(system: System, url: str, size: int) -> None:
         return
     if system.free(directory) < 2 * size + _SMALL:
         raise MachineError(Code.NO_ROOM, "no snapshot of etcd's data: the disk is almost full")
-    files = {
-        "cacert": AUTHORITY, "cert": CERTIFICATE, "key": KEY,
-    }  # fmt: skip
-    options = [f"--{name}={system.path(file)}" for name, file in files.items()]
+    files = zip(("cacert", "cert", "key"), client_files, strict=True)
+    options = [f"--{name}={system.path(file)}" for name, file in files]
     new = directory / time.strftime("%Y-%m-%dT%H%M%SZ.db", time.gmtime(now))
     save = ["etcdctl", f"--endpoints={url}", *options, "snapshot", "save", str(new)]
     done = system.run(save, _SECONDS)
@@ -159,17 +163,19 @@ def unpack(system: System, answer: Answer, snapshot: Path) -> Mapping[str, str]:
             "INITIAL_ADVERTISE_PEER_URLS",
         )
     ]
+    restore_snapshot(system, snapshot, options)
+    system.output("chown", "--recursive", "etcd:etcd", variables["ETCD_DATA_DIR"])
+    return variables
+
+
+def restore_snapshot(system: System, snapshot: Path, options: Sequence[str]) -> None:
+    """Make a data directory from a snapshot, with the options of `etcdutl snapshot restore`."""
     # An owner's recipe may leave out etcdutl. Before 3.6, etcdctl can do the same.
     program = "etcdutl" if system.path("/usr/bin/etcdutl").exists() else "etcdctl"
-    for command in (
-        [program, "snapshot", "restore", str(snapshot), *options],
-        ["chown", "--recursive", "etcd:etcd", variables["ETCD_DATA_DIR"]],
-    ):
-        done = system.run(command, _SECONDS)
-        if done.code != 0:
-            message = f"{snapshot}: cannot be restored: {_last(done.output)}"
-            raise MachineError(Code.UNEXPECTED, message)
-    return variables
+    done = system.run([program, "snapshot", "restore", str(snapshot), *options], _SECONDS)
+    if done.code != 0:
+        message = f"{snapshot}: cannot be restored: {_last(done.output)}"
+        raise MachineError(Code.UNEXPECTED, message)
 
 
 def start_alone(system: System, variables: Mapping[str, str] | None) -> None:

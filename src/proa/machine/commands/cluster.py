@@ -9,7 +9,7 @@ import time
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from proa.machine.system import etcd_settings
+from proa.machine.system import etcd_settings, kubernetes
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, size_words
 
@@ -82,7 +82,19 @@ def run(system: System, options: argparse.Namespace) -> int:
     }
     act = actions[options.action]
     quorum = options.action not in ("status", "restore")
+    if quorum and kubernetes.is_installed(system):
+        _change_kubernetes(system, options)
     return connected(system, lambda etcd: act(etcd, options), quorum=quorum)
+
+
+def _change_kubernetes(system: System, options: argparse.Namespace) -> None:
+    """Make the same change there. Its control planes do not trust the cluster's etcd."""
+    from proa.machine.kubernetes import admin
+
+    if options.action == "resize":
+        admin.resize(system, options.size)
+    else:
+        admin.remove(system, options.name)
 
 
 def connected(
@@ -214,30 +226,19 @@ async def _restore(system: System, etcd: Etcd, options: argparse.Namespace) -> i
         print(json.dumps({"member": answer.name}))
     else:
         print(f"{answer.name} is the only member now. Other machines become members soon.")
+        if kubernetes.is_enabled(system):
+            print("Kubernetes has its own data: see `sudo proactl kubernetes status`.")
     return 0
 
 
 async def _remove_others(etcd: Etcd, name: str) -> None:
-    """Remove all members but ``name``, those that are down first. The cluster stays at size 1."""
-    import asyncio
-
+    """Remove all members but ``name``. The cluster stays at size 1."""
     from proa.machine.cluster import members
-    from proa.machine.cluster.etcd import Unavailable
 
     before = await members.listed(etcd)
     await members.resize(etcd, 1)
-    end = time.monotonic() + 60
-    others = [one for one in before if one.name != name]
-    up = {one.id: await members.is_up(one, etcd.context) for one in others}
     try:
-        for one in sorted(others, key=lambda other: up[other.id]):
-            while one.id in {member.id for member in await members.listed(etcd)}:
-                try:
-                    await members.remove(etcd, one.id)
-                except Unavailable:  # there is no leader after it was removed
-                    if time.monotonic() > end:
-                        raise
-                    await asyncio.sleep(1)
+        await members.remove_others(etcd, name)
     except BaseException:
         await members.resize(etcd, len(before))
         raise

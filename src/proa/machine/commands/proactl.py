@@ -35,6 +35,7 @@ examples:
   proactl config status       show what the cloud-config changed; see also: proactl config -h
   proactl cluster status      show the members of this machine's cluster
   proactl group status web    show how far a group's new configuration is
+  proactl kubernetes status   show the nodes of Kubernetes
   proactl disk add /dev/sdb   replace a disk that the mirror has lost
   proactl identity            show whether this machine is a copy of another one
 
@@ -53,6 +54,7 @@ _IN_MODULES = (
     "extension",
     "cluster",
     "group",
+    "kubernetes",
     "reboot",
     "identity",
 )
@@ -70,6 +72,7 @@ _READ_ONLY = (
     "extension list",
     "cluster status",
     "identity status",
+    "kubernetes status",
     "reboot status",
     "group status",
     "group history",

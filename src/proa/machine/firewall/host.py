@@ -8,11 +8,11 @@ from __future__ import annotations
 import contextlib
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
 
-from proa.machine.firewall.policy import ETCD, Login
-from proa.machine.system import FIREWALL_LISTS
+from proa.machine.firewall.policy import ETCD, Login, names
+from proa.machine.system import FIREWALL_LISTS, kubernetes
 from proa.machine.system.disk import listing
 from proa.machine.system.firewall import CLUSTER_PEERS, Address, Rule, parse
 from proa.machine.system.machine import System
@@ -44,10 +44,14 @@ def listed(system: System) -> list[Rule] | None:
     return rules
 
 
-def always_open(system: System) -> Iterator[Rule]:
-    """Yield the rules for etcd and WireGuard, which both reject everyone without a key."""
+def always_open(system: System, rules: Sequence[Rule]) -> Iterator[Rule]:
+    """Yield what is open besides the listed ``rules``, and rejects everyone without a key."""
     if system.path(_CLUSTER_CONF).exists():
         yield ETCD
+    if kubernetes.is_enabled(system) and not any(
+        names(rule, kubernetes.API_PORT) for rule in rules
+    ):
+        yield Rule(kubernetes.API_PORT, kubernetes.API_PORT)
     texts = [*_network_files(system, "netdev"), *_texts(system, "/etc/wireguard", "*.conf")]
     for port in re.findall(r"(?mi)^[ \t]*ListenPort[ \t]*=[ \t]*([0-9]+)", "\n".join(texts)):
         with contextlib.suppress(ValueError):  # 0 lets the kernel choose

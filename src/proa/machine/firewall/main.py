@@ -65,7 +65,7 @@ def update(system: System) -> None:
         if listed is None:
             _turn_off(system)
             return
-        rules = [*listed, *host.always_open(system)]
+        rules = [*listed, *host.always_open(system, listed)]
         earlier = _ssh_access(system)
         # sshd reports no ports while its settings have a mistake.
         ports = host.ssh_ports(system) or set(earlier) or {22}

@@ -52,7 +52,7 @@ def decide(
     waiting: list[Rule] = []
     ssh_access = {}
     for port in sorted(ssh_ports):
-        named = [rule for rule in listed if _names(rule, port)]
+        named = [rule for rule in listed if names(rule, port)]
         if not named:
             rules.append(Rule(port, port))
         wanted = tuple(_for_port(rule, port) for rule in rules if rule.covers(port))
@@ -73,7 +73,8 @@ def decide(
     )
 
 
-def _names(rule: Rule, port: int) -> bool:
+def names(rule: Rule, port: int) -> bool:
+    """Return whether a rule is for exactly this port."""
     return rule.protocol == "tcp" and rule.first == rule.last == port
 
 

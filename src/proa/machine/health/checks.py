@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.system.assignments import assignments
@@ -121,16 +121,17 @@ def _expected(unit: Mapping[str, str]) -> bool:
 
 def scripts(system: System) -> Condition:
     """Run the owner's checks."""
-    return {
-        f"check {name}": Finding(State.BROKEN if problem else State.HEALTHY, problem)
-        for name, problem in run_programs(system, DIRECTORIES, CHECK_TIMEOUT)
-    }
+    found = {}
+    for program in programs_in(system, DIRECTORIES):
+        problem = run_program(system, program, CHECK_TIMEOUT)
+        found[f"check {program.name}"] = Finding(
+            State.BROKEN if problem else State.HEALTHY, problem
+        )
+    return found
 
 
-def run_programs(
-    system: System, directories: Sequence[str], seconds: int
-) -> Iterator[tuple[str, str]]:
-    """Run the owner's programs in order. Yield the name of each one, and why it fails or "".
+def programs_in(system: System, directories: Sequence[str]) -> list[Path]:
+    """Return the programs in some directories, in the order of their names.
 
     A program in a later directory replaces the one with the same name in an earlier one. An empty
     file, or one that is not executable, disables it.
@@ -138,14 +139,17 @@ def run_programs(
     paths: dict[str, Path] = {}
     for directory in directories:
         paths |= {path.name: path for path in listing(system.path(directory)) if path.is_file()}
+    ordered = (paths[name] for name in sorted(paths))
+    return [path for path in ordered if os.access(path, os.X_OK) and path.stat().st_size]
+
+
+def run_program(system: System, path: Path, seconds: int, *options: str) -> str:
+    """Run a program in a unit of its own, and return why it fails, or ""."""
     limit = f"--property=RuntimeMaxSec={seconds}"
     proxy = "--property=EnvironmentFile=-/run/proa/proxy.env"
-    for _, path in sorted(paths.items()):
-        if not os.access(path, os.X_OK) or path.stat().st_size == 0:
-            continue
-        result = system.run([*UNCONFINED, limit, proxy, "--", str(path)], seconds)
-        problem = f"/{path.relative_to(system.root)}: {last_line(result)}"[:300]
-        yield path.name, problem if result.code != 0 else ""
+    result = system.run([*UNCONFINED, limit, proxy, *options, "--", str(path)], seconds)
+    problem = f"/{path.relative_to(system.root)}: {last_line(result)}"[:300]
+    return problem if result.code != 0 else ""
 
 
 def last_line(result: Completed) -> str:

@@ -11,10 +11,12 @@ from proa.machine.containers.engines import Engine
 from proa.machine.health import checks, containers, units
 from proa.machine.health.containers import Inventory, Seen
 from proa.machine.health.units import Survey
+from proa.machine.system import kubernetes, lingering
 from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import listing
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import UNCONFINED, System
+from proa.wire import findings
 from proa.wire.findings import Cause, Condition, Finding, Role, State
 from proa.wire.record import replace
 
@@ -69,6 +71,7 @@ def _findings(
     found = {part: finding for part, finding in (found | declared).items() if part not in unit_of}
     others = [container for container in seen if container.part not in unit_of]
     found |= containers.findings(others, boot, system.now(), quiet=system.updated_quietly)
+    found |= _kubernetes(system)
     if with_ports:
         parts = [(container, unit_of.get(container.part, container.part)) for container in seen]
         found |= _ports(system, boot, parts, found)
@@ -145,6 +148,18 @@ def _declared(system: System, seen: Sequence[Seen], found: Condition) -> dict[st
             finding = containers.checked(finding, *(health or ("starting", "")))
         declared[part] = finding
     return declared
+
+
+def _kubernetes(system: System) -> Condition:
+    """Return the findings for the node and its pods. Asking for them needs the network."""
+    if not kubernetes.is_installed(system):
+        return {}
+    done = system.run(lingering.unconfined([kubernetes.PROGRAM, "findings"]), 120)
+    found = findings.load(checks.last_line(done)) if done.code == 0 else None
+    if found is None:
+        problem = f"cannot check the node: {checks.last_line(done)}"[:300]
+        return {kubernetes.NODE: Finding(State.BROKEN, problem, Role.PERMANENT)}
+    return found
 
 
 def _lxc(system: System) -> Iterator[tuple[str, Finding]]:

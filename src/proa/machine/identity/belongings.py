@@ -6,12 +6,15 @@ import re
 from pathlib import Path
 
 from proa.machine.identity import neighbours
-from proa.machine.system import disk, etcd_settings
+from proa.machine.system import KUBERNETES_CONF, disk, etcd_settings
 from proa.machine.system.machine import System
 from proa.machine.update import REPORT_KEY
 
 _CLUSTER = "/var/lib/proa/cluster"
 _REBOOT_PERMISSION = "/var/lib/proa/reboot.json"
+
+_KUBERNETES = "/var/lib/proa/kubernetes"
+_NODE = (_KUBERNETES, "/var/lib/kubelet/pki", "/etc/kubernetes/manifests")
 
 _DOCKER_SETTINGS = (
     "etc/docker/daemon.json",
@@ -26,6 +29,7 @@ def paths(system: System) -> list[Path]:
     """Return what a copy must not use, except SSH host keys. Some of it may not exist."""
     return [
         *map(system.path, (_CLUSTER, _REBOOT_PERMISSION, REPORT_KEY, neighbours.ADDRESSES)),
+        *map(system.path, _NODE if system.path(KUBERNETES_CONF).exists() else ()),
         *_etcd(system),
         *(root / name for root in _docker_roots(system) for name in ("engine-id", "swarm")),
     ]
@@ -47,6 +51,8 @@ def memberships(system: System) -> list[str]:
         units.append("proa-cluster.service")  # which starts etcd
     elif any(path.exists() for path in _etcd(system)):
         units.append("etcd.service")
+    if system.path(f"{_KUBERNETES}/node.json").exists():
+        units.append("proa-kubernetes.service")  # which starts kubelet
     if any((root / "swarm/docker-state.json").exists() for root in _docker_roots(system)):
         units.append("docker.service")
     return units

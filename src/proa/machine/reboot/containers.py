@@ -17,7 +17,8 @@ from typing import Any
 
 from proa.machine.boot import slot
 from proa.machine.containers import docker
-from proa.machine.reboot import logs, volumes
+from proa.machine.reboot import logs, pods, volumes
+from proa.machine.system import kubernetes
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
@@ -53,6 +54,7 @@ _RENEWS_VOLUMES = "/usr/lib/systemd/system/proa-quiet-volumes.service"
 
 _CONTROL_GROUPS = "/sys/fs/cgroup"
 _RUNTIMES = f"{_CONTROL_GROUPS}/system.slice/containerd.service"
+_POD_RUNTIMES = f"{_CONTROL_GROUPS}/system.slice/{kubernetes.CONTAINERD}"
 _SURVIVES = "user.survive_final_kill_signal"
 
 # The data disks that have Docker's directory or a part of it.
@@ -196,7 +198,8 @@ def keep(system: System) -> None:
 
 
 def _mark(system: System, *, survives: bool) -> None:
-    for top in (*_groups(system), system.path(_RUNTIMES)):
+    runtimes = map(system.path, (_RUNTIMES, _POD_RUNTIMES))
+    for top in (*_groups(system), *kubernetes.containers(system), *runtimes):
         for path, _, _ in os.walk(top):
             with contextlib.suppress(FileNotFoundError):  # the container has ended
                 if survives:
@@ -213,7 +216,10 @@ def _groups(system: System) -> Iterator[Path]:
 def mounts(system: System) -> list[str]:
     """Return the file systems and network namespaces that containers use, parents first."""
     points = {line.split()[4] for line in system.text("/proc/self/mountinfo").splitlines()}
-    return sorted(filter(_MOUNTS.fullmatch, points))
+    found = set(filter(_MOUNTS.fullmatch, points))
+    if kubernetes.is_enabled(system):
+        found.update(point for point in points if re.fullmatch(pods.MOUNTS, point))
+    return sorted(found)
 
 
 # --- After the update ---------------------------------------------------------------------------

@@ -108,13 +108,18 @@ def now(system: System, *, quietly: bool = False) -> bool:
 
     ``quietly``: if possible, start the other version without a reboot.
     """
-    target = "soft-reboot.target" if quietly and _prepare(system) else "reboot.target"
+    return begin(system, is_quiet=quietly and prepare_quiet_update(system))
+
+
+def begin(system: System, *, is_quiet: bool) -> bool:
+    """Begin a reboot or a prepared quiet update. Return whether systemd has accepted it."""
+    target = "soft-reboot.target" if is_quiet else "reboot.target"
     # `systemctl reboot` fails while a program inhibits reboots.
     mode = "--job-mode=replace-irreversibly"
     return system.run(["systemctl", "start", "--no-block", mode, target], 60).code == 0
 
 
-def _prepare(system: System) -> bool:
+def prepare_quiet_update(system: System) -> bool:
     """Prepare a quiet update, or print why that is not possible and return False."""
     from proa.machine.reboot import quiet  # not at every boot
 

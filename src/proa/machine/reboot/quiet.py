@@ -20,7 +20,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from proa.machine.boot import Loaders, slot, verity
-from proa.machine.reboot import containers, logs
+from proa.machine.reboot import containers, logs, pods
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import STARTED, System, running, system_from_environment
@@ -56,9 +56,15 @@ def obstacle(system: System) -> str:
 def main() -> int:
     """Run the step that the first argument names."""
     system = system_from_environment()
-    steps = {"prepare": prepare, "switch": switch, "end": end, "free": free}
+    steps = {
+        "prepare": prepare,
+        "switch": switch,
+        "end": end,
+        "free": free,
+        "volumes": late_volumes,
+    }
     try:
-        {**steps, "volumes": containers.renew_volumes}[sys.argv[1]](system)
+        steps[sys.argv[1]](system)
     except MachineError as error:
         print(error.message, *filter(None, [error.hint]), sep="; ", file=sys.stderr)
         return int(error.code)
@@ -86,6 +92,7 @@ def prepare(system: System) -> None:
         if not (system.path(_NEXT) / "usr/lib/proa/quiet").exists():
             raise MachineError(Code.UNEXPECTED, "the other version does not support quiet updates")
         containers.check(system, _NEXT)
+        pods.check(system)
     try:
         _keep_addresses(system)
         _keep_unlocked(system)
@@ -236,6 +243,14 @@ def _end_units(system: System) -> None:
 def _renew_volumes(system: System) -> None:
     containers.renew_volumes(system)
     system.run(["systemctl", "start", "--no-block", "proa-quiet-volumes.service"], 60)
+    if system.updated_quietly:
+        pods.renew_volumes(system)
+
+
+def late_volumes(system: System) -> None:
+    """Give containers the sockets of services that have started late."""
+    containers.renew_volumes(system)
+    pods.renew_volumes(system)
 
 
 def _end_addresses(system: System) -> None:

@@ -2,7 +2,8 @@
 
 It runs while a reboot is pending. It waits for the scripts of the first boot, a reboot window,
 users, the other machines of the cluster, and the owner's programs, in this order. After the reboot,
-it reports the verdict, waits until nothing is worse than before, and then lets others reboot.
+it reports the verdict, waits until nothing is worse than before, runs the programs in
+post-reboot.d, and then lets others reboot.
 """
 
 from __future__ import annotations
@@ -18,8 +19,8 @@ from functools import partial
 from proa.machine.cloudconfig.trial import MANIFEST
 from proa.machine.cluster import access, joining, services
 from proa.machine.cluster.etcd import Etcd, EtcdError
-from proa.machine.health import checks, observe
-from proa.machine.reboot import blocks, gates, manager
+from proa.machine.health import observe
+from proa.machine.reboot import blocks, gates, hooks, manager, quiet
 from proa.machine.reboot.gates import Reboot, Wait
 from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock
 from proa.machine.system import FetchError, etcd_settings
@@ -34,8 +35,6 @@ from proa.machine.update.trial import Phase, Trial
 from proa.wire import findings, health
 from proa.wire.findings import Condition, State
 
-HOOKS = "/etc/proa/pre-reboot.d"
-_HOOK_SECONDS = 300
 _RETRY_SECONDS = 10.0
 _CHECK_SECONDS = 600.0
 """An update check that is older than this is repeated before the machine asks for its turn."""
@@ -99,6 +98,8 @@ class Service:
         self._request = ""
         self._recorded: Condition = {}
         self._server_block: str | None = None
+        self._not_quiet: Reboot | None = None
+        """The reboot for which the preparation of a quiet update has failed."""
 
     async def step(self) -> Wait | None:
         """Take a step, and return what to wait for before the next one, or None at the end."""
@@ -125,9 +126,11 @@ class Service:
         pending = gates.find(system, config)
         # If this machine is not healthy, a reboot may help, and it still has its permission.
         if (problem := await self._give_back_after_reboot(config)) and pending is None:
-            return Wait(f"other machines wait until this one is healthy: {problem}", 5)
+            others = "other machines wait until this one is healthy: " if self._permission() else ""
+            return Wait(f"{others}{problem}", 5)
         if pending is None:
-            await self._give_up_turn(config)
+            if problem := await self._give_up_turn(config):
+                return Wait(problem)
             return Wait("") if unreported or blocked else None
         if wait := _wait_for_boot(system, pending) or gates.obstacle(system, config, pending):
             await self._give_up_turn(config)
@@ -151,7 +154,9 @@ class Service:
         before = await asyncio.to_thread(self._record)
         if (saved := self._permission()) and saved.boot == system.boot_id:
             self._save(replace(saved, before=findings.dump(before)))
-        if problem := await asyncio.to_thread(_run_hooks, system):
+        quietly = config.quiet and pending.is_update and self._may_be_quiet(pending)
+        run_hooks = partial(hooks.before, system, config.hook_timeout, is_quiet=quietly)
+        if problem := await asyncio.to_thread(run_hooks):
             await self._give_up_turn(config)
             return Wait(problem, 60)
         # The programs may have taken minutes.
@@ -160,10 +165,17 @@ class Service:
         if wait := await self._ask_for_turn(config, pending):
             return wait
         gates.show(system, None)
-        quietly = config.quiet and pending.is_update
         problem = await asyncio.to_thread(self._reboot, pending, before, quietly)
+        if quietly and self._not_quiet == pending:  # the programs must prepare a real reboot
+            return Wait("preparing a reboot instead of a quiet update", 0)
         await self._give_up_turn(config)
         return Wait(problem)
+
+    def _may_be_quiet(self, pending: Reboot) -> bool:
+        if self._not_quiet != pending and (problem := quiet.obstacle(self._system)):
+            print(f"a quiet update is not possible: {problem}", flush=True)
+            self._not_quiet = pending
+        return self._not_quiet != pending
 
     def _record(self) -> Condition:
         """Return this machine's condition, with what an earlier attempt to reboot has stopped."""
@@ -189,7 +201,9 @@ class Service:
                         start.arm_arguments(system, before, partial(print, flush=True))
                     else:
                         start.record_plain_reboot(system, before)
-                    if manager.now(system, quietly=quietly):
+                    if quietly and not manager.prepare_quiet_update(system):
+                        self._not_quiet = pending
+                    elif manager.begin(system, is_quiet=quietly):
                         print(f"starting {pending.next}", flush=True)
                         system.sleep(_STOP_SECONDS)
                 finally:
@@ -327,9 +341,10 @@ class Service:
         """Return the permission for the last reboot, or why this machine has to keep it."""
         saved = self._permission()
         if saved is None or saved.boot == self._system.boot_id:
-            return ""
+            return await self._finish_without_permission(config)
         lock = self._connect(saved, config)
-        if problem := await asyncio.to_thread(_problem, self._system, saved):
+        problem = await asyncio.to_thread(_problem, self._system, saved)
+        if problem := problem or await self._run_hooks_after(config):
             if lock:
                 await lock.explain(saved.ticket, problem)
             return problem
@@ -337,11 +352,25 @@ class Service:
         await self._give_back(saved, config)
         return ""
 
-    async def _give_up_turn(self, config: Config) -> None:
-        """Let other machines go first, unless this one has to keep its permission."""
+    async def _finish_without_permission(self, config: Config) -> str:
+        """Run post-reboot.d on a machine that takes no turns. Return why it still has to."""
+        if not hooks.has_rebooted(self._system):
+            return ""
+        return _on_trial(self._system) or await self._run_hooks_after(config)
+
+    async def _run_hooks_after(self, config: Config) -> str:
+        return await asyncio.to_thread(hooks.after, self._system, config.hook_timeout)
+
+    async def _give_up_turn(self, config: Config) -> str:
+        """Undo the preparations of a reboot that does not happen now; return why that fails.
+
+        Other machines may then go first, unless this one has to keep its permission.
+        """
+        problem = "" if hooks.has_rebooted(self._system) else await self._run_hooks_after(config)
         saved = self._permission()
         if saved is not None and saved.boot == self._system.boot_id:
             await self._give_back(saved, config)
+        return problem
 
     async def _give_back(self, saved: Permission, config: Config) -> None:
         if lock := self._connect(saved, config):
@@ -411,19 +440,18 @@ def _system_state(system: System) -> str:
     return system.run(["systemctl", "is-system-running"], 60).output.strip()
 
 
-def _run_hooks(system: System) -> str:
-    """Run the owner's programs, and return why one of them prevents the reboot, or ""."""
-    results = checks.run_programs(system, (HOOKS,), _HOOK_SECONDS)
-    return next((problem for _, problem in results if problem), "")
+def _on_trial(system: System) -> str:
+    """Return which trial has not ended yet, or ""."""
+    phase = Trial(system).phase
+    if phase.uncommitted or phase in (Phase.RETURNED, Phase.ROLLED_BACK):
+        return "its version is on trial" if phase.uncommitted else "it has rolled back"
+    return _ARGUMENTS_ON_TRIAL if Arguments(system).on_trial else ""
 
 
 def _problem(system: System, saved: Permission) -> str:
     """Return what is worse on this machine than before its reboot, or ""."""
-    phase = Trial(system).phase
-    if phase.uncommitted or phase in (Phase.RETURNED, Phase.ROLLED_BACK):
-        return "its version is on trial" if phase.uncommitted else "it has rolled back"
-    if Arguments(system).on_trial:
-        return _ARGUMENTS_ON_TRIAL
+    if trial := _on_trial(system):
+        return trial
     state = Store(system).load()
     if state.outcome and not state.outcome.shared:
         return "it has not reported its verdict yet"

@@ -6,6 +6,8 @@ This module has the errors of programs and requests, so that callers can catch t
 
 PROXY_CONF = "/etc/proa/proxy.conf"
 """The settings of ``proxy``, which most boots do not import."""
+KUBERNETES_CONF = "/etc/proa/kubernetes.conf"
+"""The settings of ``proa.kubernetes``."""
 FIREWALL_LISTS = "/etc/proa/firewall"
 """Directory with a file for each cloud-config that has ``proa.firewall``."""
 FIREWALL_STATE = "/run/proa/firewall.json"

@@ -2,6 +2,8 @@
 
 EXTENSIONS = "/etc/proa/extensions"
 """Directory of lists with the names of enabled extensions, one list for each cloud-config."""
+KUBERNETES_EXTENSION = f"{EXTENSIONS}/kubernetes"
+"""The list with the minor version of Kubernetes. An upgrade replaces it."""
 EXTENSIONS_SERVICE = "proa-extension-download.service"
 """Downloads those that the running version lacks."""
 

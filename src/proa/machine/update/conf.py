@@ -22,6 +22,7 @@ _ALL = (
     "HEALTH_TIMEOUT",
     "MACHINE_ALIAS",
     "REBOOT_DELAY",
+    "REBOOT_HOOK_TIMEOUT",
     "REBOOT_WINDOWS",
     "FLEET_LOCK",
     *_LOCKSMITH,
@@ -82,7 +83,7 @@ def problem(key: str, text: str) -> str:
             expected = f"one of {', '.join(STRATEGIES)}; using off"
         case "PAYLOAD" if text not in PAYLOADS:
             expected = f"one of {', '.join(PAYLOADS)}; using auto"
-        case "REBOOT_DELAY" | "HEALTH_TIMEOUT" if not (
+        case "REBOOT_DELAY" | "HEALTH_TIMEOUT" | "REBOOT_HOOK_TIMEOUT" if not (
             re.fullmatch("[0-9]{1,12}", text) and int(text) <= 86400
         ):
             expected = "a number of seconds up to 86400; using the default"

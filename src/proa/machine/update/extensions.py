@@ -101,6 +101,13 @@ def fetch_for_running(system: System, patience: downloads.Patience, report: Repo
     fetch(system, Offer(running(system).version, (_repository(system),)), patience, report)
 
 
+def fetch_one(system: System, name: str, patience: downloads.Patience, report: Report) -> None:
+    """Download an extension of the running version, even if it is not enabled."""
+    offer = Offer(running(system).version, (_repository(system),))
+    if not is_here(system, name, str(offer.version)):
+        _fetch(system, name, offer, patience, report)
+
+
 def _repository(system: System) -> str:
     # An update check returns no address if there is nothing to update.
     return static.repository_of(settings.read(system).server)

@@ -34,6 +34,8 @@ class Config:
     """True if a new version starts without a reboot whenever that is possible."""
     reboot_delay: int = 300
     """Seconds that users and programs get before a reboot."""
+    hook_timeout: int = 300
+    """Seconds for each program in pre-reboot.d and post-reboot.d."""
     reboot_windows: Sequence[Window] = ()
     """Without any, the machine may reboot at any time."""
     reboot_problem: str = ""
@@ -92,6 +94,7 @@ def read(system: System) -> Config:
         reboot_strategy=strategy,
         quiet=quiet,
         reboot_delay=int(valid.get("REBOOT_DELAY", Config.reboot_delay)),
+        hook_timeout=int(valid.get("REBOOT_HOOK_TIMEOUT", 0)) or Config.hook_timeout,
         reboot_windows=tuple(Window(*window) for window in windows),
         reboot_problem=problem,
         fleet_lock=values.get("FLEET_LOCK", ""),

@@ -31,6 +31,13 @@ class Invitation:
     join: str
     """The URL that machines join with. It contains the secret."""
 
+    def cloud_config(self, kubernetes: str = "") -> str:
+        """Return the document with which a machine joins, and runs this version of Kubernetes."""
+        lines = ["#cloud-config", "proa:", "  cluster:", f"    join: {self.join}"]
+        if kubernetes:
+            lines += ["  kubernetes:", f'    version: "{kubernetes}"']
+        return "\n".join(lines)
+
 
 @dataclass(frozen=True)
 class ListedJoinToken:

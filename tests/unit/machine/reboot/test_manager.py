@@ -14,7 +14,7 @@ import pytest
 from proa.machine.cloudconfig import first_boot
 from proa.machine.cluster import access
 from proa.machine.cluster.etcd import Unavailable
-from proa.machine.reboot import gates, manager, service
+from proa.machine.reboot import gates, hooks, manager, service
 from proa.machine.reboot.gates import Reboot
 from proa.machine.reboot.service import Permission
 from proa.machine.system.machine import Completed
@@ -254,7 +254,7 @@ def test_the_owners_programs_can_prevent_a_reboot(
     machine: Machine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("10-drain", "20-backup"):
-        hook = machine.root / service.HOOKS.lstrip("/") / name
+        hook = machine.root / hooks.BEFORE[1].lstrip("/") / name
         hook.parent.mkdir(parents=True, exist_ok=True)
         hook.write_text("#!/bin/sh\n")
         hook.chmod(0o755)
@@ -265,7 +265,7 @@ def test_the_owners_programs_can_prevent_a_reboot(
         return results.pop(0) if command[0] == "systemd-run" else run(command, timeout)
 
     monkeypatch.setattr(machine, "run", run_hook)
-    assert step(machine) == f"{service.HOOKS}/10-drain: 3 jobs still run"
+    assert step(machine) == f"{hooks.BEFORE[1]}/10-drain: 3 jobs still run"
     assert len(results) == 2  # the other program was not started
     assert not machine.restarting
     step(machine)

@@ -86,6 +86,8 @@ class Proa:
     links: tuple[Link, ...] = ()
     cluster: Variables = field(default=(), repr=False)
     """Settings of cluster.conf."""
+    kubernetes: Variables = ()
+    """Settings of kubernetes.conf."""
     proxy: Variables = field(default=(), repr=False)
     storage: Storage | None = None
     firewall: tuple[str, ...] | None = None
@@ -301,6 +303,12 @@ def _apps() -> Type[tuple[Declaration, ...]]:
     return APPS
 
 
+def _kubernetes() -> Type[Variables]:
+    from proa.machine.cloudconfig.keys.kubernetes import KUBERNETES
+
+    return KUBERNETES
+
+
 class ProaKeys(Section):
     health_checks = Key(
         _checks, (), "checks that must pass after an update", mistaken=("health", "checks")
@@ -328,6 +336,14 @@ class ProaKeys(Section):
     update = Key(table(UpdateKeys, _variables).then(_checked), (), "more update settings")
     reboot_window = Key(table(WindowKeys, _window), (), "when the machine may reboot by itself")
     cluster = Key(table(ClusterKeys, _cluster), (), "the cluster that the machine joins")
+    # A cluster cannot change its networks later, so a mistake must not give it the defaults.
+    kubernetes = Key(
+        Deferred(_kubernetes),
+        (),
+        "run [Kubernetes](../guides/kubernetes.md) on the cluster",
+        mistaken=("k8s",),
+        strict=True,
+    )
     proxy = Key(table(ProxyKeys, _variables), (), "the proxy for all programs")
     # Neither an empty list nor a misspelt key may open all ports.
     firewall = Key(
@@ -340,6 +356,8 @@ class ProaKeys(Section):
 
 
 def _proa(keys: ProaKeys) -> Proa:
+    if keys.kubernetes and not keys.cluster:
+        keys.at("kubernetes").advise("needs proa.cluster, in this document or in another one")
     update = dict(keys.update)
     token = update.pop("ENROL_TOKEN", "")  # every user can read update.conf
     return Proa(**{**keys.values(), "update": tuple(update.items())}, enrol_token=token)

@@ -102,6 +102,7 @@ def plan_for(given: Given) -> Plan:
         *shares,  # they wait for the download of their extension, which must begin first
         *workload.after_extensions(config, coreos.unit_changes(config)),
         *workload.enrolment(config, applied),
+        *workload.kubernetes(config, applied),
         *workload.cluster(config, applied),
         *workload.declare_containers(config, given.document, applied),
         *workload.declare_apps(config, given.document, applied),

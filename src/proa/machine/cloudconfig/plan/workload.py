@@ -18,6 +18,7 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.config import Config
 from proa.machine.cloudconfig.document.assemble import Script
 from proa.machine.cloudconfig.plan.files import settings_file
+from proa.machine.system import KUBERNETES_CONF
 from proa.wire.record import replace
 
 CLUSTER_SERVICE = "proa-cluster.service"
@@ -46,6 +47,24 @@ def cluster(config: Config, applied: Collection[str]) -> Iterator[Change]:
         yield WriteFile("/etc/systemd/resolved.conf.d/20-proa-cluster.conf", listener.encode())
         yield EnableUnit(CLUSTER_SERVICE)
         yield CommandUnit(CLUSTER_SERVICE, "start", files=(CLUSTER_CONF,))
+
+
+def kubernetes(config: Config, applied: Collection[str]) -> Iterator[Change]:
+    """Enable the extension, whose service joins Kubernetes."""
+    settings = config.proa.kubernetes
+    lines = (f'{name}="{value}"' for name, value in settings)
+    yield from settings_file(KUBERNETES_CONF, lines, applied)
+    if settings:
+        from proa.wire.kubernetes import extension  # few documents need it
+
+        # After an upgrade, the file names a later version.
+        name = f"{extension(dict(settings)['VERSION'])}\n".encode()
+        yield WriteFile(update.KUBERNETES_EXTENSION, name, overwrite=False)
+        yield CommandUnit(update.EXTENSIONS_SERVICE, "start")
+        # It closes etcd's port for local programs.
+        yield CommandUnit(CLUSTER_SERVICE, "start", files=(KUBERNETES_CONF,))
+    elif f"file:{KUBERNETES_CONF}" in applied:
+        yield RemoveFile(update.KUBERNETES_EXTENSION)
 
 
 def enrolment(config: Config, applied: Collection[str]) -> Iterator[Change]:

@@ -53,7 +53,8 @@ async def _change_members(node: Node, absences: Absences) -> tuple[Step, Sequenc
     """Take the next step. Return it, and the members."""
     etcd, peer_url = node.etcd, etcd_settings.peer_url(node.joined.address)
     found = await members.listed(etcd)
-    size, gone = await _size(node), await _gone(node, found, absences)
+    size = await members.size(etcd, node.joined)
+    gone = await _gone(node, found, absences)
     step = members.next_step(found, node.name, peer_url, size, gone)
     if step.act == "add":
         if node.is_member:  # it was removed, and its old data is of no use
@@ -67,13 +68,6 @@ async def _change_members(node: Node, absences: Absences) -> tuple[Step, Sequenc
         with contextlib.suppress(EtcdError):  # it is still copying the data
             await members.promote(etcd, step.target)
     return step, found
-
-
-async def _size(node: Node) -> int:
-    """Return how many members there should be."""
-    entry = await node.etcd.get(members.SIZE)
-    valid = entry is not None and entry.value.isascii() and entry.value.isdigit()
-    return int(entry.value[:2]) if entry is not None and valid else node.joined.size
 
 
 async def _gone(node: Node, found: Sequence[Member], absences: Absences) -> set[str]:

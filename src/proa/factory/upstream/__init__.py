@@ -1,0 +1,1 @@
+"""Software that Debian lacks: the files that recipes name, and Kubernetes."""

@@ -1,0 +1,233 @@
+"""The tour of Kubernetes: a service keeps answering while nodes reboot and a release fails."""
+
+from __future__ import annotations
+
+import json
+import time
+from collections.abc import Sequence
+
+from proa.lab import kubernetes, releases, site, up
+from proa.lab.kubernetes import PAGE
+from proa.lab.machines import cluster
+from proa.lab.machines.cluster import Cluster
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.tour import Step, Tour, expect
+
+VERSION = "1.34"
+PLANES = ("node-1", "node-2", "node-3")
+WORKER = "node-4"
+STATUS = "sudo proactl kubernetes status"
+PATIENCE = 900
+"""Seconds for a change of the cluster. Four nodes share the processors of one host."""
+
+_SETTINGS = """\
+  update: {health_timeout: 240, reboot_delay: 1}
+  firewall: [30080]
+coreos:
+  update: {group: alpha, server: "URL/v1/update/"}
+"""
+_WEB = """\
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: web}
+spec:
+  replicas: 4
+  selector: {matchLabels: {app: web}}
+  template:
+    metadata: {labels: {app: web}}
+    spec:
+      topologySpreadConstraints:
+        - topologyKey: kubernetes.io/hostname
+          maxSkew: 1
+          whenUnsatisfiable: ScheduleAnyway
+          labelSelector: {matchLabels: {app: web}}
+      containers:
+        - name: web
+          image: web
+          readinessProbe: {httpGet: {port: 8080}, periodSeconds: 5, timeoutSeconds: 5}
+          # Until all nodes have stopped sending it requests.
+          lifecycle: {preStop: {sleep: {seconds: 10}}}
+---
+apiVersion: v1
+kind: Service
+metadata: {name: web}
+spec: {type: NodePort, selector: {app: web}, ports: [{port: 80, targetPort: 8080, nodePort: 30080}]}
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: web}
+spec: {minAvailable: 3, selector: {matchLabels: {app: web}}}
+---
+apiVersion: apps/v1
+kind: DaemonSet
+metadata: {name: shell}
+spec:
+  selector: {matchLabels: {app: shell}}
+  template:
+    metadata: {labels: {app: shell}}
+    spec: {containers: [{name: shell, image: web}]}
+"""
+_ASK = "while :; do wget -qO- -T 10 http://web/ || echo FAILED $(date) & usleep 100000; done"
+_CLIENT = {
+    "apiVersion": "v1",
+    "kind": "Pod",
+    "metadata": {"name": "client"},
+    "spec": {
+        "nodeName": WORKER,
+        "containers": [{"name": "client", "image": "web", "command": ["sh", "-c", _ASK]}],
+    },
+}
+BROKEN = {
+    "/etc/systemd/system/kubelet.service.d/zz.conf": "[Service]\nExecStart=\nExecStart=false\n"
+}
+"""The files of a release whose kubelet does not start."""
+
+
+def kubectl(machines: Cluster, arguments: str, stdin: str = "", *, on: str = PLANES[0]) -> str:
+    return machines.shells[on].run(f"sudo kubectl {arguments}", stdin=stdin.encode(), timeout=600)
+
+
+def in_pod(machines: Cluster, node: str, command: str) -> str:
+    """Run a shell command in a pod on a node, and return what it prints even if it fails."""
+    pod = kubectl(machines, f"get pod -o name -l app=shell --field-selector spec.nodeName={node}")
+    return kubectl(machines, f"exec -i {pod} -- sh", f"{command}; true")
+
+
+def _shown(command: str, output: str) -> list[str]:
+    return [command, *(f"  {line}" for line in output.splitlines())]
+
+
+def prepare(tour: Tour, minors: Sequence[str], size: int = 3) -> str:
+    """Publish 1.0.0, and create a cluster without machines. Return their cloud-config."""
+    releases.make_keys(tour.site)
+    lab = tour.services.enter_context(kubernetes.running(tour.site, minors, tour.report))
+    tour.kubernetes = lab
+    tour.site = lab.site
+    releases.provide(tour.site, "1.0.0", tour.report, kubernetes.recipe(minors))
+    up.publish(tour.site, "1.0.0")
+    tour.server_port = site.server_port()
+    log = tour.site.home / "server.log"
+    tour.server = tour.site.serve(port=tour.server_port, log=log, die_with_parent=True)
+    url = f"http://10.0.2.2:{tour.server_port}"
+    options = ("--url", url, "--size", str(size), "--kubernetes", minors[0])
+    config = tour.site.proa("cluster", "new", *options)
+    tour.cluster = cluster.create(tour.site, tour.site.release("1.0.0"))
+    return config + _SETTINGS.replace("URL", url)
+
+
+def start(tour: Tour, config: str, names: Sequence[str]) -> None:
+    """Start machines in systemd-nspawn with a cloud-config from :func:`prepare`."""
+    assert tour.kubernetes is not None  # noqa: S101
+    for name in names:
+        tour.machines().add(name, config + tour.kubernetes.write_files())
+    for name in names:
+        tour.machines().start(name)
+
+
+def create(tour: Tour) -> list[str]:
+    config = prepare(tour, [VERSION])
+    machines = tour.machines()
+    started = time.monotonic()
+    start(tour, config, PLANES)
+    tour.report("waiting for the cluster")
+    wait_for(machines, PLANES[0], "3 members, healthy", seconds=PATIENCE)
+    start(tour, config, [WORKER])
+    tour.report("waiting for Kubernetes")
+    status = wait_for(machines, PLANES[0], "4 of 4 nodes Ready, 3 of 3 control", STATUS, PATIENCE)
+    return [
+        f"$ proa cluster new --kubernetes {VERSION}",
+        f"{time.monotonic() - started:.0f} s after the first machine began to boot:",
+        *_shown(f"{PLANES[0]}$ {STATUS}", status),
+    ]
+
+
+def deploy(machines: Cluster) -> None:
+    """Run the service ``web``, and a pod for commands on each node."""
+    wait_for(machines, PLANES[0], "default", "sudo kubectl get serviceaccount default", PATIENCE)
+    kubectl(machines, "apply -f -", _WEB)
+    for name in ("deployment/web", "daemonset/shell", "-n kube-system deployment/coredns"):
+        kubectl(machines, f"rollout status --timeout=9m {name}")
+
+
+def serve(tour: Tour) -> list[str]:
+    machines = tour.machines()
+    tour.report("waiting for the pods")
+    deploy(machines)
+    evidence = []
+    for name in (*PLANES, WORKER):
+        page = in_pod(machines, name, "for _ in $(seq 12); do wget -qO- -T 5 http://web/; done")
+        expect(page.splitlines() == [PAGE] * 12, f"a pod on {name} gets no answer:\n{page}")
+        evidence.append(f"a pod on {name}$ wget -qO- http://web/ → {PAGE}")
+    kubectl(machines, "apply -f -", json.dumps(_CLIENT))
+    kubectl(machines, "wait --for=condition=Ready --timeout=9m pod/client")
+    return [*evidence, f"from now on, a pod on {WORKER} asks ten times a second"]
+
+
+def _answers(machines: Cluster) -> str:
+    """Fail the step if a request of the client has failed. Return how many it has made."""
+    lines = kubectl(machines, "logs client").splitlines()
+    others = [line for line in lines if line != PAGE]
+    expect(not others, "\n".join([f"not all {len(lines)} requests were answered:", *others[:20]]))
+    return f"the client: {len(lines)} of {len(lines)} requests answered"
+
+
+def _wait_until_idle(machines: Cluster) -> str:
+    wait_for(machines, PLANES[0], "no machine is rebooting", "proactl reboot status", PATIENCE)
+    status = machines.run(PLANES[0], STATUS)
+    expect("drained" not in status and "cordoned" not in status, status)
+    return status
+
+
+def reboot(tour: Tour) -> list[str]:
+    machines = tour.machines()
+    name = PLANES[1]
+    pods = f"get pods -o name -l app=web --field-selector spec.nodeName={name}"
+    before = kubectl(machines, pods).split()
+    machines.run(name, "sudo proactl reboot")
+    tour.report(f"waiting until {name} is drained")
+    drained = wait_for(machines, PLANES[0], "drained for a reboot", STATUS, PATIENCE)
+    tour.report(f"waiting until {name} is back")
+    _wait_until_idle(machines)
+    left = set(before) & set(kubectl(machines, pods).split())
+    expect(bool(before) and not left, f"the pods {before} have not left {name}")
+    return [
+        f"{name}$ sudo proactl reboot",
+        *_shown(f"{PLANES[0]}$ {STATUS}", drained),
+        f"{name} is Ready again, and takes pods",
+        _answers(machines),
+    ]
+
+
+def reject(tour: Tour) -> list[str]:
+    machines = tour.machines()
+    releases.provide(tour.site, "1.1.0", tour.report, kubernetes.recipe([VERSION], BROKEN))
+    up.publish(tour.site, "1.1.0")
+    first = PLANES[2]
+    update = "sudo systemctl start --no-block proa-update.service"
+    machines.run(first, update)
+    tour.report(f"waiting until {first} has its turn")
+    wait_for(machines, PLANES[0], "rebooting (", "proactl reboot status", PATIENCE)
+    for name in machines.machines:
+        if name != first:
+            machines.run(name, update)
+    tour.report(f"waiting until {first} has rolled back")
+    blocked = wait_for(machines, PLANES[0], "1.1.0 has failed", "proactl reboot status", PATIENCE)
+    expect("kubelet" in blocked, f"the verdict does not name kubelet:\n{blocked}")
+    status = _wait_until_idle(machines)
+    for name in machines.machines:
+        version = machines.run(name, ". /usr/lib/os-release; echo $VERSION_ID")
+        expect(version == "1.0.0", f"{name} runs {version}")
+    return [
+        "1.1.0 has a kubelet that does not start",
+        *_shown("$ proactl reboot status", blocked),
+        *_shown(f"$ {STATUS}", status),
+        _answers(machines),
+    ]
+
+
+STEPS: Sequence[Step] = (
+    Step("create", "Start three control planes and a worker with one cloud-config", create),
+    Step("serve", "Reach a service by its name from each node", serve),
+    Step("reboot", "Drain a node and reboot it", reboot),
+    Step("reject", "Stop at a release that breaks kubelet after the first machine", reject),
+)

@@ -1,0 +1,245 @@
+"""The service that keeps a machine in Kubernetes, ``proa-kubernetes.service``."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import secrets
+from dataclasses import replace
+
+from proa.machine.cluster import joining, members
+from proa.machine.cluster.etcd import Etcd, EtcdError
+from proa.machine.cluster.node import Client, report
+from proa.machine.kubernetes import (
+    api,
+    backup,
+    configure,
+    invitations,
+    kubeadm,
+    model,
+    network,
+    store,
+    upgrade,
+)
+from proa.machine.kubernetes.api import Api, ApiError
+from proa.machine.kubernetes.invitations import Invitation
+from proa.machine.kubernetes.leader import Leader
+from proa.machine.kubernetes.model import Node, Overview
+from proa.machine.system import etcd_settings
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import System
+from proa.wire.join import Answer
+
+_SHORT_PAUSE = 1
+_PAUSE = 5
+_REPAIR_SECONDS = 300.0
+"""After so long, the network is set up again, because other programs may have changed it."""
+
+
+async def run(system: System) -> None:
+    """Run until the service is stopped."""
+    agent = _Agent(system)
+    while True:
+        try:
+            await agent.take_turn()
+        except (MachineError, EtcdError, OSError) as error:
+            report(str(error))
+            await asyncio.sleep(_SHORT_PAUSE)
+
+
+class _Agent:
+    def __init__(self, system: System) -> None:
+        self._system = system
+        self._shared: Client | None = None
+        self._nonce = ""
+        """That of the open request for an invitation, or ""."""
+        self._leader: Leader | None = None
+        self._network: tuple[Node, Overview] | None = None
+        self._checked = float("-inf")
+        self._has_certificate = False
+
+    async def take_turn(self) -> None:
+        """Do what is due, and wait for the next turn."""
+        system = self._system
+        joined = joining.joined(system)
+        if joined is None:
+            raise MachineError(Code.UNEXPECTED, "waiting for the cluster")
+        if ":" in joined.address:
+            message = "Kubernetes needs an IPv4 address; set it as proa.cluster.address"
+            raise MachineError(Code.UNEXPECTED, message)
+        shared = self._shared = self._shared or Client(system, joined)
+        node = model.load_node(system) or await self._join(joined, shared)
+        if node is None:
+            await asyncio.sleep(_SHORT_PAUSE / 2)
+            return
+        if not node.is_control_plane and node.address != joined.address:
+            node = self._save(replace(node, address=joined.address))
+        if configure.configure(system, node):
+            members.systemctl(system, "restart", "kubelet.service")
+        if system.monotonic() - self._checked > _REPAIR_SECONDS:
+            self._repair()
+        self._set_up_network(node, model.load_overview(system))
+        if node.is_control_plane:
+            is_busy = await self._be_control_plane(node, joined, shared)
+        else:
+            is_busy = await self._be_worker(node, joined, shared)
+        if model.load_node(system) != node:  # it has another role now
+            return
+        overview = self._follow_overview(node)
+        if is_busy or overview is None or node.name not in overview.addresses:
+            await asyncio.sleep(_SHORT_PAUSE)
+        else:  # the overview grows with the cluster
+            await asyncio.sleep(max(_PAUSE, len(overview.addresses) / 20))
+
+    def _save(self, node: Node) -> Node:
+        model.save_node(self._system, node)
+        return node
+
+    def _repair(self) -> None:
+        """Look at what rarely changes."""
+        system = self._system
+        if self._network is None:  # only once: the owner may have stopped it since
+            members.systemctl(system, "start", "kubelet.service")
+        self._has_certificate = configure.has_kubelet_certificate(system)
+        self._network = None
+        self._checked = system.monotonic()
+
+    def _set_up_network(self, node: Node, overview: Overview) -> None:
+        if (node, overview) != self._network:
+            network.set_up(self._system, node, overview)
+            self._network = (node, overview)
+
+    # --- Joining ---
+
+    async def _join(self, joined: Answer, shared: Etcd) -> Node | None:
+        """Found the cluster, or get an invitation to it."""
+        founder = await shared.get(invitations.FOUNDER)
+        if founder is None and etcd_settings.is_member(self._system):
+            await shared.replace(invitations.FOUNDER, joined.name, 0)
+            founder = await shared.get(invitations.FOUNDER)
+        if founder is not None and founder.value == joined.name:
+            return await self._found(joined, shared)
+        report("waiting for an invitation from a control plane")
+        return await self._ask(None, joined, shared)
+
+    async def _found(self, joined: Answer, shared: Etcd) -> Node:
+        system = self._system
+        name = model.node_name(joined.name)
+        node = Node(
+            name=name,
+            address=joined.address,
+            networks=model.read_networks(system),
+            size=await members.size(shared, joined),
+            etcd_peers={name: joined.address},
+            etcd_data="first",
+        )
+        report("founding the cluster")
+        configure.save_keys(system, kubeadm.create_authorities(system, node))
+        model.save_overview(system, Overview(signers=(joined.name,)))
+        return self._save(node)
+
+    async def _ask(self, node: Node | None, joined: Answer, shared: Etcd) -> Node | None:
+        """Ask for an invitation. Return the node if one has come."""
+        self._nonce = self._nonce or secrets.token_hex(16)
+        has_joined = node is not None and self._has_certificate
+        invitation = await invitations.ask(
+            self._system, shared, joined.name, self._nonce, has_joined=has_joined
+        )
+        if invitation is None:
+            return None
+        if node is None and not upgrade.ensure_version(self._system, invitation.version):
+            return None
+        self._accept(invitation)
+        await self._stop_asking(joined, shared)
+        return invitation.node
+
+    def _accept(self, invitation: Invitation) -> None:
+        if invitation.kubelet:
+            configure.save_kubelet_certificate(self._system, invitation.kubelet)
+        configure.save_keys(self._system, invitation.keys)
+        model.save_overview(self._system, invitation.overview)
+        self._save(invitation.node)
+        self._has_certificate = True
+
+    async def _stop_asking(self, joined: Answer, shared: Etcd) -> None:
+        self._nonce = ""
+        await invitations.withdraw(shared, joined.name)
+
+    # --- Roles ---
+
+    async def _be_worker(self, node: Node, joined: Answer, shared: Etcd) -> bool:
+        """Ask to become a control plane if this is a member. Return whether a request is open."""
+        self._leader = None
+        with contextlib.suppress(EtcdError):  # a worker keeps working without the cluster's etcd
+            if etcd_settings.is_member(self._system) or not self._has_certificate:
+                await self._ask(node, joined, shared)
+                return True
+            if self._nonce:
+                await self._stop_asking(joined, shared)
+        return False
+
+    async def _be_control_plane(self, node: Node, joined: Answer, shared: Etcd) -> bool:
+        """Lead if this node's etcd does. Return whether more work is expected soon."""
+        system = self._system
+        with store.connected(system, [node.address]) as own:
+            try:
+                status = await members.status(own.urls[0], own.context)
+            except EtcdError:
+                status = {}
+            if status.get("leader", "0") == "0":
+                self._leader = None
+                if await _was_removed(system, node):
+                    report("this machine is no longer a control plane")
+                    self._save(Node(node.name, node.address, node.networks, node.size))
+                return True
+            if node.is_alone:  # its next start must keep the members that join from now on
+                self._save(replace(node, is_alone=False))
+                return True
+            is_leader = status["leader"] == status["header"]["member_id"]
+            self._leader = (self._leader or Leader(system)) if is_leader else None
+            try:
+                leader = self._leader
+                is_busy = leader is not None and await leader.look_after(node, joined, own, shared)
+                backup.save_daily(system, own, status)
+                return is_busy
+            except (MachineError, EtcdError) as error:  # this node must still follow the overview
+                log(str(error))
+                return False
+
+    def _follow_overview(self, node: Node) -> Overview | None:
+        """Get the overview and act on it. Return None if the API server does not answer."""
+        system = self._system
+        client = Api.as_node(system, node)
+        try:
+            stored = client.get(f"{api.CONFIG_MAPS}/{api.OVERVIEW}")
+        except ApiError as error:
+            report(f"waiting for {error}")
+            return None
+        overview = model.parse_overview(stored["data"]["overview"])
+        was_known = node.name in model.load_overview(system).addresses
+        model.save_overview(system, overview)
+        self._set_up_network(node, overview)
+        if was_known and node.name not in overview.addresses:
+            # Its node was deleted, and kubelet registers it only when it starts.
+            members.systemctl(system, "restart", "kubelet.service")
+        if overview.upgrading == node.name:
+            upgrade.take_turn(system, client, node, overview.version)
+        report(f"{'control plane' if node.is_control_plane else 'worker'} {node.name}")
+        return overview
+
+
+@functools.lru_cache(maxsize=1)  # skips a text that repeats the last one
+def log(text: str) -> None:
+    print(text, flush=True)
+
+
+async def _was_removed(system: System, node: Node) -> bool:
+    """Return whether the other control planes continue without this one."""
+    addresses = {*node.etcd_peers.values(), *model.load_overview(system).control_planes.values()}
+    if node.is_alone or not (others := sorted(addresses - {node.address})):
+        return False
+    with store.connected(system, others) as etcd, contextlib.suppress(EtcdError):
+        await etcd.choose(2)
+        return node.address not in map(store.address_of, await members.listed(etcd))
+    return False

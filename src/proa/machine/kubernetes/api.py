@@ -1,0 +1,130 @@
+"""The few requests that Proa sends to the API server. kubectl takes too long to start."""
+
+from __future__ import annotations
+
+import http.client
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from proa.machine.kubernetes import model
+from proa.machine.kubernetes.model import Node
+from proa.machine.system import kubernetes
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import System
+from proa.machine.system.tls import client_context
+from proa.wire.text import printable
+
+NODES = "/api/v1/nodes"
+CONFIG_MAPS = "/api/v1/namespaces/kube-system/configmaps"
+OVERVIEW = "proa"
+"""The name of the ConfigMap with the overview."""
+ADMIN_CERTIFICATE = f"{model.DIRECTORY}/admin.pem"
+DRAINED = "proa/drained"
+"""The annotation of a node that Proa has cordoned."""
+PROBLEM = "proa/problem"
+"""The annotation that says why a node cannot upgrade."""
+CONTROL_PLANE = "node-role.kubernetes.io/control-plane"
+
+Document = dict[str, Any]
+
+
+class ApiError(MachineError):
+    """A request has failed. ``status`` is 0 if the server has not answered."""
+
+    def __init__(self, message: str, status: int = 0) -> None:
+        super().__init__(Code.UNEXPECTED, f"Kubernetes' API: {printable(message)[:300]}")
+        self.status = status
+
+
+@dataclass(frozen=True)
+class Api:
+    """The API server at ``host``. ``certificate`` is a file that also has the key."""
+
+    system: System
+    host: str
+    certificate: str
+
+    @classmethod
+    def as_node(cls, system: System, node: Node) -> Api:
+        return cls(system, node.api_host, model.KUBELET_CERTIFICATE)
+
+    @classmethod
+    def as_admin(cls, system: System, node: Node) -> Api:
+        """Return the client that only a control plane has."""
+        return cls(system, node.address, ADMIN_CERTIFICATE)
+
+    def get(self, path: str) -> Document:
+        return self._request("GET", path)
+
+    def find(self, path: str) -> Document | None:
+        """Return an object, or None if it does not exist."""
+        try:
+            return self.get(path)
+        except ApiError as error:
+            if error.status == 404:
+                return None
+            raise
+
+    def items(self, path: str) -> list[Document]:
+        return list(self.get(path)["items"])
+
+    def patch(self, path: str, changes: Mapping[str, Any]) -> None:
+        self._request("PATCH", path, changes, "application/merge-patch+json")
+
+    def annotate(self, node: str, annotation: str, text: str | None) -> None:
+        """Set an annotation of a node, or remove it."""
+        self.patch(f"{NODES}/{node}", {"metadata": {"annotations": {annotation: text}}})
+
+    def apply(self, collection: str, document: Mapping[str, Any]) -> None:
+        """Create an object, or set these of its fields."""
+        path = f"{collection}/{document['metadata']['name']}?fieldManager=proa&force=true"
+        self._request("PATCH", path, document, "application/apply-patch+yaml")
+
+    def delete(self, path: str) -> None:
+        if self.find(path) is not None:
+            self._request("DELETE", path)
+
+    def _request(
+        self,
+        method: str,
+        path: str,
+        body: Mapping[str, Any] | None = None,
+        content_type: str = "application/json",
+    ) -> Document:
+        files = (f"{model.PKI}/ca.crt", self.certificate)
+        try:
+            context = client_context(*map(self.system.path, files))
+            connection = http.client.HTTPSConnection(
+                self.host, kubernetes.API_PORT, timeout=10, context=context
+            )
+            try:
+                content = None if body is None else json.dumps(body)
+                connection.request(method, path, content, {"Content-Type": content_type})
+                response = connection.getresponse()
+                text = response.read()
+            finally:
+                connection.close()
+            answer: Document = json.loads(text)
+        except (OSError, http.client.HTTPException, ValueError) as error:
+            raise ApiError(f"{self.host}: {error}") from None
+        if response.status >= 300:
+            raise ApiError(str(answer.get("message", response.status)), response.status)
+        return answer
+
+
+def is_ready(document: Document) -> bool:
+    """Return whether a node or a pod is ready."""
+    conditions = document.get("status", {}).get("conditions", ())
+    return any(entry["type"] == "Ready" and entry["status"] == "True" for entry in conditions)
+
+
+def why_not_ready(document: Document) -> str:
+    conditions = document.get("status", {}).get("conditions", ())
+    messages = (entry.get("message", "") for entry in conditions if entry["type"] == "Ready")
+    return printable(next(messages, ""))[:200]
+
+
+def annotation(document: Document, name: str) -> str:
+    return printable(document["metadata"].get("annotations", {}).get(name, ""))

@@ -1,0 +1,152 @@
+"""The decisions of the leader. Nothing here touches a machine.
+
+A worker can change the members of the cluster's own etcd, and can cause reboots. So a machine
+becomes a control plane only while one is missing by the leader's own count and the leader's clock.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from ipaddress import IPv4Address, IPv4Network
+
+from proa.machine.cluster.members import REPLACE_SECONDS
+from proa.machine.kubernetes import api
+from proa.machine.kubernetes.model import minor_of
+from proa.wire.text import printable
+
+
+@dataclass(frozen=True)
+class ControlPlane:
+    """A member of Kubernetes' etcd."""
+
+    id: str
+    name: str
+    """Its node, or "" until its etcd has started."""
+    address: str
+    is_learner: bool = False
+    absent: float = 0
+    """For how many seconds its etcd has not answered."""
+
+
+@dataclass(frozen=True)
+class NodeState:
+    """What the API server knows about a node. All of it comes from that node."""
+
+    name: str
+    is_ready: bool = True
+    version: str = ""
+    """That of its kubelet, such as ``v1.34.3``."""
+    address: str = ""
+    subnet: str = ""
+    created: str = ""
+    is_cordoned: bool = False
+    is_drained: bool = False
+    """Whether Proa has cordoned it for a reboot."""
+    is_labelled: bool = False
+    """Whether it has the label of a control plane."""
+    problem: str = ""
+
+
+def node_state(document: api.Document) -> NodeState:
+    metadata = document["metadata"]
+    status = document.get("status", {})
+    addresses = (entry for entry in status.get("addresses", ()) if entry["type"] == "InternalIP")
+    is_ready = api.is_ready(document)
+    return NodeState(
+        name=metadata["name"],
+        is_ready=is_ready,
+        version=printable(status.get("nodeInfo", {}).get("kubeletVersion", ""))[:40],
+        address=next((entry["address"] for entry in addresses), ""),
+        subnet=document["spec"].get("podCIDR", ""),
+        created=metadata["creationTimestamp"],
+        is_cordoned=bool(document["spec"].get("unschedulable")),
+        is_drained=bool(api.annotation(document, api.DRAINED)),
+        is_labelled=api.CONTROL_PLANE in metadata.get("labels", {}),
+        problem=api.annotation(document, api.PROBLEM) if is_ready else api.why_not_ready(document),
+    )
+
+
+# --- Control planes -----------------------------------------------------------------------------
+
+
+def to_remove(planes: Sequence[ControlPlane], members: Collection[str]) -> ControlPlane | None:
+    """Return a control plane that is lost. ``members`` are the addresses of the cluster's."""
+    for plane in planes:
+        if plane.absent > REPLACE_SECONDS and (plane.is_learner or plane.address not in members):
+            return plane
+    return None
+
+
+def to_add(planes: Sequence[ControlPlane], candidates: Iterable[str], size: int) -> str:
+    """Return the address of the next control plane, or ""."""
+    # etcd adds nobody while a member copies the data or does not answer.
+    if len(planes) >= size or any(plane.is_learner or plane.absent for plane in planes):
+        return ""
+    return min(set(candidates) - {plane.address for plane in planes}, default="")
+
+
+# --- The network of pods ------------------------------------------------------------------------
+
+
+def routable(nodes: Iterable[NodeState], pods: str) -> list[NodeState]:
+    """Return the nodes with an address, whose subnet is in ``pods`` and is not an older node's."""
+    network = IPv4Network(pods)
+    taken: list[IPv4Network] = []
+    found = []
+    for node in sorted(nodes, key=lambda node: (node.created, node.name)):
+        with contextlib.suppress(ValueError):
+            IPv4Address(node.address)
+            subnet = IPv4Network(node.subnet)
+            if subnet.subnet_of(network) and not any(map(subnet.overlaps, taken)):
+                taken.append(subnet)
+                found.append(node)
+    return found
+
+
+# --- Upgrades -----------------------------------------------------------------------------------
+
+
+def behind(nodes: Iterable[NodeState], planes: Collection[str], target: str) -> list[NodeState]:
+    """Return the nodes that do not run a minor version yet, in the order in which they upgrade."""
+    waiting = (node for node in nodes if _number(node.version) < _number(target))
+    return sorted(waiting, key=lambda node: (node.name not in planes, node.name))
+
+
+def upgrade_obstacle(nodes: Iterable[NodeState], planes: Collection[str]) -> str:
+    """Return why no node may begin its upgrade now, or ""."""
+    by_name = {node.name: node for node in nodes}
+    for name in sorted({*by_name, *planes}):
+        if name not in by_name or not by_name[name].is_ready:
+            return f"{name or 'a new control plane'} is not Ready"
+        if by_name[name].is_drained:
+            return f"{name} is drained for a reboot"
+    return ""
+
+
+def next_to_upgrade(nodes: Sequence[NodeState], planes: Collection[str], target: str) -> str:
+    waiting = behind(nodes, planes, target)
+    return waiting[0].name if waiting and not upgrade_obstacle(nodes, planes) else ""
+
+
+def upgrade_refusal(nodes: Iterable[NodeState], target: str) -> str:
+    """Return why the cluster cannot move to a minor version, or ""."""
+    versions = {node.name: minor_of(node.version) for node in nodes}
+    for name, version in sorted(versions.items(), key=lambda item: _number(item[1])):
+        if _number(version) > _number(target):
+            return f"{name} runs {version}, and Kubernetes cannot be downgraded"
+        if _number(version) + 1 < _number(target):
+            following = f"1.{_number(version) + 1}"
+            return f"{name} runs {version}, and cannot skip {following}"
+    return ""
+
+
+def _number(version: str) -> int:
+    return int(minor_of(version).partition(".")[2] or 0)
+
+
+def to_forget(absent: Mapping[str, float], known: Collection[str]) -> list[str]:
+    """Return the nodes that are not Ready, and whose machines the cluster has dropped."""
+    lost = (name for name, seconds in absent.items() if seconds > REPLACE_SECONDS)
+    return sorted(name for name in lost if name not in known)

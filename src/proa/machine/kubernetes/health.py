@@ -1,0 +1,100 @@
+"""The findings for this node and its pods, which become a part of the machine's verdict."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from datetime import datetime
+
+from proa.machine.kubernetes import api, model
+from proa.machine.kubernetes.api import Api, ApiError, Document
+from proa.machine.system import FetchError, http, kubernetes
+from proa.machine.system.kubernetes import NODE
+from proa.machine.system.machine import System
+from proa.wire.findings import Cause, Condition, Finding, Role, State
+
+
+def observe(system: System) -> Condition:
+    node = model.load_node(system)
+    if node is None:
+        return {}
+    if problem := _kubelet_problem():
+        return {NODE: _node(State.UNHEALTHY, f"kubelet does not answer: {problem}")}
+    client = Api.as_node(system, node)
+    try:
+        stored = client.get(f"{api.NODES}/{node.name}")
+        pods = client.items(f"/api/v1/pods?fieldSelector=spec.nodeName%3D{node.name}")
+    except ApiError as error:
+        state = State.UNHEALTHY if node.is_control_plane or error.status else State.UNREACHABLE
+        return {NODE: _node(state, error.message)}
+    running = {kubernetes.container_id(group) for group in kubernetes.containers(system)}
+    found = {NODE: of_node(stored, system.text("/proc/sys/kernel/random/boot_id"))}
+    now = system.now()
+    for pod in pods:
+        if finding := of_pod(pod, running, now=now, booted=now - system.uptime):
+            found[part_of(pod)] = finding
+    return found
+
+
+def _kubelet_problem() -> str:
+    try:
+        with http.request("GET", "http://127.0.0.1:10248/healthz", seconds=10, proxy=False):
+            return ""
+    except FetchError as error:
+        return error.reason
+
+
+def _node(state: State, detail: str = "") -> Finding:
+    return Finding(state, detail, Role.PERMANENT)
+
+
+def of_node(stored: Document, boot_id: str) -> Finding:
+    if stored.get("status", {}).get("nodeInfo", {}).get("bootID") != boot_id:
+        return _node(State.UNHEALTHY, "kubelet has not reported to the API server since the boot")
+    if not api.is_ready(stored):
+        return _node(State.UNHEALTHY, f"the node is not Ready: {api.why_not_ready(stored)}")
+    return _node(State.HEALTHY)
+
+
+def part_of(pod: Document) -> str:
+    """Return the name of a pod's part. That of a DaemonSet stays when its pod is replaced."""
+    metadata = pod["metadata"]
+    for owner in metadata.get("ownerReferences", ()):
+        if owner["kind"] == "DaemonSet":
+            return f"DaemonSet {metadata['namespace']}/{owner['name']}"
+    return f"pod {metadata['namespace']}/{metadata['name']}"
+
+
+def of_pod(pod: Document, running: Collection[str], *, now: float, booted: float) -> Finding | None:
+    """Return the finding for a pod, or None if it is ending or is meant to end.
+
+    ``running`` are the IDs of the containers on this machine: the API server can be out of date.
+    """
+    metadata = pod["metadata"]
+    if "deletionTimestamp" in metadata or pod["spec"].get("restartPolicy", "Always") != "Always":
+        return None
+    containers = pod.get("status", {}).get("containerStatuses", ())
+    ids = {container.get("containerID", "").rpartition("/")[2] for container in containers}
+    states = [container.get("state", {}) for container in containers]
+    starts = [_time(state["running"]["startedAt"]) for state in states if "running" in state]
+    reasons = [state["waiting"].get("reason", "") for state in states if "waiting" in state]
+    is_ready = api.is_ready(pod) and ids <= set(running)
+    return Finding(
+        State.HEALTHY if is_ready else State.UNHEALTHY,
+        "" if is_ready else ", ".join(filter(None, reasons)) or "it is not ready",
+        # A pod may move to another node, but one that is here must work as before.
+        Role.TEMPORARY,
+        age=now - max(starts) if is_ready and starts else None,
+        cause=Cause.NONE if is_ready else Cause.HEALTH_CHECK,
+        parent=NODE,
+        definition=metadata.get("labels", {}).get("controller-revision-hash", metadata["uid"]),
+        defined_after_boot=_time(metadata["creationTimestamp"]) > booted and not _is_static(pod),
+        has_secrets=True,
+    )
+
+
+def _is_static(pod: Document) -> bool:
+    return "kubernetes.io/config.mirror" in pod["metadata"].get("annotations", {})
+
+
+def _time(text: str) -> float:
+    return datetime.fromisoformat(text).timestamp()

@@ -1,0 +1,97 @@
+"""Run the phases of kubeadm with this node's configuration."""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import tempfile
+from base64 import b64decode
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+
+import yaml
+
+from proa.machine.kubernetes import model, settings
+from proa.machine.kubernetes.model import Node
+from proa.machine.kubernetes.settings import Document
+from proa.machine.system import CommandFailed, programs
+from proa.machine.system.disk import listing
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import System
+
+AUTHORITIES = (
+    *("ca.crt", "ca.key", "front-proxy-ca.crt", "front-proxy-ca.key"),
+    *("etcd/ca.crt", "etcd/ca.key", "sa.key", "sa.pub"),
+)
+"""The files that all control planes share, and no worker has."""
+
+Documents = Mapping[str, Document]
+
+
+def documents(system: System, node: Node) -> dict[str, Document]:
+    """Return the configuration of this node, with the owner's additions."""
+    version = model.installed_version(system)
+    owners: list[object] = []
+    for file in listing(system.path(settings.OWNERS), "*.yaml"):
+        try:
+            owners += yaml.safe_load_all(file.read_bytes())
+            json.dumps(settings.documents(node, version, owners))
+        except (yaml.YAMLError, ValueError, TypeError) as error:
+            message = f"{settings.OWNERS}/{file.name}: {' '.join(str(error).split())}"
+            raise MachineError(Code.UNEXPECTED, message, "correct or remove that file") from None
+    return settings.documents(node, version, owners)
+
+
+@contextlib.contextmanager
+def scratch(system: System) -> Iterator[Path]:
+    """Yield a private directory in memory, so that no key remains after a crash."""
+    with tempfile.TemporaryDirectory(prefix="kubeadm-", dir=system.run_dir) as directory:
+        yield Path(directory)
+
+
+def run(system: System, configuration: Documents, *arguments: str) -> bytes:
+    """Run kubeadm and return what it prints, or raise :class:`MachineError`."""
+    with scratch(system) as work:
+        file = work / "kubeadm.yaml"
+        file.write_text("\n---\n".join(map(json.dumps, configuration.values())))
+        command = ["kubeadm", *arguments, f"--config={file}"]
+        try:
+            code, output = programs.run(command, timeout=300)
+        except CommandFailed as error:
+            raise MachineError(Code.UNEXPECTED, str(error)) from None
+    if code != 0:
+        lines = output.decode(errors="replace").strip().splitlines()
+        reason = " ".join(line for line in lines[-3:] if not line.startswith("To see the stack"))
+        raise MachineError(Code.UNEXPECTED, f"kubeadm {' '.join(arguments[:3])}: {reason[-400:]}")
+    return output
+
+
+def phase(system: System, configuration: Documents, *arguments: str) -> None:
+    run(system, configuration, "init", "phase", *arguments)
+
+
+def with_certificates_in(configuration: Documents, directory: Path) -> Documents:
+    cluster = {**configuration["ClusterConfiguration"], "certificatesDir": str(directory)}
+    return {**configuration, "ClusterConfiguration": cluster}
+
+
+def create_authorities(system: System, node: Node) -> dict[str, str]:
+    """Return the content of new :data:`AUTHORITIES`."""
+    with scratch(system) as work:
+        phase(system, with_certificates_in(documents(system, node), work), "certs", "all")
+        return {name: (work / name).read_text() for name in AUTHORITIES}
+
+
+def client_certificate(system: System, node: Node, user: str, group: str) -> str:
+    """Return a new certificate for the API server, followed by its key. It lasts for a year."""
+    options = (f"--client-name={user}", f"--org={group}")
+    printed = run(system, documents(system, node), "kubeconfig", "user", *options)
+    return credentials_in(printed[printed.index(b"apiVersion: v1") :])
+
+
+def credentials_in(kubeconfig: bytes) -> str:
+    """Return the certificate and the key in one of kubeadm's kubeconfigs."""
+    user = yaml.safe_load(kubeconfig)["users"][0]["user"]
+    return (
+        b64decode(user["client-certificate-data"]) + b64decode(user["client-key-data"])
+    ).decode()

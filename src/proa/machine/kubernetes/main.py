@@ -1,0 +1,55 @@
+"""The program ``/usr/lib/proa/kubernetes``, which the extension's units and hooks run."""
+
+from __future__ import annotations
+
+import os
+import sys
+
+from proa.machine.system import CommandFailed, kubernetes
+from proa.machine.system.errors import MachineError
+from proa.machine.system.machine import System, system_from_environment
+
+
+def main() -> int:
+    """Do the job that the first argument names."""
+    system = system_from_environment()
+    try:
+        if kubernetes.is_enabled(system):
+            _run(system, sys.argv[1], sys.argv[2:])
+    except (MachineError, CommandFailed, OSError) as error:
+        print(error, file=sys.stderr)
+        return 1
+    return 0
+
+
+def _run(system: System, job: str, arguments: list[str]) -> None:
+    # Most jobs run at each health check, so each imports only its own modules.
+    if job == "agent":
+        import asyncio
+
+        from proa.machine.kubernetes import agent
+
+        asyncio.run(agent.run(system))
+    elif job == "configure":
+        from proa.machine.kubernetes import configure, model
+
+        configure.configure(system, model.require_node(system))
+    elif job == "findings":
+        from proa.machine.kubernetes import health
+        from proa.wire import findings
+
+        print(findings.dump(health.observe(system)))
+    elif job in ("probe", "connect"):
+        from proa.machine.kubernetes import probe
+
+        if job == "probe":
+            probe.check(system)
+        else:
+            probe.connect(arguments)
+    else:
+        from proa.machine.kubernetes import drain
+
+        if job == "after-reboot":
+            drain.after_reboot(system)
+        elif os.environ["PROA_REBOOT"] != "quiet":
+            drain.before_reboot(system, int(os.environ["PROA_TIMEOUT"]))

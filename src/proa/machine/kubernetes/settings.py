@@ -1,0 +1,172 @@
+"""The configuration of kubeadm and kubelet for a node. Nothing here touches a machine."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from ipaddress import IPv4Network
+from typing import Any
+
+from proa.machine.kubernetes import model
+from proa.machine.kubernetes.model import Node
+from proa.machine.system import kubernetes
+
+OWNERS = "/etc/proa/kubernetes.d"
+"""Has YAML files whose documents are merged into those of the same kind."""
+PATCHES = f"{model.DIRECTORY}/patches"
+ETCD_DATA = f"{model.DIRECTORY}/etcd"
+RESOLV_CONF = f"{model.DIRECTORY}/resolv.conf"
+KUBELET = "KubeletConfiguration"
+
+_KUBEADM = "kubeadm.k8s.io/v1beta4"
+_SOCKET = f"unix://{kubernetes.CONTAINERD_STATE}/containerd.sock"
+
+Document = dict[str, Any]
+
+
+def documents(node: Node, version: str, owners: Iterable[Any]) -> dict[str, Document]:
+    """Return the documents by kind. Raise ValueError if one of the ``owners`` has no such kind."""
+    own = (_init(node), _cluster(node, version), _kubelet(node), _proxy())
+    by_kind = {document["kind"]: document for document in own}
+    for document in filter(None, owners):
+        kind = document.get("kind") if isinstance(document, dict) else None
+        if not isinstance(kind, str) or kind not in by_kind:
+            raise ValueError(f"each document needs one of these kinds: {', '.join(by_kind)}")
+        by_kind[kind] = merged(by_kind[kind], document)
+    return by_kind
+
+
+def merged(base: Any, added: Any) -> Any:
+    """Merge mappings, and append to lists. An entry of a list replaces one with the same name."""
+    if isinstance(base, dict) and isinstance(added, dict):
+        return base | {key: merged(base.get(key), value) for key, value in added.items()}
+    if isinstance(base, list) and isinstance(added, list):
+        names = [entry.get("name") for entry in added if isinstance(entry, dict)]
+        kept = (
+            entry for entry in base if not isinstance(entry, dict) or entry["name"] not in names
+        )
+        return [*kept, *added]
+    return added
+
+
+def with_stamp(cluster: Document, stamp: str) -> Document:
+    """Change the pods that read their certificates only once, so that kubelet restarts them."""
+    variables = {"extraEnvs": _named({"PROA_CERTIFICATES": stamp})}
+    pods = dict.fromkeys(("apiServer", "controllerManager", "scheduler"), variables)
+    stamped: Document = merged(cluster, pods)
+    return stamped
+
+
+def dns_address(services: str) -> str:
+    """Return the address that kubeadm gives to CoreDNS."""
+    return str(IPv4Network(services)[10])
+
+
+def etcd_url(address: str) -> str:
+    return f"https://{address}:{kubernetes.ETCD_PORT}"
+
+
+def etcd_peer_url(address: str) -> str:
+    return f"https://{address}:{kubernetes.ETCD_PEER_PORT}"
+
+
+def _named(values: Mapping[str, str]) -> list[Document]:
+    return [{"name": name, "value": value} for name, value in values.items()]
+
+
+def _init(node: Node) -> Document:
+    return {
+        "apiVersion": _KUBEADM,
+        "kind": "InitConfiguration",
+        # kubeadm always creates a token. With one, a worker could join as any other node.
+        "bootstrapTokens": [{"ttl": "1s"}],
+        "localAPIEndpoint": {"advertiseAddress": node.address, "bindPort": kubernetes.API_PORT},
+        "nodeRegistration": {"name": node.name, "criSocket": _SOCKET},
+        "patches": {"directory": PATCHES},
+    }
+
+
+def _cluster(node: Node, version: str) -> Document:
+    return {
+        "apiVersion": _KUBEADM,
+        "kind": "ClusterConfiguration",
+        "kubernetesVersion": version,
+        "controlPlaneEndpoint": f"{model.ENDPOINT}:{kubernetes.API_PORT}",
+        "certificatesDir": model.PKI,
+        "networking": {"podSubnet": node.networks.pods, "serviceSubnet": node.networks.services},
+        "apiServer": {
+            "extraArgs": _named({"etcd-servers": etcd_url("127.0.0.1"), "profiling": "false"}),
+        },
+        "etcd": {
+            "local": {
+                "dataDir": f"{ETCD_DATA}/{node.etcd_data}",
+                "extraArgs": _named(_etcd_options(node)),
+            },
+        },
+    }
+
+
+def _etcd_options(node: Node) -> dict[str, str]:
+    """The cluster's own etcd has the usual ports."""
+    peers = (f"{name}={etcd_peer_url(address)}" for name, address in node.etcd_peers.items())
+    options = {
+        "listen-client-urls": f"{etcd_url('127.0.0.1')},{etcd_url(node.address)}",
+        "advertise-client-urls": etcd_url(node.address),
+        "listen-peer-urls": etcd_peer_url(node.address),
+        "initial-advertise-peer-urls": etcd_peer_url(node.address),
+        "initial-cluster": ",".join(peers),
+        "initial-cluster-state": "existing" if len(node.etcd_peers) > 1 else "new",
+    }
+    return options | ({"force-new-cluster": "true"} if node.is_alone else {})
+
+
+def _kubelet(node: Node) -> Document:
+    return {
+        "apiVersion": "kubelet.config.k8s.io/v1beta1",
+        "kind": KUBELET,
+        "authentication": {"x509": {"clientCAFile": f"{model.PKI}/ca.crt"}},
+        "cgroupDriver": "systemd",
+        "clusterDNS": [dns_address(node.networks.services)],
+        "clusterDomain": "cluster.local",
+        "containerRuntimeEndpoint": _SOCKET,
+        "failSwapOn": False,
+        "resolvConf": RESOLV_CONF,
+        "rotateCertificates": True,
+        "serializeImagePulls": False,
+        "shutdownGracePeriod": "25s",
+        "shutdownGracePeriodCriticalPods": "10s",
+        "staticPodPath": "/etc/kubernetes/manifests",
+    }
+
+
+def _proxy() -> Document:
+    # With Debian's nft, the mode nftables of some versions loses all services when it restarts.
+    return {
+        "apiVersion": "kubeproxy.config.k8s.io/v1alpha1",
+        "kind": "KubeProxyConfiguration",
+        "mode": "iptables",
+    }
+
+
+def dns_patch(node: Node) -> Document:
+    """Return the patch that keeps CoreDNS's two pods from starting on the first node."""
+    constraint = {
+        "topologyKey": "kubernetes.io/hostname",
+        "maxSkew": 1,
+        "minDomains": min(node.size, 2),
+        "whenUnsatisfiable": "DoNotSchedule",
+        "labelSelector": {"matchLabels": {"k8s-app": "kube-dns"}},
+    }
+    return {"spec": {"template": {"spec": {"topologySpreadConstraints": [constraint]}}}}
+
+
+def kubeconfig(server: str, cluster: Document, user: Document) -> Document:
+    """Return a kubeconfig with one context."""
+    name = "proa"
+    return {
+        "apiVersion": "v1",
+        "kind": "Config",
+        "clusters": [{"name": name, "cluster": {"server": server, **cluster}}],
+        "users": [{"name": name, "user": user}],
+        "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],
+        "current-context": name,
+    }

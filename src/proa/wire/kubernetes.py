@@ -1,0 +1,18 @@
+"""The minor versions of Kubernetes, and the names of their extensions."""
+
+from __future__ import annotations
+
+import re
+
+VERSION = r"1\.(3[3-9]|[4-9][0-9])"
+"""The pattern of a minor version that Proa can run."""
+EXPECTED = 'a minor version of Kubernetes like "1.34", from 1.33 on'
+
+
+def is_version(text: str) -> bool:
+    return re.fullmatch(VERSION, text) is not None
+
+
+def extension(version: str) -> str:
+    """Return the name of the extension with a minor version, such as ``kubernetes-1-34``."""
+    return f"kubernetes-{version.replace('.', '-')}"
