@@ -18,6 +18,7 @@ Document = dict[str, Any]
 # A kubeconfig can also name programs and files. A machine must not choose those.
 _CLUSTER_KEYS = ("certificate-authority-data", "tls-server-name")
 _USER_KEYS = ("client-certificate-data", "client-key-data")
+_LISTS = ("clusters", "users", "contexts")
 _API_PORT = 6443
 
 
@@ -57,22 +58,21 @@ def read(file: Path) -> Document:
         return {}
     except yaml.YAMLError:  # its message could show a key
         document = None
-    if not isinstance(document, dict) or not all(
-        isinstance(entry, dict)
-        for kind in ("clusters", "users", "contexts")
-        for entry in document.get(kind) or ()
-    ):
-        raise UserError(
-            f"{file} is not a kubeconfig", hint="correct it, or name another with --out"
-        )
+    if not isinstance(document, dict) or not all(_is_list(document.get(kind)) for kind in _LISTS):
+        hint = "correct it, or name another with --out"
+        raise UserError(f"{file} is not a kubeconfig", hint=hint)
     return document
+
+
+def _is_list(value: object) -> bool:
+    return not value or (isinstance(value, list) and all(isinstance(item, dict) for item in value))
 
 
 def merged(existing: Document, new: Document) -> Document:
     """Return a kubeconfig with the new context as its current one. All others stay."""
     name = new["current-context"]
     result = existing | new
-    for kind in ("clusters", "users", "contexts"):
+    for kind in _LISTS:
         others = [entry for entry in existing.get(kind) or () if entry.get("name") != name]
         result[kind] = [*others, *new[kind]]
     return result

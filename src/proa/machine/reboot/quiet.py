@@ -45,9 +45,9 @@ def obstacle(system: System) -> str:
     if any(system.path("/sys/class/iscsi_session").glob("*")):
         return "it would disconnect the iSCSI disks"
     loaders = Loaders(system)
-    images = [loaders.image(name) for name in slot.SLOTS]
+    images = [loaders.image(name) or loaders.staged(name) for name in slot.SLOTS]
     try:
-        kernels = {pe.kernel(image) for image in images if image is not None}
+        kernels = {pe.kernel(image) for image in images if image.exists()}
     except (OSError, KeyError, pe.PeError) as error:
         return f"a boot image cannot be read: {error}"
     return "" if len(kernels) == 1 else "the other version has a different kernel or microcode"

@@ -76,3 +76,27 @@ def test_the_reboot_manager_looks_after_kernel_arguments():
     found = changes("proa: {kernel_arguments: {should_exist: [nosmt]}}")
     assert files(found) == {"/etc/proa/kernel-arguments/boot": "nosmt\n"}
     assert found[-1] == CommandUnit("proa-kernel-arguments.service", "start")
+
+
+def test_kubernetes_enables_its_extension_but_does_not_undo_an_upgrade():
+    cluster = f"cluster: {{join: 'http://192.0.2.1/v1/join/a#{'s' * 43}'}}"
+    found = changes(f"proa: {{{cluster}, kubernetes: {{version: '1.34'}}}}")
+    extension = WriteFile("/etc/proa/extensions/kubernetes", b"kubernetes-1-34\n", overwrite=False)
+    assert found.index(extension) < found.index(CommandUnit(DOWNLOAD, "start"))
+    assert 'NETWORK="vxlan"' in files(found)["/etc/proa/kubernetes.conf"]
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [
+        "network: none",
+        "version: 1.34.3",
+        "version: '1.34', network: cilium",
+        "version: '1.34', pods: 10.96.0.0/12",
+        "version: '1.34', pods: 10.244.0.0/24",
+    ],
+)
+def test_kubernetes_does_not_start_with_a_mistake_in_its_settings(keys):
+    result = plan(f"#cloud-config\nproa: {{kubernetes: {{{keys}}}}}".encode())
+    assert result.problems
+    assert "/etc/proa/kubernetes.conf" not in files(result.changes)

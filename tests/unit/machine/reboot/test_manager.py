@@ -67,7 +67,7 @@ def test_a_machine_that_nobody_uses_reboots_at_once(machine: Machine) -> None:
 
 def test_a_version_has_no_boot_entry_after_a_reboot_that_systemd_rejects(machine, monkeypatch):
     seen = []
-    monkeypatch.setattr(manager, "now", lambda *_, **__: seen.extend(machine.esp()))
+    monkeypatch.setattr(manager, "begin", lambda *_, **__: seen.extend(machine.esp()))
     assert step(machine) == "systemd does not reboot the machine"
     assert "EFI/Linux/proa-b+3.efi" in seen
     machine.power_cut()

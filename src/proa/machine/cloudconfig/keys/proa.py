@@ -336,7 +336,7 @@ class ProaKeys(Section):
     update = Key(table(UpdateKeys, _variables).then(_checked), (), "more update settings")
     reboot_window = Key(table(WindowKeys, _window), (), "when the machine may reboot by itself")
     cluster = Key(table(ClusterKeys, _cluster), (), "the cluster that the machine joins")
-    # A cluster cannot change its networks later, so a mistake must not give it the defaults.
+    # A cluster cannot change its networks later, so an invalid value must not give it the defaults.
     kubernetes = Key(
         Deferred(_kubernetes),
         (),
