@@ -7,6 +7,7 @@ import dataclasses
 import json
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 
 from proa.factory.progress import Report
 from proa.lab.services import kubernetes, registry
@@ -21,9 +22,14 @@ WEB = Image(
     stop_signal="SIGKILL",
 )
 
-_ETCD = {"kind": "ClusterConfiguration", "etcd": {"local": {"imageTag": kubernetes.ETCD_TAG}}}
+DEBIANS_ETCD = {
+    "kind": "ClusterConfiguration",
+    "etcd": {"local": {"imageTag": kubernetes.ETCD_TAG}},
+}
 
-# Such a machine's control group has no controllers, and it may not change the kernel's settings.
+_NETWORK = "[Match]\nName=e*\n[Network]\nAddress={}/24\nGateway=10.0.2.2\n"
+
+# In systemd-nspawn, control groups have no controllers, and the kernel's settings are read-only.
 KUBELET_IN_NSPAWN = {
     "kind": "KubeletConfiguration",
     "cgroupsPerQOS": False,
@@ -58,7 +64,7 @@ exec /usr/sbin/runc "$@"
 """
 _FAKE_SETTINGS = """#!/bin/sh
 [ ! -e /dev/kmsg ] || exit 0
-ln -s /dev/null /dev/kmsg
+cp -a /dev/null /dev/kmsg
 for setting in vm/overcommit_memory=1 kernel/panic=10 kernel/panic_on_oops=1; do
     file=$(mktemp -p /run)
     echo "${setting#*=}" > "$file"
@@ -85,6 +91,8 @@ class Lab:
     site: Site
     """A site whose builds get Kubernetes from the lab's mirror."""
     images: registry.Registry
+    mirror: Path
+    """The directory with the files of that mirror."""
 
     def registry_files(self) -> dict[str, str]:
         """Return the files with which containerd pulls all images from the lab."""
@@ -95,12 +103,17 @@ class Lab:
             "/etc/containerd/certs.d/_default/hosts.toml": hosts,
         }
 
-    def write_files(self, *, in_nspawn: bool = True) -> str:
-        """Return the key of a cloud-config that adapts a machine to the lab."""
-        documents = [_ETCD, PROXY_IN_NSPAWN, *([KUBELET_IN_NSPAWN] if in_nspawn else [])]
+    def write_files(self, *, emulated_at: str = "") -> str:
+        """Return the key of a cloud-config that adapts a machine to the lab.
+
+        ``emulated_at`` is the address of a machine in QEMU. Others run in systemd-nspawn.
+        """
+        in_nspawn = not emulated_at
+        network = {"/etc/systemd/network/00-lab.network": _NETWORK.format(emulated_at)}
+        documents = [DEBIANS_ETCD, PROXY_IN_NSPAWN, *([KUBELET_IN_NSPAWN] if in_nspawn else [])]
         files = {
             **self.registry_files(),
-            **(FILES_FOR_NSPAWN if in_nspawn else {}),
+            **(FILES_FOR_NSPAWN if in_nspawn else network),
             "/etc/proa/kubernetes.d/lab.yaml": "\n---\n".join(map(json.dumps, documents)),
         }
         entries = [
@@ -126,7 +139,8 @@ def running(site: Site, minors: Sequence[str], report: Report) -> Iterator[Lab]:
         for minor in minors:
             kubernetes.push_images(images, minor)
         images.push(WEB, "library/web:latest")
-        yield Lab(dataclasses.replace(site, variables={**site.variables, **variables}), images)
+        with_mirror = dataclasses.replace(site, variables={**site.variables, **variables})
+        yield Lab(with_mirror, images, mirror)
 
 
 def recipe(minors: Sequence[str], files: Mapping[str, str] = {}) -> str:

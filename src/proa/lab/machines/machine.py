@@ -150,6 +150,8 @@ class Machine:
         self.directory = directory
         self.record = record
         self.power_cycles = 0
+        self.tap: qemu.Tap | None = None
+        """Its interface on a bridge. Without one, it has QEMU's user network."""
         self._restart: Callable[[], None] | None = None
         self._powered_on = 0
 
@@ -172,6 +174,7 @@ class Machine:
             # Log in core on the serial console without a password: anyone who can open that socket
             # can also read the machine's disk.
             credentials={"agetty.autologin": "core", "login.noauth": "yes"},
+            tap=self.tap,
         )
 
     def remember(self, **changes: object) -> None:

@@ -14,7 +14,7 @@ from proa.factory.progress import Report
 from proa.lab import process
 from proa.lab.machines import accelerator, configdrive, debian, machine, nspawn, qemu, shell
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.machine import Machine, Record
+from proa.lab.machines.machine import Machine
 
 BUILDER_CACHE = "var/lib/proa-builder/cache"
 
@@ -34,7 +34,7 @@ ip link set lo up; ip link set eth0 up; ip address add $1/24 dev eth0
 ip route add default via 10.0.2.2
 /usr/sbin/sshd -De' $name $address
 """
-_PLUG_IN = """
+PLUG_IN = """
 import sys
 from pathlib import Path
 from proa.lab.machines import emulator, network
@@ -45,13 +45,9 @@ network.plug_in(emulator.Emulator(Path(sys.argv[1])), sys.argv[2], Path("net").a
 class _Server(Machine):
     """A machine on a bridge that gets no credentials from its hypervisor."""
 
-    def __init__(self, directory: Path, record: Record, tap: qemu.Tap) -> None:
-        super().__init__(directory, record)
-        self._tap = tap
-
     @property
     def hardware(self) -> qemu.Hardware:
-        return dataclasses.replace(super().hardware, credentials=None, tap=self._tap)
+        return dataclasses.replace(super().hardware, credentials=None)
 
 
 def start_virtual_machine(
@@ -82,7 +78,8 @@ def start_virtual_machine(
         "user-data": f"#cloud-config\n{json.dumps(login)}",
     }
     configdrive.write_iso(directory / qemu.CONFIG_DRIVE, "cidata", files)
-    server = _Server(directory, record, lab.network.add_tap(address))
+    server = _Server(directory, record)
+    server.tap = lab.network.add_tap(address)
     server.start(lab.emulator, die_with_parent=True)
     return server
 
@@ -106,7 +103,7 @@ def start_container(lab: Cluster, name: str, address: str, report: Report) -> pr
     _share_cache(lab.site.cache, root / BUILDER_CACHE)
     unshare = ["unshare", "--pid", "--mount-proc", "--uts", "--kill-child"]
     script = ["sh", "-ec", _CONTAINER, str(directory), name, address]
-    plug_in = [sys.executable, "-c", _PLUG_IN, str(lab.emulator.sdk), name]
+    plug_in = [sys.executable, "-c", PLUG_IN, str(lab.emulator.sdk), name]
     return process.start(
         [*lab.network.enter(), *unshare, *script, *plug_in],
         directory=directory,

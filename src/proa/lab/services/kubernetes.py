@@ -10,6 +10,7 @@ import functools
 import http.server
 import io
 import shutil
+import ssl
 import subprocess
 import tarfile
 import threading
@@ -21,6 +22,7 @@ from proa.factory import cache, digest
 from proa.factory.debian import apt, archive
 from proa.factory.debian.extract import extract
 from proa.factory.progress import Report
+from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST
 from proa.lab.services.images import Image
 from proa.lab.services.mirror import without_proxy
 from proa.lab.services.registry import Registry
@@ -127,12 +129,18 @@ class _Handler(http.server.SimpleHTTPRequestHandler):
 
 
 @contextlib.contextmanager
-def serving(directory: Path) -> Iterator[dict[str, str]]:
-    """Serve a mirror on the loopback interface. Yield the variables with which builds use it."""
+def serving(directory: Path, tls: ssl.SSLContext | None = None) -> Iterator[dict[str, str]]:
+    """Serve a mirror on the loopback interface. Yield the variables with which builds use it.
+
+    With ``tls``, they are for builds on the lab's machines.
+    """
     handler = functools.partial(_Handler, directory=str(directory))
     with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as server:
-        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         url = f"http://127.0.0.1:{server.server_port}"
+        if tls:
+            server.socket = tls.wrap_socket(server.socket, server_side=True)
+            url = f"https://{HOST_SEEN_FROM_GUEST}:{server.server_port}"
+        threading.Thread(target=server.serve_forever, args=(0.05,), daemon=True).start()
         try:
             yield {
                 "PROA_KUBERNETES_MIRROR": f"{url}/kubernetes",

@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import time
 from collections.abc import Sequence
 
 from proa.lab import kubernetes, releases, site, up
 from proa.lab.kubernetes import PAGE
-from proa.lab.machines import cluster
+from proa.lab.machines import accelerator, cluster, machine, nspawn, shell
 from proa.lab.machines.cluster import Cluster
+from proa.lab.machines.qemu import Firmware
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour, expect
 
@@ -20,6 +22,7 @@ STATUS = "sudo proactl kubernetes status"
 PATIENCE = 900
 """Seconds for a change of the cluster. Four nodes share the processors of one host."""
 
+_BOOT = "cat /proc/sys/kernel/random/boot_id"
 _SETTINGS = """\
   update: {health_timeout: 240, reboot_delay: 1}
   firewall: [30080]
@@ -67,14 +70,15 @@ spec:
     metadata: {labels: {app: shell}}
     spec: {containers: [{name: shell, image: web}]}
 """
-_ASK = "while :; do wget -qO- -T 10 http://web/ || echo FAILED $(date) & usleep 100000; done"
+ASK = "while :; do wget -qO- -T 10 http://{}/ || echo FAILED $(date) & usleep 100000; done"
+_ASK_WEB = ["sh", "-c", ASK.format("web")]
 _CLIENT = {
     "apiVersion": "v1",
     "kind": "Pod",
     "metadata": {"name": "client"},
     "spec": {
         "nodeName": WORKER,
-        "containers": [{"name": "client", "image": "web", "command": ["sh", "-c", _ASK]}],
+        "containers": [{"name": "client", "image": "web", "command": _ASK_WEB}],
     },
 }
 BROKEN = {
@@ -117,15 +121,42 @@ def prepare(tour: Tour, minors: Sequence[str], size: int = 3) -> str:
 
 def start(tour: Tour, config: str, names: Sequence[str]) -> None:
     """Start machines in systemd-nspawn with a cloud-config from :func:`prepare`."""
-    assert tour.kubernetes is not None  # noqa: S101
     for name in names:
-        tour.machines().add(name, config + tour.kubernetes.write_files())
+        tour.machines().add(name, config + tour.kubernetes_lab().write_files())
     for name in names:
         tour.machines().start(name)
 
 
+def start_emulated(tour: Tour, config: str, name: str) -> None:
+    """Start one more machine in QEMU. It becomes the tour's current machine."""
+    machines = tour.machines()
+    address = machines.network.new_address()
+    kernel = machines.release / "vmlinuz"
+    record = dataclasses.replace(
+        nspawn.new_record(name),
+        firmware=Firmware.UEFI,
+        accelerator=accelerator.choose(machines.emulator, kernel, tour.site.cache),
+        memory_mib=2048,
+    )
+    guest = machine.create(
+        tour.site.machines / name,
+        record,
+        machines.emulator,
+        disk=machines.release / "disk.raw",
+        ssh_keys=[shell.make_key(tour.site.ssh_key)],
+        user_data=config + tour.kubernetes_lab().write_files(emulated_at=address),
+    )
+    guest.tap = machines.network.add_tap(address)
+    machines.network.forward(record.ssh_port, address, machine.SSH)
+    tour.machine = guest
+    tour.shell = guest.shell(tour.site.ssh_key)
+    guest.start(machines.emulator, die_with_parent=True)
+
+
 def create(tour: Tour) -> list[str]:
     config = prepare(tour, [VERSION])
+    # Now, because a build takes much longer beside four nodes.
+    releases.provide(tour.site, "1.1.0", tour.report, kubernetes.recipe([VERSION], BROKEN))
     machines = tour.machines()
     started = time.monotonic()
     start(tour, config, PLANES)
@@ -171,7 +202,8 @@ def _answers(machines: Cluster) -> str:
     return f"the client: {len(lines)} of {len(lines)} requests answered"
 
 
-def _wait_until_idle(machines: Cluster) -> str:
+def wait_until_idle(machines: Cluster) -> str:
+    """Wait until no machine reboots, and return the status of Kubernetes."""
     wait_for(machines, PLANES[0], "no machine is rebooting", "proactl reboot status", PATIENCE)
     status = machines.run(PLANES[0], STATUS)
     expect("drained" not in status and "cordoned" not in status, status)
@@ -183,11 +215,13 @@ def reboot(tour: Tour) -> list[str]:
     name = PLANES[1]
     pods = f"get pods -o name -l app=web --field-selector spec.nodeName={name}"
     before = kubectl(machines, pods).split()
+    boot = machines.run(name, _BOOT)
     machines.run(name, "sudo proactl reboot")
     tour.report(f"waiting until {name} is drained")
     drained = wait_for(machines, PLANES[0], "drained for a reboot", STATUS, PATIENCE)
     tour.report(f"waiting until {name} is back")
-    _wait_until_idle(machines)
+    wait_until_idle(machines)
+    expect(machines.run(name, _BOOT) != boot, f"{name} has not rebooted")
     left = set(before) & set(kubectl(machines, pods).split())
     expect(bool(before) and not left, f"the pods {before} have not left {name}")
     return [
@@ -200,7 +234,6 @@ def reboot(tour: Tour) -> list[str]:
 
 def reject(tour: Tour) -> list[str]:
     machines = tour.machines()
-    releases.provide(tour.site, "1.1.0", tour.report, kubernetes.recipe([VERSION], BROKEN))
     up.publish(tour.site, "1.1.0")
     first = PLANES[2]
     update = "sudo systemctl start --no-block proa-update.service"
@@ -213,7 +246,7 @@ def reject(tour: Tour) -> list[str]:
     tour.report(f"waiting until {first} has rolled back")
     blocked = wait_for(machines, PLANES[0], "1.1.0 has failed", "proactl reboot status", PATIENCE)
     expect("kubelet" in blocked, f"the verdict does not name kubelet:\n{blocked}")
-    status = _wait_until_idle(machines)
+    status = wait_until_idle(machines)
     for name in machines.machines:
         version = machines.run(name, ". /usr/lib/os-release; echo $VERSION_ID")
         expect(version == "1.0.0", f"{name} runs {version}")

@@ -93,6 +93,12 @@ class Tour:
             raise StepFailed("no cluster runs: an earlier step has failed")
         return self.cluster
 
+    def kubernetes_lab(self) -> Lab:
+        """Return the mirror and the registry of a tour with Kubernetes."""
+        if self.kubernetes is None:
+            raise StepFailed("no mirror of Kubernetes runs: an earlier step has failed")
+        return self.kubernetes
+
     def run(self, command: str, timeout: float = 300.0, *, check: bool = True) -> str:
         """Run a command on the machine."""
         return self.current()[1].run(command, timeout=timeout, check=check)

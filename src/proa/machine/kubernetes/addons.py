@@ -13,38 +13,27 @@ from proa.machine.system.machine import System
 _RBAC = "rbac.authorization.k8s.io"
 
 
-def _role(kind: str, rule: Document) -> Document:
-    return {
-        "apiVersion": f"{_RBAC}/v1",
-        "kind": kind,
-        "metadata": {"name": "proa"},
-        "rules": [rule],
-    }
-
-
-def _for_nodes(kind: str) -> Document:
-    return {
-        "apiVersion": f"{_RBAC}/v1",
-        "kind": f"{kind}Binding",
-        "metadata": {"name": "proa"},
-        "roleRef": {"apiGroup": _RBAC, "kind": kind, "name": "proa"},
-        "subjects": [{"apiGroup": _RBAC, "kind": "Group", "name": "system:nodes"}],
-    }
-
-
-_READ_OVERVIEW = {
-    "apiGroups": [""],
-    "resources": ["configmaps"],
-    "resourceNames": [api.OVERVIEW],
-    "verbs": ["get"],
-}
-_DRAIN = {"apiGroups": ["apps"], "resources": ["daemonsets"], "verbs": ["get"]}
-
 OBJECTS: Mapping[str, Document] = {
-    f"/apis/{_RBAC}/v1/namespaces/kube-system/roles": _role("Role", _READ_OVERVIEW),
-    f"/apis/{_RBAC}/v1/namespaces/kube-system/rolebindings": _for_nodes("Role"),
-    f"/apis/{_RBAC}/v1/clusterroles": _role("ClusterRole", _DRAIN),
-    f"/apis/{_RBAC}/v1/clusterrolebindings": _for_nodes("ClusterRole"),
+    f"/apis/{_RBAC}/v1/namespaces/kube-system/roles": {
+        "apiVersion": f"{_RBAC}/v1",
+        "kind": "Role",
+        "metadata": {"name": "proa"},
+        "rules": [
+            {
+                "apiGroups": [""],
+                "resources": ["configmaps"],
+                "resourceNames": [api.OVERVIEW],
+                "verbs": ["get"],
+            }
+        ],
+    },
+    f"/apis/{_RBAC}/v1/namespaces/kube-system/rolebindings": {
+        "apiVersion": f"{_RBAC}/v1",
+        "kind": "RoleBinding",
+        "metadata": {"name": "proa"},
+        "roleRef": {"apiGroup": _RBAC, "kind": "Role", "name": "proa"},
+        "subjects": [{"apiGroup": _RBAC, "kind": "Group", "name": "system:nodes"}],
+    },
     "/apis/policy/v1/namespaces/kube-system/poddisruptionbudgets": {
         "apiVersion": "policy/v1",
         "kind": "PodDisruptionBudget",

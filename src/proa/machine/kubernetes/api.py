@@ -70,6 +70,16 @@ class Api:
     def items(self, path: str) -> list[Document]:
         return list(self.get(path)["items"])
 
+    def pods_on(self, node: str) -> list[Document]:
+        return self.items(f"/api/v1/pods?fieldSelector=spec.nodeName%3D{node}")
+
+    def evict(self, pod: Document, *, dry_run: bool) -> None:
+        """Delete a pod if its PodDisruptionBudget allows that. Otherwise, the status is 429."""
+        metadata = {key: pod["metadata"][key] for key in ("namespace", "name")}
+        path = "/api/v1/namespaces/{namespace}/pods/{name}/eviction".format(**metadata)
+        eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": metadata}
+        self._request("POST", f"{path}?dryRun=All" if dry_run else path, eviction)
+
     def patch(self, path: str, changes: Mapping[str, Any]) -> None:
         self._request("PATCH", path, changes, "application/merge-patch+json")
 
@@ -128,3 +138,18 @@ def why_not_ready(document: Document) -> str:
 
 def annotation(document: Document, name: str) -> str:
     return printable(document["metadata"].get("annotations", {}).get(name, ""))
+
+
+def name_of(pod: Document) -> str:
+    return f"{pod['metadata']['namespace']}/{pod['metadata']['name']}"
+
+
+def daemon_set_of(pod: Document) -> str:
+    """Return the name of a pod's DaemonSet, or ""."""
+    owners = pod["metadata"].get("ownerReferences", ())
+    return next((owner["name"] for owner in owners if owner["kind"] == "DaemonSet"), "")
+
+
+def is_static(pod: Document) -> bool:
+    """Return whether kubelet runs a pod from a file."""
+    return "kubernetes.io/config.mirror" in pod["metadata"].get("annotations", {})

@@ -5,21 +5,21 @@ These are the extension's programs in pre-reboot.d and post-reboot.d.
 
 from __future__ import annotations
 
-import re
+from collections.abc import Sequence
 
 from proa.machine.kubernetes import api, model
-from proa.machine.kubernetes.api import Api
+from proa.machine.kubernetes.api import Api, ApiError, Document
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
-_DRAIN = ("drain", "--ignore-daemonsets", "--delete-emptydir-data", "--force")
 _REHEARSAL_SECONDS = 30
 _SPARE_SECONDS = 15
+_PAUSE = 2
 
 
 def before_reboot(system: System, seconds: int) -> None:
     """Drain the node within ``seconds``, or raise :class:`MachineError`."""
-    end = system.monotonic() + seconds - _SPARE_SECONDS
+    start = system.monotonic()
     node = model.load_node(system)
     if node is None or model.load_overview(system).addresses.keys() <= {node.name}:
         return  # there is no other node
@@ -29,29 +29,46 @@ def before_reboot(system: System, seconds: int) -> None:
     if stored is None or not api.is_ready(stored):
         return  # its pods get no requests, and kubelet may never stop them
     # So that a budget that forbids the reboot does not cost the other pods their place.
-    _drain(system, node.name, min(_REHEARSAL_SECONDS, seconds // 2), "--dry-run=server")
+    while refusal := _evict(client, _movable(client, node.name), dry_run=True):
+        _pause(system, start + min(_REHEARSAL_SECONDS, seconds // 2), refusal)
     if not stored["spec"].get("unschedulable"):  # or the owner wants it to stay cordoned
         marked = {"annotations": {api.DRAINED: "true"}}
         client.patch(path, {"metadata": marked, "spec": {"unschedulable": True}})
-    _drain(system, node.name, int(end - system.monotonic()))
+    # Not `kubectl drain`: it asks for each deleted pod, which a node may not do.
+    while pods := _movable(client, node.name):
+        problem = _evict(client, pods, dry_run=False) or f"{api.name_of(pods[0])} has not stopped"
+        _pause(system, start + seconds - _SPARE_SECONDS, problem)
 
 
-def _drain(system: System, name: str, seconds: int, *options: str) -> None:
-    seconds = max(seconds, 1)
-    kubectl = ("kubectl", f"--kubeconfig={model.KUBELET_CONF}", "--cache-dir=/run/proa/kubectl")
-    done = system.run([*kubectl, *_DRAIN, name, f"--timeout={seconds}s", *options], seconds + 10)
-    if done.code != 0:
-        raise MachineError(Code.UNEXPECTED, explain(done.output))
+def _movable(client: Api, node: str) -> list[Document]:
+    """Return the pods that must leave a node. The others would only start there again."""
+    return [
+        pod
+        for pod in client.pods_on(node)
+        if not api.daemon_set_of(pod) and not api.is_static(pod)
+        if pod.get("status", {}).get("phase") not in ("Succeeded", "Failed")
+    ]
 
 
-def explain(output: str) -> str:
-    """Return one line about a drain that has failed."""
-    blocked = re.findall(r'evicting pods/"([^"]+)" -n "([^"]+)".*disruption budget', output)
-    if blocked:
-        pod, namespace = blocked[-1]
-        return f"a PodDisruptionBudget does not allow the eviction of {namespace}/{pod}"
-    lines = output.strip().splitlines()
-    return f"cannot drain the node: {lines[-1] if lines else 'kubectl has failed'}"
+def _evict(client: Api, pods: Sequence[Document], *, dry_run: bool) -> str:
+    """Ask pods to leave. Return why one of them may not, or ""."""
+    refusal = ""
+    for pod in pods:
+        try:
+            if "deletionTimestamp" not in pod["metadata"]:
+                client.evict(pod, dry_run=dry_run)
+        except ApiError as error:
+            if error.status == 429:
+                refusal = f"a PodDisruptionBudget does not allow the eviction of {api.name_of(pod)}"
+            elif error.status != 404:
+                refusal = f"cannot evict {api.name_of(pod)}: {error.message}"
+    return refusal
+
+
+def _pause(system: System, end: float, problem: str) -> None:
+    if system.monotonic() > end:
+        raise MachineError(Code.UNEXPECTED, problem)
+    system.sleep(_PAUSE)
 
 
 def after_reboot(system: System) -> None:

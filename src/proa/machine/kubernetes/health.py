@@ -22,7 +22,7 @@ def observe(system: System) -> Condition:
     client = Api.as_node(system, node)
     try:
         stored = client.get(f"{api.NODES}/{node.name}")
-        pods = client.items(f"/api/v1/pods?fieldSelector=spec.nodeName%3D{node.name}")
+        pods = client.pods_on(node.name)
     except ApiError as error:
         state = State.UNHEALTHY if node.is_control_plane or error.status else State.UNREACHABLE
         return {NODE: _node(state, error.message)}
@@ -57,11 +57,9 @@ def of_node(stored: Document, boot_id: str) -> Finding:
 
 def part_of(pod: Document) -> str:
     """Return the name of a pod's part. That of a DaemonSet stays when its pod is replaced."""
-    metadata = pod["metadata"]
-    for owner in metadata.get("ownerReferences", ()):
-        if owner["kind"] == "DaemonSet":
-            return f"DaemonSet {metadata['namespace']}/{owner['name']}"
-    return f"pod {metadata['namespace']}/{metadata['name']}"
+    if daemon_set := api.daemon_set_of(pod):
+        return f"DaemonSet {pod['metadata']['namespace']}/{daemon_set}"
+    return f"pod {api.name_of(pod)}"
 
 
 def of_pod(pod: Document, running: Collection[str], *, now: float, booted: float) -> Finding | None:
@@ -78,6 +76,7 @@ def of_pod(pod: Document, running: Collection[str], *, now: float, booted: float
     starts = [_time(state["running"]["startedAt"]) for state in states if "running" in state]
     reasons = [state["waiting"].get("reason", "") for state in states if "waiting" in state]
     is_ready = api.is_ready(pod) and ids <= set(running)
+    is_new = _time(metadata["creationTimestamp"]) > booted
     return Finding(
         State.HEALTHY if is_ready else State.UNHEALTHY,
         "" if is_ready else ", ".join(filter(None, reasons)) or "it is not ready",
@@ -87,13 +86,9 @@ def of_pod(pod: Document, running: Collection[str], *, now: float, booted: float
         cause=Cause.NONE if is_ready else Cause.HEALTH_CHECK,
         parent=NODE,
         definition=metadata.get("labels", {}).get("controller-revision-hash", metadata["uid"]),
-        defined_after_boot=_time(metadata["creationTimestamp"]) > booted and not _is_static(pod),
+        defined_after_boot=is_new and not api.is_static(pod),
         has_secrets=True,
     )
-
-
-def _is_static(pod: Document) -> bool:
-    return "kubernetes.io/config.mirror" in pod["metadata"].get("annotations", {})
 
 
 def _time(text: str) -> float:

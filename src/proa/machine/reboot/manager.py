@@ -126,6 +126,7 @@ def prepare_quiet_update(system: System) -> bool:
     problem = quiet.obstacle(system)
     if not problem and system.run(["systemctl", "restart", QUIET_UNIT], 900).code != 0:
         problem = f"see `journalctl -u {QUIET_UNIT}`"
+        system.run(["systemctl", "reset-failed", QUIET_UNIT], 60)  # the machine is still healthy
     if problem:
         print(f"a quiet update is not possible: {problem}", flush=True)
     return not problem

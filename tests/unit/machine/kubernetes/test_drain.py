@@ -5,25 +5,28 @@ import pytest
 from proa.machine.kubernetes import api, drain, model
 from proa.machine.kubernetes.model import Networks, Node, Overview
 from proa.machine.system.errors import MachineError
-from proa.machine.system.machine import Completed, System
+from proa.machine.system.machine import System
 
-# From kubectl 1.34.
-FORBIDDEN = """\
-evicting pod default/web-7d4fc6c8b8-dbbg4 (server dry run)
-error when evicting pods/"web-7d4fc6c8b8-dbbg4" -n "default" (will retry after 5s): \
-Cannot evict pod as it would violate the pod's disruption budget.
-There are pending nodes to be drained:
- a
-"""
+
+def pod(name, phase="Running", **metadata):
+    return {"metadata": {"namespace": "shop", "name": name, **metadata}, "status": {"phase": phase}}
+
+
+STAYING = [
+    pod("logs", ownerReferences=[{"kind": "DaemonSet", "name": "logs"}]),
+    pod("etcd", annotations={"kubernetes.io/config.mirror": "1"}),
+    pod("job", "Succeeded"),
+]
 
 
 class Host:
-    """A node, what the API server knows about it, and the drains that it has run."""
+    """A node, and what the API server knows about it. It refuses to evict ``protected`` pods."""
 
     def __init__(self, root):
-        self.system = System(root, run=self._kubectl)
-        self.drains = []
-        self.answer = Completed(0, "")
+        self.seconds = 0
+        self.system = System(root, sleep=self._sleep, monotonic=lambda: self.seconds)
+        self.pods = [*STAYING, pod("web"), pod("database")]
+        self.protected = set()
         self.ready = {"type": "Ready", "status": "True"}
         self.stored = {
             "metadata": {"annotations": {}},
@@ -41,17 +44,26 @@ class Host:
     def is_cordoned(self):
         return bool(self.stored["spec"].get("unschedulable"))
 
-    def request(self, method, _path, body=None, *_):
+    @property
+    def is_untouched(self):
+        return len(self.pods) == len(STAYING) + 2 and not self.is_cordoned
+
+    def request(self, method, path, body=None, *_):
+        if method == "POST":
+            name = body["metadata"]["name"]
+            if name in self.protected:
+                raise api.ApiError("it would violate the pod's disruption budget", 429)
+            if "dryRun" not in path:
+                self.pods = [other for other in self.pods if other["metadata"]["name"] != name]
         if method == "PATCH":
             self.stored["spec"] |= body["spec"]
             self.stored["metadata"]["annotations"] = {
                 name: text for name, text in body["metadata"]["annotations"].items() if text
             }
-        return self.stored
+        return {"items": self.pods} if "/pods" in path else self.stored
 
-    def _kubectl(self, command, _seconds):
-        self.drains.append("rehearsal" if "--dry-run=server" in command else "drain")
-        return self.answer
+    def _sleep(self, seconds):
+        self.seconds += seconds
 
 
 @pytest.fixture
@@ -63,7 +75,7 @@ def host(tmp_path, monkeypatch):
 
 def test_a_drained_node_takes_pods_when_it_is_ready_in_its_new_boot(host):
     drain.before_reboot(host.system, 300)
-    assert host.drains == ["rehearsal", "drain"]
+    assert host.pods == STAYING
     host.boot("2")
     with pytest.raises(MachineError, match="the node is not Ready"):
         drain.after_reboot(host.system)
@@ -81,20 +93,28 @@ def test_a_node_that_its_owner_has_cordoned_stays_so(host):
 
 
 def test_a_budget_that_forbids_the_reboot_costs_no_pod_its_place(host):
-    host.answer = Completed(1, FORBIDDEN)
-    with pytest.raises(MachineError, match="does not allow the eviction of default/web-7d4f"):
+    host.protected = {"database"}
+    with pytest.raises(MachineError, match="does not allow the eviction of shop/database"):
         drain.before_reboot(host.system, 300)
-    assert host.drains == ["rehearsal"]
+    assert host.is_untouched
+
+
+def test_a_pod_that_does_not_stop_is_named_before_the_time_is_up(host):
+    host.pods.append(pod("stuck", deletionTimestamp="2026-01-01T00:00:00Z"))
+    with pytest.raises(MachineError, match="shop/stuck has not stopped"):
+        drain.before_reboot(host.system, 300)
+    assert 240 < host.seconds < 300
+    drain.after_reboot(host.system)
     assert not host.is_cordoned
 
 
 def test_a_node_that_is_not_ready_reboots_without_a_drain(host):
     host.ready["status"] = "Unknown"
     drain.before_reboot(host.system, 300)
-    assert host.drains == []
+    assert host.is_untouched
 
 
 def test_so_does_the_only_node(host):
     model.save_overview(host.system, Overview(addresses={"a": ""}))
     drain.before_reboot(host.system, 300)
-    assert host.drains == []
+    assert host.is_untouched

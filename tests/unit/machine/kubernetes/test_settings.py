@@ -41,7 +41,8 @@ def test_the_owners_settings_are_merged_into_those_of_proa(tmp_path):
 
 
 @pytest.mark.parametrize(
-    "text", ["maxPods: 200", "kind: Pod", "[1]", "a: [", "kind: KubeletConfiguration\na: 2026-01-01"]
+    "text",
+    ["maxPods: 200", "kind: Pod", "[1]", "a: [", "kind: KubeletConfiguration\na: 2026-01-01"],
 )
 def test_a_file_with_a_mistake_is_named(tmp_path, text):
     with pytest.raises(MachineError, match=r"^/etc/proa/kubernetes\.d/mine\.yaml: "):

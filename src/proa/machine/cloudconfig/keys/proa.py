@@ -139,6 +139,11 @@ class UpdateKeys(Section):
     )
     health_timeout = Key(_seconds, None, "seconds until a new version must be healthy")
     reboot_delay = Key(_seconds, None, "seconds that users have to finish before a reboot")
+    reboot_hook_timeout = Key(
+        _seconds,
+        None,
+        f"seconds for each program that [prepares a reboot]({_REBOOTS}#prepare-a-reboot)",
+    )
     reboot_windows = Key(
         _WINDOWS, None, f"several [reboot windows]({_REBOOTS}#reboot-only-at-certain-times)"
     )

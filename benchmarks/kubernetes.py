@@ -1,0 +1,134 @@
+"""Kubernetes on Proa, and kubeadm on Debian 13: time until Ready, and the memory of a node.
+
+    PYTHONPATH=src python -m benchmarks.kubernetes > benchmarks/results/kubernetes.txt
+
+Each cluster has three control planes and a worker in systemd-nspawn, with the same programs and
+images. The time counts from power-on until all nodes and all pods of Kubernetes are ready. The
+memory is the proportional set size of all processes of an idle machine. Then a worker of Proa in
+QEMU updates its system.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from benchmarks import kubeadm, kubernetes_update
+
+from proa import paths
+from proa.lab.machines.cluster import Cluster
+from proa.lab.machines.shell import ShellError
+from proa.lab.tours import kubernetes, tour
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.kubernetes import PATIENCE, PLANES, VERSION, WORKER
+from proa.lab.tours.tour import Tour, expect
+from proa.machine.kubernetes import api
+from proa.wire.errors import UserError
+
+_NAMES = (*PLANES, WORKER)
+# The four pods of each control plane, kube-proxy on each node, and CoreDNS.
+_PODS = 4 * len(PLANES) + len(_NAMES) + 2
+_IDLE_SECONDS = 90
+_MEMORY = "sudo sh -c 'cat /proc/[0-9]*/smaps_rollup 2>/dev/null; true' | grep ^Pss:"
+
+Start = Callable[[Tour, str], float]
+"""Starts a cluster, and returns when its first machine was powered on."""
+
+
+@dataclass(frozen=True)
+class Figures:
+    seconds: float
+    control_plane_mib: float
+    worker_mib: float
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--runs", type=int, default=3, help="of each cluster (default: 3)")
+    parser.add_argument("--no-update", action="store_true", help="skip the update in QEMU")
+    options = parser.parse_args()
+    try:
+        runs = [(measure(start_proa), measure(kubeadm.start)) for _ in range(options.runs)]
+        show([ours for ours, _ in runs], [theirs for _, theirs in runs])
+        if not options.no_update:
+            with tour.stage(paths.cache_dir(), keep=False) as stage:
+                show_update(kubernetes_update.measure(stage, say))
+    except (UserError, ShellError) as error:
+        say(f"kubernetes: {error}")
+        return 1
+    return 0
+
+
+def start_proa(stage: Tour, config: str) -> float:
+    machines = stage.machines()
+    for name in _NAMES:
+        machines.add(name, config + stage.kubernetes_lab().write_files())
+    started = time.monotonic()
+    for name in PLANES:
+        machines.start(name)
+    # The first three machines become the control planes.
+    wait_for(machines, PLANES[0], "3 members", seconds=PATIENCE)
+    machines.start(WORKER)
+    return started
+
+
+def measure(start: Start) -> Figures:
+    with tour.stage(paths.cache_dir(), keep=False) as stage:
+        stage.report = say
+        started = start(stage, kubernetes.prepare(stage, [VERSION]))
+        machines = stage.machines()
+        while not _is_ready(machines):
+            expect(time.monotonic() - started < PATIENCE, "the cluster does not become Ready")
+            time.sleep(2)
+        seconds = time.monotonic() - started
+        time.sleep(_IDLE_SECONDS)
+        planes = statistics.mean(_memory(machines, name) for name in PLANES)
+        figures = Figures(seconds, planes, _memory(machines, WORKER))
+    say(str(figures))
+    return figures
+
+
+def _is_ready(machines: Cluster) -> bool:
+    command = "sudo kubectl --kubeconfig=/etc/kubernetes/admin.conf get nodes,pods -A -o json"
+    try:
+        items = json.loads(machines.run(PLANES[0], command))["items"]
+    except ShellError:
+        return False
+    return sum(map(api.is_ready, items)) == len(_NAMES) + _PODS
+
+
+def _memory(machines: Cluster, name: str) -> float:
+    return sum(int(line.split()[1]) for line in machines.run(name, _MEMORY).splitlines()) / 1024
+
+
+def show(ours: list[Figures], theirs: list[Figures]) -> None:
+    print(f"Kubernetes {VERSION}, three control planes and a worker; median of {len(ours)} runs\n")
+    print(f"{'':<34}{'Proa':>8}{'kubeadm':>9}{'ratio':>7}")
+    titles = {
+        "seconds": "time until Ready, s",
+        "control_plane_mib": "memory of a control plane, MiB",
+        "worker_mib": "memory of a worker, MiB",
+    }
+    for field, title in titles.items():
+        proa = statistics.median(getattr(figures, field) for figures in ours)
+        peer = statistics.median(getattr(figures, field) for figures in theirs)
+        print(f"{title:<34}{proa:8.0f}{peer:9.0f}{proa / peer:7.2f}", flush=True)
+
+
+def show_update(outcome: kubernetes_update.Outcome) -> None:
+    pods = len(set(outcome.before.values()))
+    print(f"\npods restarted by a system update: {len(outcome.restarted)} of {pods}")
+    print(f"requests answered: {outcome.answered} of {outcome.answered + outcome.unanswered}")
+
+
+def say(text: str) -> None:
+    print(text, file=sys.stderr, flush=True)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

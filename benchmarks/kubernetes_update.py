@@ -1,0 +1,124 @@
+"""Update a worker of Kubernetes from one release to the next, and watch its pods.
+
+The worker runs in QEMU, because a quiet update needs a kernel of its own. The control plane runs in
+systemd-nspawn.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass
+
+from proa.factory.progress import Report
+from proa.lab import kubernetes, releases, up
+from proa.lab.machines import machine
+from proa.lab.tours import actions
+from proa.lab.tours import kubernetes as steps
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, WORKER, kubectl
+from proa.lab.tours.tour import Tour, expect
+
+_NEXT = "1.2.0"
+_PROCESSES = """
+for task in /run/kubernetes-containerd/io.containerd.runtime.v2.task/k8s.io/*; do
+    pid=$(cat $task/init.pid) && [ -e /proc/$pid ] || continue
+    echo $pid $(jq -r '.annotations["io.kubernetes.cri.sandbox-name"]' $task/config.json)
+done
+"""
+# One connection to a pod on the other node stays open, and each line goes through a volume.
+_KEEP_CONNECTION = """
+while :; do cat /secret/word > /data/word && cat /data/word; sleep 1; done | nc {} 7000
+"""
+
+
+@dataclass(frozen=True)
+class Outcome:
+    before: Mapping[str, str]
+    """The pod of each container, by the ID of its first process."""
+    after: Mapping[str, str]
+    answered: int
+    """How many requests a pod on the other node has sent to the worker's pod with success."""
+    unanswered: int
+
+    @property
+    def restarted(self) -> list[str]:
+        return sorted({pod for _, pod in self.before.items() ^ self.after.items()})
+
+
+def measure(tour: Tour, report: Report) -> Outcome:
+    tour.report = report
+    _start(tour)
+    machines = tour.machines()
+    _, worker = tour.current()
+    _run_pods(tour)
+    boot = machine.boot_id(worker)
+    before = _processes(tour)
+
+    up.publish(tour.site, _NEXT)
+    report(f"updating the worker to {_NEXT}")
+    tour.run("sudo systemctl start --no-block proa-update.service")
+    actions.wait_for_commit(tour, _NEXT, "")
+    steps.wait_until_idle(machines)
+    expect(machine.boot_id(worker) == boot, "the worker has rebooted")
+    after = _processes(tour)
+    lines = kubectl(machines, "logs client").splitlines()
+
+    report("checking the connection, the volumes and a new pod")
+    kubectl(machines, """patch secret word -p '{"stringData": {"word": "after\\n"}}'""")
+    wait_for(machines, PLANES[0], "after", "sudo kubectl logs --tail=1 listener", PATIENCE)
+    _run_pod(tour, "late", WORKER, "wget -qO- http://web/; sleep inf")
+    wait_for(machines, PLANES[0], PAGE, "sudo kubectl logs late", PATIENCE)
+    return Outcome(before, after, lines.count(PAGE), len(lines) - lines.count(PAGE))
+
+
+def _start(tour: Tour) -> None:
+    config = steps.prepare(tour, [steps.VERSION], size=1)
+    changed = kubernetes.recipe([steps.VERSION], {"/usr/share/motd": "This is the next release.\n"})
+    releases.provide(tour.site, _NEXT, tour.report, changed)
+    machines = tour.machines()
+    steps.start(tour, config, PLANES[:1])
+    wait_for(machines, PLANES[0], "1 member, healthy")
+    machines.run(PLANES[0], "sudo systemctl mask --now proa-update.timer")
+    tour.report("starting the worker in QEMU")
+    steps.start_emulated(tour, config, WORKER)
+    wait_for(machines, PLANES[0], "2 of 2 nodes Ready", STATUS, 2 * PATIENCE)
+    steps.deploy(machines)
+
+
+def _run_pods(tour: Tour) -> None:
+    machines = tour.machines()
+    kubectl(machines, "create secret generic word --from-literal='word=before\n'")
+    listener = _run_pod(tour, "listener", PLANES[0], "sleep inf | nc -l -p 7000")
+    _run_pod(tour, "talker", WORKER, _KEEP_CONNECTION.format(listener))
+    server = _run_pod(tour, "server", WORKER, "exec httpd -f -p 80 -h /www")
+    _run_pod(tour, "client", PLANES[0], steps.ASK.format(server))
+    wait_for(machines, PLANES[0], "before", "sudo kubectl logs --tail=1 listener")
+
+
+def _run_pod(tour: Tour, name: str, node: str, script: str) -> str:
+    """Start a pod with two volumes that is never restarted. Return its address."""
+    volumes = {"secret": {"secret": {"secretName": "word"}}, "data": {"emptyDir": {}}}
+    container = {
+        "name": name,
+        "image": "web",
+        "command": ["sh", "-c", script],
+        "volumeMounts": [{"name": volume, "mountPath": f"/{volume}"} for volume in volumes],
+    }
+    specification = {
+        "nodeName": node,
+        "restartPolicy": "Never",
+        "containers": [container],
+        "volumes": [{"name": volume, **source} for volume, source in volumes.items()],
+    }
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": specification}
+    machines = tour.machines()
+    kubectl(machines, "apply -f -", json.dumps(pod))
+    kubectl(machines, f"wait --for=condition=Ready --timeout=9m pod/{name}")
+    return kubectl(machines, f"get pod {name} -o jsonpath={{.status.podIP}}")
+
+
+def _processes(tour: Tour) -> dict[str, str]:
+    _, worker = tour.current()
+    lines = worker.run("sudo sh", stdin=_PROCESSES.encode(), timeout=300).splitlines()
+    return dict(line.split() for line in lines)

@@ -1,0 +1,105 @@
+"""The tour of Kubernetes, and what its cluster withstands afterwards."""
+
+import json
+import subprocess
+
+import pytest
+
+from proa.lab.services.kubernetes import programs
+from proa.lab.tours import kubernetes
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, WORKER, in_pod, kubectl
+from support import steps
+
+pytestmark = pytest.mark.machine
+
+FIRST = PLANES[0]
+# A metadata service in a network namespace of the machine.
+CLOUD = """
+ip netns add cloud
+ip link add cloud0 type veth peer name eth0 netns cloud
+ip address add 169.254.169.1/24 dev cloud0
+ip link set cloud0 up
+ip -n cloud address add 169.254.169.254/24 dev eth0
+ip -n cloud link set eth0 up
+ip -n cloud route add default via 169.254.169.1
+systemd-run --quiet --unit=cloud ip netns exec cloud python3 -m http.server --directory /etc/ssh 80
+until curl --silent --fail http://169.254.169.254/ssh_config; do sleep 1; done
+"""
+WITH_THE_CLUSTERS_KEY = (
+    "cd /var/lib/proa/cluster; etcdctl --cacert=ca.pem --cert=cert.pem --key=key.pem"
+    " --command-timeout=10s --endpoints=https://{}"
+)
+
+
+@pytest.mark.parametrize("step", kubernetes.STEPS, ids=lambda step: step.name)
+def test_step(stage, step):
+    steps.check(stage, step)
+
+
+def as_root(machines, name, script):
+    return machines.shells[name].run("sudo sh 2>&1", stdin=script.encode(), check=False)
+
+
+def test_pods_reach_neither_the_metadata_service_nor_etcd(machines):
+    assert "Include" in as_root(machines, WORKER, CLOUD)
+    assert "refused" in in_pod(machines, WORKER, "wget -T 5 -qO- http://169.254.169.254/ 2>&1")
+    address = machines.machines[FIRST].address
+    scan = f"for port in 2379 2380 2479 2480 6443; do nc -w 3 {address} $port -e true && echo $port"
+    for name in (FIRST, WORKER):
+        assert in_pod(machines, name, f"{scan}; done").split() == ["6443"]
+
+
+def test_a_worker_cannot_read_secrets_or_become_an_administrator(machines):
+    kubectl(machines, "create secret generic password --from-literal=password=swordfish")
+    as_node = "kubectl --kubeconfig=/etc/kubernetes/kubelet.conf"
+    assert "Forbidden" in as_root(machines, WORKER, f"{as_node} get secret password")
+    binding = "create clusterrolebinding mine --clusterrole=cluster-admin --group=system:nodes"
+    assert "forbidden" in as_root(machines, WORKER, f"{as_node} {binding}")
+    address = machines.machines[FIRST].address
+    everything = f"{WITH_THE_CLUSTERS_KEY} get --prefix /"
+    shared = as_root(machines, WORKER, everything.format(f"{address}:2379"))
+    assert "/proa/kubernetes/founder" in shared
+    assert "swordfish" not in shared
+    assert "PRIVATE KEY" not in shared
+    unchecked = f"{everything} --insecure-skip-tls-verify".format(f"{address}:2479")
+    assert "/registry/" not in as_root(machines, WORKER, unchecked)
+    assert as_root(machines, WORKER, "ls /etc/kubernetes/pki/").split() == ["ca.crt"]
+    push = "echo '#cloud-config' > /run/a.yaml; proactl group push alpha /run/a.yaml"
+    assert "only a control plane can do this" in as_root(machines, WORKER, push)
+
+
+def test_a_budget_postpones_a_reboot(machines):
+    name = kubectl(machines, "get pods -l app=web -o jsonpath={.items[0].spec.nodeName}")
+    kubectl(machines, """patch poddisruptionbudget web -p '{"spec": {"minAvailable": 4}}'""")
+    machines.run(name, "sudo proactl reboot")
+    wait_for(machines, name, "PodDisruptionBudget does not allow", "proactl status", PATIENCE)
+    machines.run(name, "sudo proactl reboot --cancel")
+    kubernetes.wait_until_idle(machines)
+    kubectl(machines, """patch poddisruptionbudget web -p '{"spec": {"minAvailable": 3}}'""")
+
+
+def test_one_command_gives_kubectl_on_a_workstation_its_context(stage, machines, tmp_path):
+    first = machines.machines[FIRST]
+    file = tmp_path / "config"
+    port = first.record.ssh_port
+    options = ("-i", str(stage.site.ssh_key), "--out", str(file), "--json")
+    written = json.loads(stage.site.proa("kubeconfig", f"core@127.0.0.1:{port}", *options))
+    assert written["server"] == "https://127.0.0.1:6443"
+    program = programs(stage.site.cache, kubernetes.VERSION, print) / "kubectl"
+    command = [program, f"--kubeconfig={file}", f"--cache-dir={tmp_path}"]
+    command += [f"--server=https://{first.address}:6443", "get", "secrets"]
+    machines.network.join()
+    assert b"password" in subprocess.check_output([*machines.network.enter(), *command], env={})
+
+
+def test_a_worker_replaces_a_lost_control_plane(machines):
+    lost = PLANES[1]
+    machines.remove(lost)
+    wait_for(machines, FIRST, "not Ready", STATUS, PATIENCE)
+    wait_for(machines, FIRST, lost, f"sudo proactl cluster remove {lost}", PATIENCE)
+    status = wait_for(machines, FIRST, "3 of 3 nodes Ready, 3 of 3 control", STATUS, PATIENCE)
+    assert f"{WORKER}  control plane" in status
+    wait_for(machines, WORKER, "password", "sudo kubectl get secrets", PATIENCE)
+    kubectl(machines, "rollout status --timeout=9m deployment/web")
+    assert in_pod(machines, WORKER, "wget -qO- -T 10 http://web/") == PAGE
