@@ -128,6 +128,7 @@ def _files(tour: Tour, name: str, addresses: dict[str, str]) -> dict[str, str]:
     card = {
         "addresses": [f"{addresses[name]}/24"],
         "routes": [{"to": "0.0.0.0/0", "via": "10.0.2.2"}, *routes],
+        "nameservers": {"addresses": ["10.0.2.254"]},  # nobody has it, but CoreDNS needs one
     }
     ipam = {"type": "host-local", "subnet": subnets[name]}
     bridge = {"type": "bridge", "isDefaultGateway": True, "ipMasq": True, "ipam": ipam}

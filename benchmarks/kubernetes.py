@@ -4,8 +4,8 @@
 
 Each cluster has three control planes and a worker in systemd-nspawn, with the same programs and
 images. The time counts from power-on until all nodes and all pods of Kubernetes are ready. The
-memory is the proportional set size of all processes of an idle machine. Then a worker of Proa in
-QEMU updates its system.
+memory is the proportional set size of all processes of an idle machine; its anonymous part cannot be
+read from a disk again. Then a worker of Proa in QEMU updates its system.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ import json
 import statistics
 import sys
 import time
-from collections.abc import Callable
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping, Sequence
 
 from benchmarks import kubeadm, kubernetes_update
 
@@ -34,17 +33,13 @@ _NAMES = (*PLANES, WORKER)
 # The four pods of each control plane, kube-proxy on each node, and CoreDNS.
 _PODS = 4 * len(PLANES) + len(_NAMES) + 2
 _IDLE_SECONDS = 90
-_MEMORY = "sudo sh -c 'cat /proc/[0-9]*/smaps_rollup 2>/dev/null; true' | grep ^Pss:"
+_MEMORY = "sudo sh -c 'cat /proc/[0-9]*/smaps_rollup 2>/dev/null; true' | grep ^Pss"
 
 Start = Callable[[Tour, str], float]
 """Starts a cluster, and returns when its first machine was powered on."""
 
 
-@dataclass(frozen=True)
-class Figures:
-    seconds: float
-    control_plane_mib: float
-    worker_mib: float
+Figures = Mapping[str, float]
 
 
 def main() -> int:
@@ -85,10 +80,12 @@ def measure(start: Start) -> Figures:
         while not _is_ready(machines):
             expect(time.monotonic() - started < PATIENCE, "the cluster does not become Ready")
             time.sleep(2)
-        seconds = time.monotonic() - started
+        figures = {"time until Ready, s": time.monotonic() - started}
         time.sleep(_IDLE_SECONDS)
-        planes = statistics.mean(_memory(machines, name) for name in PLANES)
-        figures = Figures(seconds, planes, _memory(machines, WORKER))
+        for role, names in (("control plane", PLANES), ("worker", [WORKER])):
+            lines = [line for name in names for line in machines.run(name, _MEMORY).splitlines()]
+            figures[f"memory of a {role}, MiB"] = _mib(lines, "Pss:") / len(names)
+            figures[f"  anonymous on a {role}"] = _mib(lines, "Pss_Anon:") / len(names)
     say(str(figures))
     return figures
 
@@ -102,21 +99,16 @@ def _is_ready(machines: Cluster) -> bool:
     return sum(map(api.is_ready, items)) == len(_NAMES) + _PODS
 
 
-def _memory(machines: Cluster, name: str) -> float:
-    return sum(int(line.split()[1]) for line in machines.run(name, _MEMORY).splitlines()) / 1024
+def _mib(lines: Sequence[str], field: str) -> float:
+    return sum(int(line.split()[1]) for line in lines if line.startswith(field)) / 1024
 
 
 def show(ours: list[Figures], theirs: list[Figures]) -> None:
     print(f"Kubernetes {VERSION}, three control planes and a worker; median of {len(ours)} runs\n")
     print(f"{'':<34}{'Proa':>8}{'kubeadm':>9}{'ratio':>7}")
-    titles = {
-        "seconds": "time until Ready, s",
-        "control_plane_mib": "memory of a control plane, MiB",
-        "worker_mib": "memory of a worker, MiB",
-    }
-    for field, title in titles.items():
-        proa = statistics.median(getattr(figures, field) for figures in ours)
-        peer = statistics.median(getattr(figures, field) for figures in theirs)
+    for title in ours[0]:
+        proa = statistics.median(figures[title] for figures in ours)
+        peer = statistics.median(figures[title] for figures in theirs)
         print(f"{title:<34}{proa:8.0f}{peer:9.0f}{proa / peer:7.2f}", flush=True)
 
 

@@ -47,7 +47,7 @@ def test_pods_reach_neither_the_metadata_service_nor_etcd(machines):
     address = machines.machines[FIRST].address
     scan = f"for port in 2379 2380 2479 2480 6443; do nc -w 3 {address} $port -e true && echo $port"
     for name in (FIRST, WORKER):
-        assert in_pod(machines, name, f"{scan}; done").split() == ["6443"]
+        assert in_pod(machines, name, f"{scan}; done 2> /dev/null").split() == ["6443"]
 
 
 def test_a_worker_cannot_read_secrets_or_become_an_administrator(machines):
@@ -83,8 +83,9 @@ def test_one_command_gives_kubectl_on_a_workstation_its_context(stage, machines,
     first = machines.machines[FIRST]
     file = tmp_path / "config"
     port = first.record.ssh_port
-    options = ("-i", str(stage.site.ssh_key), "--out", str(file), "--json")
-    written = json.loads(stage.site.proa("kubeconfig", f"core@127.0.0.1:{port}", *options))
+    login = ("-p", str(port), "-i", str(stage.site.ssh_key), "-oStrictHostKeyChecking=no")
+    options = (f"-oUserKnownHostsFile={tmp_path}/hosts", "--out", str(file), "--json")
+    written = json.loads(stage.site.proa("kubeconfig", "127.0.0.1", *login, *options))
     assert written["server"] == "https://127.0.0.1:6443"
     program = programs(stage.site.cache, kubernetes.VERSION, print) / "kubectl"
     command = [program, f"--kubeconfig={file}", f"--cache-dir={tmp_path}"]
@@ -102,4 +103,4 @@ def test_a_worker_replaces_a_lost_control_plane(machines):
     assert f"{WORKER}  control plane" in status
     wait_for(machines, WORKER, "password", "sudo kubectl get secrets", PATIENCE)
     kubectl(machines, "rollout status --timeout=9m deployment/web")
-    assert in_pod(machines, WORKER, "wget -qO- -T 10 http://web/") == PAGE
+    assert in_pod(machines, FIRST, "wget -qO- -T 10 http://web/") == PAGE

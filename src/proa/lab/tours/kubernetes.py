@@ -24,7 +24,7 @@ PATIENCE = 900
 
 _BOOT = "cat /proc/sys/kernel/random/boot_id"
 _SETTINGS = """\
-  update: {health_timeout: 240, reboot_delay: 1}
+  update: {health_timeout: 150, reboot_delay: 1}
   firewall: [30080]
 coreos:
   update: {group: alpha, server: "URL/v1/update/"}
@@ -204,7 +204,8 @@ def _answers(machines: Cluster) -> str:
 
 def wait_until_idle(machines: Cluster) -> str:
     """Wait until no machine reboots, and return the status of Kubernetes."""
-    wait_for(machines, PLANES[0], "no machine is rebooting", "proactl reboot status", PATIENCE)
+    idle = "status=$(proactl reboot status) && ! echo $status | grep -qF 'min)' && echo idle"
+    wait_for(machines, PLANES[0], "idle", idle, PATIENCE)
     status = machines.run(PLANES[0], STATUS)
     expect("drained" not in status and "cordoned" not in status, status)
     return status
