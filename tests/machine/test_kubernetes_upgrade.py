@@ -51,6 +51,17 @@ def test_all_nodes_get_the_next_version(cluster):
     assert "the update server has no Kubernetes 1.35" in upgrade(cluster, "1.35")
 
 
+def test_old_certificates_are_renewed(cluster):
+    served = (
+        "openssl s_client -connect 127.0.0.1:6443 < /dev/null 2>&1 | openssl x509 -serial -noout"
+    )
+    old = cluster.run(PLANE, served)
+    issued = "/var/lib/proa/kubernetes/issued.json"
+    cluster.run(PLANE, f"sudo jq '.time -= 250 * 86400' {issued} > issued; sudo cp issued {issued}")
+    wait_for(cluster, PLANE, "serial=", f"{served} | grep -v {old}", PATIENCE)
+    wait_for(cluster, PLANE, "2 of 2 nodes Ready", STATUS, PATIENCE)
+
+
 def test_a_snapshot_brings_back_what_was_deleted(cluster):
     kubectl(cluster, "create configmap precious")
     # The first snapshot is due ten minutes after the cluster was founded.

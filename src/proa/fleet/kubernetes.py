@@ -39,12 +39,11 @@ def is_missing(fleet: Fleet, remote: Remote, plan: Recipe) -> bool:
 
 def join(fleet: Fleet, remote: Remote, server: Client, plan: Recipe) -> None:
     """Give a machine a join token that works once, and the recipe's lowest version."""
-    token = {"uses": 1, "url": fleet.url}
     if any(cluster.name == CLUSTER for cluster in server.call(admin.list_clusters)):
-        invitation = server.call(admin.invite, CLUSTER, **token)
+        invitation = server.call(admin.invite, CLUSTER, uses=1, url=fleet.url)
     else:
         size = CONTROL_PLANES if len(fleet.machines) >= CONTROL_PLANES else 1
-        invitation = server.call(admin.create_cluster, CLUSTER, size, **token)
+        invitation = server.call(admin.create_cluster, CLUSTER, size, uses=1, url=fleet.url)
     document = invitation.cloud_config(min(plan.kubernetes))
     remote.run(_APPLY, stdin=document.encode(), seconds=1800)
     transfer.write(remote, _JOINED, fleet.url)

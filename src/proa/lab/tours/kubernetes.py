@@ -151,6 +151,7 @@ def start_emulated(tour: Tour, config: str, name: str) -> None:
     tour.machine = guest
     tour.shell = guest.shell(tour.site.ssh_key)
     guest.start(machines.emulator, die_with_parent=True)
+    up.wait_for_boot(guest, tour.shell, lambda _: None)
 
 
 def create(tour: Tour) -> list[str]:
