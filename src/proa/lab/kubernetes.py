@@ -109,11 +109,14 @@ class Lab:
         ``emulated_at`` is the address of a machine in QEMU. Others run in systemd-nspawn.
         """
         in_nspawn = not emulated_at
-        network = {"/etc/systemd/network/00-lab.network": _NETWORK.format(emulated_at)}
+        for_qemu = {
+            "/etc/systemd/network/00-lab.network": _NETWORK.format(emulated_at),
+            "/etc/proa/update.conf": "HEALTH_TIMEOUT=900\n",
+        }
         documents = [DEBIANS_ETCD, PROXY_IN_NSPAWN, *([KUBELET_IN_NSPAWN] if in_nspawn else [])]
         files = {
             **self.registry_files(),
-            **(FILES_FOR_NSPAWN if in_nspawn else network),
+            **(FILES_FOR_NSPAWN if in_nspawn else for_qemu),
             "/etc/proa/kubernetes.d/lab.yaml": "\n---\n".join(map(json.dumps, documents)),
         }
         entries = [

@@ -177,7 +177,8 @@ def deploy(machines: Cluster) -> None:
     """Run the service ``web``, and a pod for commands on each node."""
     wait_for(machines, PLANES[0], "default", "sudo kubectl get serviceaccount default", PATIENCE)
     kubectl(machines, "apply -f -", _WEB)
-    for name in ("deployment/web", "daemonset/shell", "-n kube-system deployment/coredns"):
+    own = (f"-n kube-system {name}" for name in ("daemonset/kube-proxy", "deployment/coredns"))
+    for name in ("deployment/web", "daemonset/shell", *own):
         kubectl(machines, f"rollout status --timeout=9m {name}")
 
 
