@@ -51,13 +51,16 @@ def measure(tour: Tour, report: Report) -> Outcome:
     _start(tour)
     machines = tour.machines()
     _, worker = tour.current()
+    up.publish(tour.site, _NEXT)
+    report(f"staging {_NEXT} on the worker")
+    tour.run("sudo systemctl start proa-update.service", timeout=2 * PATIENCE)
     _run_pods(tour)
     boot = machine.boot_id(worker)
     before = _processes(tour)
 
-    up.publish(tour.site, _NEXT)
-    report(f"updating the worker to {_NEXT}")
-    tour.run("sudo systemctl start --no-block proa-update.service")
+    report(f"starting {_NEXT}")
+    actions.allow_quiet_updates(worker)
+    tour.run("sudo systemctl start --no-block proa-reboot.service")
     actions.wait_for_commit(tour, _NEXT, "")
     steps.wait_until_idle(machines)
     expect(machine.boot_id(worker) == boot, "the worker has rebooted")
@@ -92,7 +95,8 @@ def _run_pods(tour: Tour) -> None:
     listener = _run_pod(tour, "listener", PLANES[0], "sleep inf | nc -l -p 7000")
     _run_pod(tour, "talker", WORKER, _KEEP_CONNECTION.format(listener))
     server = _run_pod(tour, "server", WORKER, "exec httpd -f -p 80 -h /www")
-    _run_pod(tour, "client", PLANES[0], steps.ASK.format(server))
+    # An emulated node is too slow for more.
+    _run_pod(tour, "client", PLANES[0], steps.ASK.format(host=server, limit=60, pause=1))
     wait_for(machines, PLANES[0], "before", "sudo kubectl logs --tail=1 listener")
 
 

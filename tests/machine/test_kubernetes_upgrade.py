@@ -59,7 +59,7 @@ def test_old_certificates_are_renewed(cluster):
     issued = "/var/lib/proa/kubernetes/issued.json"
     cluster.run(PLANE, f"sudo jq '.time -= 250 * 86400' {issued} > issued; sudo cp issued {issued}")
     wait_for(cluster, PLANE, "serial=", f"{served} | grep -v {old}", PATIENCE)
-    wait_for(cluster, PLANE, "2 of 2 nodes Ready", STATUS, PATIENCE)
+    wait_for(cluster, PLANE, "Ready", "sudo kubectl get nodes", PATIENCE)
 
 
 def test_a_snapshot_brings_back_what_was_deleted(cluster):

@@ -111,7 +111,9 @@ class Lab:
         in_nspawn = not emulated_at
         for_qemu = {
             "/etc/systemd/network/00-lab.network": _NETWORK.format(emulated_at),
-            "/etc/proa/update.conf": "HEALTH_TIMEOUT=900\n",
+            "/etc/proa/update.conf": "HEALTH_TIMEOUT=900\nREBOOT_STRATEGY=off\n",
+            # Under emulation, kubelet leaves an update no time.
+            "/etc/systemd/system/proa-update.service.d/lab.conf": "[Service]\nCPUWeight=5000\n",
         }
         documents = [DEBIANS_ETCD, PROXY_IN_NSPAWN, *([KUBELET_IN_NSPAWN] if in_nspawn else [])]
         files = {

@@ -70,8 +70,8 @@ spec:
     metadata: {labels: {app: shell}}
     spec: {containers: [{name: shell, image: web}]}
 """
-ASK = "while :; do wget -qO- -T 10 http://{}/ || echo FAILED $(date) & usleep 100000; done"
-_ASK_WEB = ["sh", "-c", ASK.format("web")]
+ASK = "while :; do wget -qO- -T {limit} http://{host}/ || echo FAILED $(date) & sleep {pause}; done"
+_ASK_WEB = ["sh", "-c", ASK.format(host="web", limit=10, pause=0.1)]
 _CLIENT = {
     "apiVersion": "v1",
     "kind": "Pod",
@@ -206,7 +206,7 @@ def _answers(machines: Cluster) -> str:
 
 def wait_until_idle(machines: Cluster) -> str:
     """Wait until no machine reboots, and return the status of Kubernetes."""
-    idle = "status=$(proactl reboot status) && ! echo $status | grep -qF 'min)' && echo idle"
+    idle = "status=$(proactl reboot status) && ! echo $status | grep -q '([0-9]* min' && echo idle"
     wait_for(machines, PLANES[0], "idle", idle, PATIENCE)
     status = machines.run(PLANES[0], STATUS)
     expect("drained" not in status and "cordoned" not in status, status)
