@@ -28,7 +28,7 @@ done
 """
 # One connection to a pod on the other node stays open, and each line goes through a volume.
 _KEEP_CONNECTION = """
-while :; do cat /secret/word > /data/word && cat /data/word; sleep 1; done | nc {} 7000
+while :; do cat /secret/word > /data/word && cat /data/word; sleep 5; done | nc {} 7000
 """
 
 
@@ -61,8 +61,10 @@ def measure(tour: Tour, report: Report) -> Outcome:
     report(f"starting {_NEXT}")
     actions.allow_quiet_updates(worker)
     tour.run("sudo systemctl start --no-block proa-reboot.service")
+    # Each login would slow the worker down, so the control plane is asked.
+    wait_for(machines, PLANES[0], "rebooting (", "proactl reboot status", PATIENCE)
+    wait_for(machines, PLANES[0], "no machine", "sleep 10; proactl reboot status", 2 * PATIENCE)
     actions.wait_for_commit(tour, _NEXT, "")
-    steps.wait_until_idle(machines)
     expect(machine.boot_id(worker) == boot, "the worker has rebooted")
     after = _processes(tour)
     lines = kubectl(machines, "logs client").splitlines()
@@ -70,7 +72,7 @@ def measure(tour: Tour, report: Report) -> Outcome:
     report("checking the connection, the volumes and a new pod")
     kubectl(machines, """patch secret word -p '{"stringData": {"word": "after\\n"}}'""")
     wait_for(machines, PLANES[0], "after", "sudo kubectl logs --tail=1 listener", PATIENCE)
-    _run_pod(tour, "late", WORKER, "wget -qO- http://web/; sleep inf")
+    _run_pod(tour, "late", WORKER, "wget -qO- http://server/; sleep inf")
     wait_for(machines, PLANES[0], PAGE, "sudo kubectl logs late", PATIENCE)
     return Outcome(before, after, lines.count(PAGE), len(lines) - lines.count(PAGE))
 
@@ -85,8 +87,9 @@ def _start(tour: Tour) -> None:
     machines.run(PLANES[0], "sudo systemctl mask --now proa-update.timer")
     tour.report("starting the worker in QEMU")
     steps.start_emulated(tour, config, WORKER)
-    wait_for(machines, PLANES[0], "2 of 2 nodes Ready", STATUS, 2 * PATIENCE)
-    steps.deploy(machines)
+    wait_for(machines, PLANES[0], "2 of 2 nodes Ready", f"sleep 10; {STATUS}", 2 * PATIENCE)
+    wait_for(machines, PLANES[0], "default", "sudo kubectl get serviceaccount default", PATIENCE)
+    kubectl(machines, "rollout status --timeout=9m -n kube-system daemonset/kube-proxy")
 
 
 def _run_pods(tour: Tour) -> None:
@@ -95,6 +98,7 @@ def _run_pods(tour: Tour) -> None:
     listener = _run_pod(tour, "listener", PLANES[0], "sleep inf | nc -l -p 7000")
     _run_pod(tour, "talker", WORKER, _KEEP_CONNECTION.format(listener))
     server = _run_pod(tour, "server", WORKER, "exec httpd -f -p 80 -h /www")
+    kubectl(machines, "expose pod server --port=80")
     # An emulated node is too slow for more.
     _run_pod(tour, "client", PLANES[0], steps.ASK.format(host=server, limit=60, pause=1))
     wait_for(machines, PLANES[0], "before", "sudo kubectl logs --tail=1 listener")
@@ -113,9 +117,12 @@ def _run_pod(tour: Tour, name: str, node: str, script: str) -> str:
         "nodeName": node,
         "restartPolicy": "Never",
         "containers": [container],
+        # By default, pods are evicted when an emulated node takes five minutes for the update.
+        "tolerations": [{"operator": "Exists"}],
         "volumes": [{"name": volume, **source} for volume, source in volumes.items()],
     }
-    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": name}, "spec": specification}
+    metadata = {"name": name, "labels": {"app": name}}
+    pod = {"apiVersion": "v1", "kind": "Pod", "metadata": metadata, "spec": specification}
     machines = tour.machines()
     kubectl(machines, "apply -f -", json.dumps(pod))
     kubectl(machines, f"wait --for=condition=Ready --timeout=9m pod/{name}")

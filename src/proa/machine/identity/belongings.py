@@ -52,7 +52,7 @@ def memberships(system: System) -> list[str]:
     elif any(path.exists() for path in _etcd(system)):
         units.append("etcd.service")
     if system.path(f"{_KUBERNETES}/node.json").exists():
-        units.append("proa-kubernetes.service")  # which starts kubelet
+        units += ["proa-kubernetes.service", "kubelet.service"]
     if any((root / "swarm/docker-state.json").exists() for root in _docker_roots(system)):
         units.append("docker.service")
     return units
