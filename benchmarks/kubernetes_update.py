@@ -51,7 +51,7 @@ def measure(tour: Tour, report: Report) -> Outcome:
     _start(tour)
     machines = tour.machines()
     _, worker = tour.current()
-    up.publish(tour.site, _NEXT)
+    up.publish(tour.site, _NEXT, deltas=0)  # an emulated node needs minutes for a delta
     report(f"staging {_NEXT} on the worker")
     tour.run("sudo systemctl start proa-update.service", timeout=2 * PATIENCE)
     _run_pods(tour)

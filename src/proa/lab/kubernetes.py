@@ -111,7 +111,7 @@ class Lab:
         in_nspawn = not emulated_at
         for_qemu = {  # an emulated node has little processor time left for an update
             "/etc/systemd/network/00-lab.network": _NETWORK.format(emulated_at),
-            "/etc/proa/update.conf": "HEALTH_TIMEOUT=900\nREBOOT_STRATEGY=off\nPAYLOAD=image\n",
+            "/etc/proa/update.conf": "HEALTH_TIMEOUT=900\nREBOOT_STRATEGY=off\n",
             "/etc/systemd/system/proa-update.service.d/lab.conf": "[Service]\nCPUWeight=5000\n",
         }
         documents = [DEBIANS_ETCD, PROXY_IN_NSPAWN, *([KUBELET_IN_NSPAWN] if in_nspawn else [])]
