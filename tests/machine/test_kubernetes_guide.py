@@ -72,6 +72,9 @@ def test_the_first_server_is_a_cluster(lab, services, mirror):
     adapt(lab, services, mirror)
     lab.type(f"echo web-1 | {as_printed(lab, 'proa install')[0]}", "web-1 runs Proa 1.0.0")
     lab.wait_for(as_printed(lab, "proa ssh")[0], "1 of 1 nodes Ready, 1 of 1 control", PATIENCE)
+    lab.type(
+        "proa ssh web-1 sudo kubectl -n kube-system rollout status --timeout=3m deploy/coredns"
+    )
 
 
 def test_three_servers_are_three_control_planes(lab):

@@ -163,7 +163,9 @@ def _join(args: argparse.Namespace, fleet: Fleet) -> None:
     print(f"Back up this directory and {fleet.keys}: you cannot replace the keys.")
     for app in joined.lost_apps:
         print(f"  if {app} is lost: {proa} apps restore {app} --on {joined.name}")
-    if not fleet.apps:
+    if joined.runs_kubernetes:
+        print(f"  Kubernetes starts within minutes; then: {proa} kubeconfig")
+    elif not fleet.apps:
         print(f"  next: {proa} deploy COMPOSE-FILE --domain NAME")
 
 

@@ -66,6 +66,7 @@ class Joined:
     version: str
     lost_apps: Sequence[str]
     """The applications none of whose machines has answered."""
+    runs_kubernetes: bool
 
 
 class Owner(Protocol):
@@ -136,16 +137,17 @@ class _Joining:
                 remote.run("timeout 600 systemctl is-system-running --wait || true", seconds=660)
             name = self._record(remote, is_empty=not is_installed)
             version = access.version_of(remote)
+        runs_kubernetes = bool(self._inputs.recipe.kubernetes)
         if name != fleet.first:
             self._enrol(name)
-            if self._inputs.recipe.kubernetes:
+            if runs_kubernetes:
                 kubernetes.grow(fleet, self._progress)
-            return Joined(name, version, ())
+            return Joined(name, version, (), runs_kubernetes)
         self._set_up_first()
         present = {name, *filter(self._follows, sorted(fleet.machines.keys() - {name}))}
         self._data.discard()
         lost = [key for key, app in fleet.apps.items() if present.isdisjoint(app.machines)]
-        return Joined(name, version, lost)
+        return Joined(name, version, lost, runs_kubernetes)
 
     def _check_backup(self, backup: Path) -> None:
         if self._fleet.server is None:

@@ -4,11 +4,15 @@ from __future__ import annotations
 
 import json
 
+import yaml
+
 from proa.client.http import Client
 from proa.factory.recipe import Recipe
 from proa.factory.takeover.remote import Remote
 from proa.fleet import access, transfer
 from proa.fleet.directory import Fleet
+from proa.machine.cloudconfig import seed
+from proa.machine.cloudconfig.plan.workload import CLUSTER_CONF
 from proa.machine.system import KUBERNETES_CONF
 from proa.release.progress import Progress
 from proa.server.cluster import admin
@@ -20,12 +24,16 @@ CONTROL_PLANES = 3
 
 _JOINED = "/etc/proa/fleet/cluster"
 """Has the URL of the server through which the machine has joined."""
-_APPLY = """
+# The machine's own cloud-config would remove what another document has written. So the settings
+# also become a part of its vendor-data, which is JSON after the first line.
+_SAVE = f"""
+cd /{seed.DIRECTORY}
 umask 077
-cat > /run/fleet-cluster.yaml
-trap 'rm /run/fleet-cluster.yaml' EXIT
-proactl config apply /run/fleet-cluster.yaml
+{{ cat; [ ! -e vendor-data ] || tail -n +2 vendor-data; }} | jq -s '.[1] + .[0]' > .merged
+{{ echo '#cloud-config'; cat .merged; }} > .new
+sync .new && mv .new vendor-data && rm .merged
 """
+_DOCUMENT = "/run/proa/fleet-cluster.yaml"
 
 
 def is_missing(fleet: Fleet, remote: Remote, plan: Recipe) -> bool:
@@ -34,7 +42,7 @@ def is_missing(fleet: Fleet, remote: Remote, plan: Recipe) -> bool:
         return False
     if joined := transfer.read(remote, _JOINED):
         return joined != fleet.url
-    return not transfer.read(remote, KUBERNETES_CONF)  # the owner's cloud-config may do it all
+    return remote.run(f"test -e {CLUSTER_CONF}; echo $?") != "0"  # the owner may have a cluster
 
 
 def join(fleet: Fleet, remote: Remote, server: Client, plan: Recipe) -> None:
@@ -45,7 +53,11 @@ def join(fleet: Fleet, remote: Remote, server: Client, plan: Recipe) -> None:
         size = CONTROL_PLANES if len(fleet.machines) >= CONTROL_PLANES else 1
         invitation = server.call(admin.create_cluster, CLUSTER, size, uses=1, url=fleet.url)
     document = invitation.cloud_config(min(plan.kubernetes))
-    remote.run(_APPLY, stdin=document.encode(), seconds=1800)
+    remote.run(f"set -e\n{_SAVE}", stdin=json.dumps(yaml.safe_load(document)).encode())
+    if transfer.read(remote, KUBERNETES_CONF):  # perhaps with the owner's networks
+        document = invitation.cloud_config()
+    transfer.write(remote, _DOCUMENT, document, 0o600)
+    remote.run(f"umask 022; proactl config apply {_DOCUMENT} && rm {_DOCUMENT}", seconds=1800)
     transfer.write(remote, _JOINED, fleet.url)
 
 
