@@ -12,7 +12,7 @@ from proa.factory.takeover.remote import Remote
 from proa.fleet import access, transfer
 from proa.fleet.directory import Fleet
 from proa.machine.cloudconfig import seed
-from proa.machine.cloudconfig.plan.workload import CLUSTER_CONF
+from proa.machine.cloudconfig.changes.files import CLUSTER_CONF
 from proa.machine.system import KUBERNETES_CONF
 from proa.release.progress import Progress
 from proa.server.cluster import admin
