@@ -1,6 +1,6 @@
 """Update a worker of Kubernetes from one release to the next, and watch its pods.
 
-The worker runs in QEMU, because a quiet update needs a kernel of its own. The control plane runs in
+The worker runs in QEMU, because a quiet update needs its own kernel. The control plane runs in
 systemd-nspawn.
 """
 
