@@ -1,6 +1,6 @@
 """Kubernetes on Proa, and kubeadm on Debian 13: time until Ready, and the memory of a node.
 
-    PYTHONPATH=src python -m benchmarks.kubernetes > benchmarks/results/kubernetes.txt
+    PYTHONPATH=$PWD/src python -m benchmarks.kubernetes > benchmarks/results/kubernetes.txt
 
 Each cluster has three control planes and a worker in systemd-nspawn, with the same programs and
 images. The time counts from power-on until all nodes and all pods of Kubernetes are ready. The

@@ -108,7 +108,7 @@ def run(args: argparse.Namespace) -> int:
         hint = 'run it with sudo, such as: sudo "$(command -v proa)" tour'
         raise UserError("this tour needs root", hint=hint, kind=ErrorKind.USAGE)
     with tour.stage(paths.cache_dir(), keep=args.keep, emulated=args.qemu) as new_tour:
-        if not args.qemu and args.topic != "kubernetes":  # which has releases of its own
+        if not args.qemu and args.topic != "kubernetes":  # which builds other releases
             new_tour.later_releases = tuple(actions.RELEASES)
         for step in steps:
             with progress.announced(step.title) as current:

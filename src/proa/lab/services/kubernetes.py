@@ -184,7 +184,7 @@ def push_images(registry: Registry, minor: str) -> None:
     dns = _from_conda(registry.caches, "coredns", ["coredns=1.8.4"], registry.report) / "coredns"
     registry.push(_DNS, f"coredns/coredns:{tags['coredns/coredns']}", more=[_layer(dns)])
     registry.push(_ETCD, f"etcd:{ETCD_TAG}")
-    for tag in {tags["pause"], "3.10", "3.10.1"}:  # containerd has a default of its own
+    for tag in {tags["pause"], "3.10", "3.10.1"}:  # containerd has another default
         registry.push(_PAUSE, f"pause:{tag}")
 
 

@@ -144,7 +144,7 @@ def programs_in(system: System, directories: Sequence[str]) -> list[Path]:
 
 
 def run_program(system: System, path: Path, seconds: int, *options: str) -> str:
-    """Run a program in a unit of its own, and return why it fails, or ""."""
+    """Run a program in a transient unit, and return why it fails, or ""."""
     limit = f"--property=RuntimeMaxSec={seconds}"
     proxy = "--property=EnvironmentFile=-/run/proa/proxy.env"
     result = system.run([*UNCONFINED, limit, proxy, *options, "--", str(path)], seconds)

@@ -1,7 +1,7 @@
 """Run Kubernetes on the machines of a cluster. Only its extensions contain this package.
 
 Every machine can write to the cluster's etcd, so Kubernetes does not store its data there, and does
-not trust what it reads there. The control planes run an etcd of their own, with another authority.
+not trust what it reads there. The control planes run a separate etcd, with another authority.
 
 1. The first member that claims :data:`invitations.FOUNDER` creates the authorities, and becomes the
    only control plane.

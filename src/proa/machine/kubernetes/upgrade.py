@@ -1,6 +1,6 @@
 """Move this machine to another minor version: enable its extension, and reboot in turn.
 
-Kubernetes wants a node drained for this anyway. The reboot does that, and lets the next machine
+A node must be drained for this anyway. The reboot does that, and lets the next machine
 wait until this one is Ready.
 """
 
