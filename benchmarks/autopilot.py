@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 import time
 from collections.abc import Callable
 
@@ -18,7 +17,6 @@ MACHINES = {"nspawn": "auto", "qemu": "qemu"}
 
 def measure(say: Callable[[str], None]) -> dict[str, dict[str, float]]:
     """Return the seconds of each step, for each kind of test machine."""
-    os.environ["PYTHONPATH"] = str(paths.PACKAGE.parent)  # machines start in other directories
     with tour.stage(paths.cache_dir(), keep=False) as stage:
         stage.report = say
         autopilot.create(stage)

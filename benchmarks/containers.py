@@ -1,6 +1,6 @@
 """What declared containers cost compared with plain Docker and systemd-nspawn.
 
-    PYTHONPATH=$PWD/src python -m benchmarks.containers > benchmarks/results/containers.txt
+    PYTHONPATH=src python -m benchmarks.containers > benchmarks/results/containers.txt
 
 Everything runs on one machine in systemd-nspawn, at the speed of the host. It needs root.
 

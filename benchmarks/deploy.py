@@ -1,6 +1,6 @@
 """`proa deploy` compared with Docker Compose over SSH, and its proxy compared with plain Caddy.
 
-    PYTHONPATH=$PWD/src python -m benchmarks.deploy [RELEASE] > benchmarks/results/deploy.txt
+    PYTHONPATH=src python -m benchmarks.deploy [RELEASE] > benchmarks/results/deploy.txt
 
 Everything runs on one machine in systemd-nspawn, at the speed of the host. It needs root. RELEASE
 is the directory of a build; without it, this checkout is built.

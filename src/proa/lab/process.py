@@ -15,6 +15,8 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from proa import paths
+
 _BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 # Children of this process: each must be waited for when it ends.
@@ -45,6 +47,8 @@ def start(
     """
     # setpriv from util-linux, because a preexec_fn is unsafe with threads.
     guard = ["setpriv", "--pdeathsig", "KILL", "--"] if die_with_parent else []
+    if environment is None:  # a relative PYTHONPATH would not work in ``directory``
+        environment = {**os.environ, "PYTHONPATH": str(paths.PACKAGE.parent)}
     with log.open("ab") as output:
         child = subprocess.Popen(
             [*guard, *command],
