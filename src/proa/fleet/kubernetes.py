@@ -57,7 +57,7 @@ def join(fleet: Fleet, remote: Remote, server: Client, plan: Recipe) -> None:
     if transfer.read(remote, KUBERNETES_CONF):  # perhaps with the owner's networks
         document = invitation.cloud_config()
     transfer.write(remote, _DOCUMENT, document, 0o600)
-    remote.run(f"umask 022; proactl config apply {_DOCUMENT} && rm {_DOCUMENT}", seconds=1800)
+    remote.run(f"proactl config apply {_DOCUMENT} && rm {_DOCUMENT}", seconds=1800)
     transfer.write(remote, _JOINED, fleet.url)
 
 

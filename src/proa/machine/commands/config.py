@@ -5,6 +5,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
+import os
 import socket
 import time
 from collections import Counter
@@ -106,6 +107,7 @@ def run(system: System, options: argparse.Namespace) -> int:
     from proa.machine.system import CommandFailed
     from proa.machine.system.files import FileProblem
 
+    os.umask(0o022)  # as at boot: services must be able to enter the directories that it creates
     machine = Machine(system.root, run_program, socket.sethostname, ask=ask_program)
     try:
         if options.action == "diff":
