@@ -206,8 +206,8 @@ def _answers(machines: Cluster) -> str:
 
 def wait_until_idle(machines: Cluster) -> str:
     """Wait until no machine reboots, and return the status of Kubernetes."""
-    idle = "status=$(proactl reboot status) && ! echo $status | grep -q '([0-9]* min' && echo idle"
-    wait_for(machines, PLANES[0], "idle", idle, PATIENCE)
+    idle = "proactl reboot status --json | jq '.machines == []'"
+    wait_for(machines, PLANES[0], "true", idle, PATIENCE)
     status = machines.run(PLANES[0], STATUS)
     expect("drained" not in status and "cordoned" not in status, status)
     return status

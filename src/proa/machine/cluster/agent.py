@@ -6,6 +6,7 @@ It joins the cluster, and then runs the modules of ``tasks`` side by side.
 from __future__ import annotations
 
 import asyncio
+import gc
 import sys
 from collections.abc import Awaitable, Callable
 
@@ -54,6 +55,7 @@ def main() -> int:
     if settings is None:
         report("this machine is in no cluster")
         return 0
+    gc.set_threshold(2000)  # Python's default; the launcher's suits programs that end soon
     asyncio.run(_run(system, settings))
     return 0
 

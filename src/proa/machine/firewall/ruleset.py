@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
+from proa.machine.system import NAMES_ADDRESS
 from proa.machine.system.firewall import ALL, TABLE, Address, Rule
 
 CONTAINER_INTERFACES = (
@@ -22,7 +23,6 @@ CONTAINER_INTERFACES = (
 REMOVE = f"table {TABLE}\ndelete table {TABLE}\n"
 """Removes the table, if it exists."""
 
-_NAMES_ADDRESS = "169.254.53.1"  # proa-names.service
 _LOCAL_PORT = "th dport"
 _PORT_BEFORE_DNAT = "ct original proto-dst"
 
@@ -47,7 +47,7 @@ def render(
         "containers": [
             *(f'iifname "{name}" return' for name in sorted(uplinks)),
             *(f'iifname "{name}" accept' for name in CONTAINER_INTERFACES),
-            f'meta iifkind "bridge" ip daddr {_NAMES_ADDRESS} accept',
+            f'meta iifkind "bridge" ip daddr {NAMES_ADDRESS} accept',
         ],
         "published": listed(_PORT_BEFORE_DNAT),
         "input": [

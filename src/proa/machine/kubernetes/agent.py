@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import functools
+import gc
 import secrets
 from dataclasses import replace
 
@@ -20,7 +21,6 @@ from proa.machine.kubernetes import (
     model,
     network,
     store,
-    upgrade,
 )
 from proa.machine.kubernetes.api import Api, ApiError
 from proa.machine.kubernetes.invitations import Invitation
@@ -39,6 +39,7 @@ _REPAIR_SECONDS = 300.0
 
 async def run(system: System) -> None:
     """Run until the service is stopped."""
+    gc.set_threshold(2000)  # Python's default; the launcher's suits programs that end soon
     agent = _Agent(system)
     while True:
         try:
@@ -148,7 +149,10 @@ class _Agent:
         )
         if invitation is None:
             return None
-        if node is None and not upgrade.ensure_version(self._system, invitation.version):
+        if node is None and invitation.version != model.installed_minor(self._system):
+            from proa.machine.kubernetes import upgrade  # large, and rarely needed
+
+            upgrade.ensure_version(self._system, invitation.version)
             return None
         self._accept(invitation)
         await self._stop_asking(joined, shared)
@@ -224,6 +228,8 @@ class _Agent:
             # Its node was deleted, and kubelet registers it only when it starts.
             members.systemctl(system, "restart", "kubelet.service")
         if overview.upgrading == node.name:
+            from proa.machine.kubernetes import upgrade  # large, and rarely needed
+
             upgrade.take_turn(system, client, node, overview.version)
         report(f"{'control plane' if node.is_control_plane else 'worker'} {node.name}")
         return overview

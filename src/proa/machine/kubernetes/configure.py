@@ -12,11 +12,10 @@ import time
 import zlib
 from collections.abc import Iterator, Mapping
 
-from proa.machine.cloudconfig.plan.workload import NAMES_ADDRESS
 from proa.machine.kubernetes import api, kubeadm, model, settings
 from proa.machine.kubernetes.kubeadm import Documents
 from proa.machine.kubernetes.model import Node, write
-from proa.machine.system import CommandFailed, kubernetes, programs
+from proa.machine.system import NAMES_ADDRESS, CommandFailed, kubernetes, programs
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 

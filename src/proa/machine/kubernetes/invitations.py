@@ -69,7 +69,7 @@ async def ask(
     request = {
         "certificate": system.path(CERTIFICATE).read_text(),
         "nonce": nonce,
-        "version": model.minor_of(model.installed_version(system)),
+        "version": model.installed_minor(system),
         "has_joined": has_joined,
     }
     stored = await etcd.get(_REQUESTS + machine)

@@ -78,7 +78,11 @@ def with_certificates_in(configuration: Documents, directory: Path) -> Documents
 def create_authorities(system: System, node: Node) -> dict[str, str]:
     """Return the content of new :data:`AUTHORITIES`."""
     with scratch(system) as work:
-        phase(system, with_certificates_in(documents(system, node), work), "certs", "all")
+        configuration = with_certificates_in(documents(system, node), work)
+        # Some clouds accept the tokens of service accounts only if they are signed with RSA.
+        rsa = {**configuration["ClusterConfiguration"], "encryptionAlgorithm": "RSA-2048"}
+        phase(system, {**configuration, "ClusterConfiguration": rsa}, "certs", "sa")
+        phase(system, configuration, "certs", "all")
         return {name: (work / name).read_text() for name in AUTHORITIES}
 
 

@@ -35,6 +35,7 @@ class Leader:
 
     def __init__(self, system: System) -> None:
         self._system = system
+        self._version = model.installed_minor(system)
         self._absent_planes = Absences()
         self._absent_nodes = Absences()
         self._published: Overview | None = None
@@ -68,10 +69,6 @@ class Leader:
         await self._forget_lost_nodes(admin, nodes, shared)
         return is_busy or not all(state.is_ready for state in nodes)
 
-    @property
-    def _version(self) -> str:
-        return model.minor_of(model.installed_version(self._system))
-
     async def _record(self, node: Node, joined: Answer, own: Etcd) -> Record:
         """Return the record. After a return to a snapshot, it may lack later control planes."""
         record = await store.load(own)
@@ -104,7 +101,7 @@ class Leader:
         self, node: Node, record: Record, planes: Sequence[ControlPlane], own: Etcd, shared: Etcd
     ) -> bool:
         """Answer requests, and take one step towards enough control planes."""
-        learner = next((plane for plane in planes if plane.is_learner), None)
+        learner = _learner(planes)
         if learner and not learner.absent:
             with contextlib.suppress(EtcdError):  # it is still copying the data
                 await members.promote(own, learner.id)
@@ -124,15 +121,18 @@ class Leader:
         if lost := decide.to_remove(planes, addresses):
             print(f"removing the lost control plane {lost.name or lost.address}", flush=True)
             await members.remove(own, lost.id)
-        elif learner and not learner.name and learner.address in candidates:
+            return True
+        if address := decide.to_add(planes, candidates, record.size):
+            # etcd refuses this for some seconds after the last change.
+            with contextlib.suppress(EtcdError):
+                await members.add(own, settings.etcd_peer_url(address))
+                planes = await self._planes(own)
+                learner = _learner(planes)
+        if learner and not learner.name and learner.address in candidates:
             request = candidates[learner.address]
             record = replace(record, signers=tuple(sorted({*record.signers, request.machine})))
             await store.change(own, signers=record.signers)
             await self._invite(request, node, record, planes, shared)
-        elif address := decide.to_add(planes, candidates, record.size):
-            # etcd refuses this for some seconds after the last change.
-            with contextlib.suppress(EtcdError):
-                await members.add(own, settings.etcd_peer_url(address))
         return len(planes) < record.size or learner is not None
 
     async def _invite(
@@ -148,9 +148,8 @@ class Leader:
         name = model.node_name(request.machine)
         node = Node(name, request.address, own.networks, record.size)
         kubelet = ""
-        if planes:
+        if learner := _learner(planes):
             peers = {plane.name or name: plane.address for plane in planes}
-            learner = next(plane for plane in planes if plane.is_learner)
             node = replace(node, etcd_peers=peers, etcd_data=learner.id)
         else:
             kubelet = kubeadm.client_certificate(system, own, f"system:node:{name}", "system:nodes")
@@ -209,6 +208,10 @@ class Leader:
             for name in decide.to_forget(absent, known):
                 print(f"deleting the lost node {name}", flush=True)
                 admin.delete(f"{api.NODES}/{name}")
+
+
+def _learner(planes: Sequence[ControlPlane]) -> ControlPlane | None:
+    return next((plane for plane in planes if plane.is_learner), None)
 
 
 def overview_of(

@@ -100,6 +100,10 @@ def installed_version(system: System) -> str:
     return system.output("kubeadm", "version", "--output=short").strip()
 
 
+def installed_minor(system: System) -> str:
+    return minor_of(installed_version(system))
+
+
 def read_networks(system: System) -> Networks:
     """Return the settings of the cloud-config."""
     values = assignments(system.text(KUBERNETES_CONF))

@@ -19,6 +19,8 @@ KUBELET = "KubeletConfiguration"
 
 _KUBEADM = "kubeadm.k8s.io/v1beta4"
 _SOCKET = f"unix://{kubernetes.CONTAINERD_STATE}/containerd.sock"
+# By default, a program in Go lets its heap double before it collects garbage.
+_SMALL_HEAP = {"GOGC": "50"}
 
 Document = dict[str, Any]
 
@@ -92,14 +94,19 @@ def _cluster(node: Node, version: str) -> Document:
         "kubernetesVersion": version,
         "controlPlaneEndpoint": f"{model.ENDPOINT}:{kubernetes.API_PORT}",
         "certificatesDir": model.PKI,
+        "encryptionAlgorithm": "ECDSA-P256",  # RSA keys take a second each
         "networking": {"podSubnet": node.networks.pods, "serviceSubnet": node.networks.services},
         "apiServer": {
             "extraArgs": _named({"etcd-servers": etcd_url("127.0.0.1"), "profiling": "false"}),
+            "extraEnvs": _named(_SMALL_HEAP),
         },
+        "controllerManager": {"extraEnvs": _named(_SMALL_HEAP)},
+        "scheduler": {"extraEnvs": _named(_SMALL_HEAP)},
         "etcd": {
             "local": {
                 "dataDir": f"{ETCD_DATA}/{node.etcd_data}",
                 "extraArgs": _named(_etcd_options(node)),
+                "extraEnvs": _named(_SMALL_HEAP),
             },
         },
     }

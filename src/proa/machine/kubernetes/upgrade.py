@@ -30,10 +30,10 @@ def take_turn(system: System, client: Api, node: Node, version: str) -> None:
     client.annotate(node.name, api.PROBLEM, None)
 
 
-def ensure_version(system: System, version: str) -> bool:
-    """Return whether this machine runs a minor version. If not, let it reboot into that one."""
-    if model.minor_of(model.installed_version(system)) == version:
-        return True
+def ensure_version(system: System, version: str) -> None:
+    """Let this machine reboot into a minor version, unless it runs that one."""
+    if model.installed_minor(system) == version:
+        return
     if not is_version(version):
         raise MachineError(Code.UNEXPECTED, f"the cluster has the unknown version {version!r}")
     name = extension(version)
@@ -47,7 +47,6 @@ def ensure_version(system: System, version: str) -> bool:
     if not system.path(gates.REQUEST).exists():
         print(f"rebooting for Kubernetes {version}", flush=True)
         manager.request(system, settings.read(system), f"the upgrade to Kubernetes {version}")
-    return False
 
 
 def _enable(system: System, name: str) -> None:

@@ -18,13 +18,11 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.config import Config
 from proa.machine.cloudconfig.document.assemble import Script
 from proa.machine.cloudconfig.plan.files import settings_file
-from proa.machine.system import KUBERNETES_CONF
+from proa.machine.system import KUBERNETES_CONF, NAMES_ADDRESS
 from proa.wire.record import replace
 
 CLUSTER_SERVICE = "proa-cluster.service"
 DOCKER_CONF = "/etc/docker/daemon.json"
-NAMES_ADDRESS = "169.254.53.1"
-"""Where containers reach systemd-resolved (proa-names.service)."""
 
 
 def cluster(config: Config, applied: Collection[str]) -> Iterator[Change]:
