@@ -1,6 +1,6 @@
 """Kubernetes on Proa, and kubeadm on Debian 13: time until Ready, and the memory of a node.
 
-    PYTHONPATH=$PWD/src python -m benchmarks.kubernetes > benchmarks/results/kubernetes.txt
+    PYTHONPATH=src python -m benchmarks.kubernetes > benchmarks/results/kubernetes.txt
 
 Each cluster has three control planes and a worker in systemd-nspawn, with the same programs and
 images. The time counts from power-on until all nodes and all pods of Kubernetes are ready. The
@@ -12,10 +12,12 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import statistics
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
 
 from benchmarks import kubeadm, kubernetes_update
 
@@ -32,7 +34,9 @@ from proa.wire.errors import UserError
 _NAMES = (*PLANES, WORKER)
 # The four pods of each control plane, kube-proxy on each node, and CoreDNS.
 _PODS = 4 * len(PLANES) + len(_NAMES) + 2
-_IDLE_SECONDS = 90
+_IDLE_SECONDS = 40
+# kubectl would take processor time from the machines.
+_WAIT_FOR_API = "until curl -fsk https://127.0.0.1:6443/readyz; do sleep 2; done"
 _MEMORY = "sudo sh -c 'cat /proc/[0-9]*/smaps_rollup 2>/dev/null; true' | grep ^Pss"
 
 Start = Callable[[Tour, str], float]
@@ -77,15 +81,22 @@ def measure(start: Start) -> Figures:
         stage.report = say
         started = start(stage, kubernetes.prepare(stage, [VERSION]))
         machines = stage.machines()
+        for name in PLANES:
+            machines.run(name, _WAIT_FOR_API, timeout=PATIENCE)
         while not _is_ready(machines):
             expect(time.monotonic() - started < PATIENCE, "the cluster does not become Ready")
             time.sleep(2)
         figures = {"time until Ready, s": time.monotonic() - started}
         time.sleep(_IDLE_SECONDS)
+        before = _processor_seconds()
+        time.sleep(_IDLE_SECONDS)
+        used = (_processor_seconds() - before) / len(_NAMES)
+        figures["idle node, % of a processor"] = 100 * used / _IDLE_SECONDS
         for role, names in (("control plane", PLANES), ("worker", [WORKER])):
-            lines = [line for name in names for line in machines.run(name, _MEMORY).splitlines()]
-            figures[f"memory of a {role}, MiB"] = _mib(lines, "Pss:") / len(names)
-            figures[f"  anonymous on a {role}"] = _mib(lines, "Pss_Anon:") / len(names)
+            memory = [_memory(machines, name) for name in names]
+            total, anonymous = map(statistics.mean, zip(*memory, strict=True))
+            figures[f"memory of a {role}, MiB"] = total
+            figures[f"  anonymous on a {role}"] = anonymous
     say(str(figures))
     return figures
 
@@ -97,6 +108,22 @@ def _is_ready(machines: Cluster) -> bool:
     except ShellError:
         return False
     return sum(map(api.is_ready, items)) == len(_NAMES) + _PODS
+
+
+def _processor_seconds() -> float:
+    """Return how long the host's processors have been busy."""
+    user, nice, system = map(int, Path("/proc/stat").read_text().split()[1:4])
+    return (user + nice + system) / os.sysconf("SC_CLK_TCK")
+
+
+def _memory(machines: Cluster, name: str) -> tuple[float, float]:
+    """Return the total and its anonymous part. Of three samples, a timer disturbs at most one."""
+    samples = []
+    for _ in range(3):
+        lines = machines.run(name, _MEMORY).splitlines()
+        samples.append((_mib(lines, "Pss:"), _mib(lines, "Pss_Anon:")))
+        time.sleep(2)
+    return sorted(samples)[1]
 
 
 def _mib(lines: Sequence[str], field: str) -> float:
