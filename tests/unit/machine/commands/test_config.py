@@ -694,3 +694,13 @@ def test_the_help_has_an_example_for_each_action(capsys: pytest.CaptureFixture[s
     for action in ("status", "validate", "diff", "apply", "confirm", "revert"):
         assert f"proactl config {action}" in output
     assert config.EPILOG in output
+
+
+def test_new_directories_do_not_depend_on_the_umask(fake):
+    path = fake.document("write_files: [{path: /srv/site/page, content: text}]\n")
+    before = os.umask(0o077)
+    try:
+        assert fake.call("apply", path) == 0
+    finally:
+        os.umask(before)
+    assert stat.S_IMODE((fake.root / "srv/site").stat().st_mode) == 0o755
