@@ -185,6 +185,8 @@ def _configure(guest: Guest, test: MachineSettings) -> None:
     run = guest.remote.run
     try:
         run("sudo systemctl stop proa-update.timer proa-update.service")
+        # In earlier releases, the unit fails if it is stopped right after its start.
+        run("sudo systemctl reset-failed proa-update.service", check=False)
         if test.files:
             unpack = "sudo tar -xC / --no-same-owner --keep-directory-symlink"
             run(unpack, stdin=_archive(test.files), timeout=1800)

@@ -120,7 +120,9 @@ def test_the_updater_has_low_priority() -> None:
 
 def test_temporary_errors_do_not_fail_the_unit() -> None:
     (line,) = re.findall(r"^SuccessExitStatus=(.*)$", UNIT.read_text(), re.MULTILINE)
-    accepted = {Code(int(code)) for code in line.split() if code != "130"}
+    stopped = {"130", "SIGTERM"}  # after and before Python has a handler for the signal
+    assert stopped < set(line.split())
+    accepted = {Code(int(code)) for code in set(line.split()) - stopped}
     assert {Code.SERVER_UNREACHABLE, Code.NO_ROOM, Code.DOWNLOAD_FAILED} < accepted
     assert not accepted & {Code.OK, Code.UNEXPECTED, Code.SLOT_FAILED, Code.METADATA_UNTRUSTED}
 
