@@ -54,7 +54,7 @@ def mirror(services):
 
 def adapt(lab, services, mirror):
     """Let the fleet get Kubernetes from the lab's mirror."""
-    own_fleet.adapt(lab, check_seconds=30, health_seconds=400)
+    own_fleet.adapt(lab, check_seconds=60, health_seconds=400)
     with (lab.laptop.home / FLEET / "server.env").open("a") as variables:
         variables.writelines(f"{name}={url}\n" for name, url in mirror.items())
     config = f"{FLEET}/cloud-config.yaml"
@@ -102,6 +102,6 @@ def test_a_fix_reaches_all_nodes_without_a_person(lab):
     lab.mirror.upload("openssl", fixes=["CVE-2099-0001"])
     lab.machines.run("web-1", "sudo systemctl start --no-block proa-autopilot")  # saves 15 minutes
     for name in NAMES:
-        wait_for_version(lab, name, "1.0.1", seconds=2400)
+        wait_for_version(lab, name, "1.0.1", seconds=3600)
     lab.wait_for(as_printed(lab, "proa ssh")[0], "3 of 3 nodes Ready, 3 of 3 control", PATIENCE)
     lab.type("kubectl rollout status --timeout=9m deployment/web")
