@@ -12,7 +12,6 @@ import yaml
 from proa.factory import atomic
 from proa.remote.machines import Machine
 from proa.wire.errors import UserError
-from proa.wire.kubernetes import API_PORT
 
 Document = dict[str, Any]
 
@@ -20,6 +19,7 @@ Document = dict[str, Any]
 _CLUSTER_KEYS = ("certificate-authority-data", "tls-server-name")
 _USER_KEYS = ("client-certificate-data", "client-key-data")
 _LISTS = ("clusters", "users", "contexts")
+_API_PORT = 6443
 
 
 def default_file() -> Path:
@@ -42,7 +42,7 @@ def fetch(machine: Machine, user: str, name: str) -> Document:
         "apiVersion": "v1",
         "kind": "Config",
         "clusters": [
-            {"name": name, "cluster": {"server": f"https://{host}:{API_PORT}", **cluster}}
+            {"name": name, "cluster": {"server": f"https://{host}:{_API_PORT}", **cluster}}
         ],
         "users": [{"name": name, "user": credentials}],
         "contexts": [{"name": name, "context": {"cluster": name, "user": name}}],

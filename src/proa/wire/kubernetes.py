@@ -7,7 +7,6 @@ import re
 VERSION = r"1\.(3[3-9]|[4-9][0-9])"
 """The pattern of a minor version that Proa can run."""
 EXPECTED = 'a minor version of Kubernetes like "1.34", from 1.33 on'
-API_PORT = 6443
 
 
 def is_version(text: str) -> bool:
