@@ -5,7 +5,8 @@
 Each cluster has three control planes and a worker in systemd-nspawn, with the same programs and
 images. The time counts from power-on until all nodes and all pods of Kubernetes are ready. The
 memory is the proportional set size of all processes of an idle machine; its anonymous part cannot
-be read from a disk again. Then a worker of Proa in QEMU updates its system.
+be read from a disk again. The processor time includes the lab's services. Then a worker of Proa in
+QEMU updates its system.
 """
 
 from __future__ import annotations
