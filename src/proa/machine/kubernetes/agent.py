@@ -55,7 +55,6 @@ class _Agent:
         self._shared: Client | None = None
         self._nonce = ""
         """That of the open request for an invitation, or ""."""
-        self._download: asyncio.Task[None] | None = None
         self._leader: Leader | None = None
         self._network: tuple[Node, Overview] | None = None
         self._checked = float("-inf")
@@ -123,12 +122,6 @@ class _Agent:
         if founder is not None and founder.value == joined.name:
             return await self._found(joined, shared)
         report("waiting for an invitation from a control plane")
-        if self._download is None and etcd_settings.is_member(self._system):
-            # Control planes join one after another, so each should start quickly.
-            node = Node("new", joined.address, model.read_networks(self._system), size=1)
-            self._download = asyncio.create_task(
-                asyncio.to_thread(kubeadm.pull_images, self._system, node)
-            )
         return await self._ask(None, joined, shared)
 
     async def _found(self, joined: Answer, shared: Etcd) -> Node:

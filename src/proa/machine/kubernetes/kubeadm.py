@@ -70,12 +70,6 @@ def phase(system: System, configuration: Documents, *arguments: str) -> None:
     run(system, configuration, "init", "phase", *arguments)
 
 
-def pull_images(system: System, node: Node) -> None:
-    """Try to download the images of a control plane. kubelet gets the rest, and reports errors."""
-    with contextlib.suppress(MachineError):
-        run(system, documents(system, node), "config", "images", "pull")
-
-
 def with_certificates_in(configuration: Documents, directory: Path) -> Documents:
     cluster = {**configuration["ClusterConfiguration"], "certificatesDir": str(directory)}
     return {**configuration, "ClusterConfiguration": cluster}
