@@ -132,7 +132,8 @@ def _mib(lines: Sequence[str], field: str) -> float:
 
 
 def show(ours: list[Figures], theirs: list[Figures]) -> None:
-    print(f"Kubernetes {VERSION}, three control planes and a worker; median of {len(ours)} runs\n")
+    runs = f"median of {len(ours)} runs" if len(ours) > 1 else "one run"
+    print(f"Kubernetes {VERSION}, three control planes and a worker; {runs}\n")
     print(f"{'':<34}{'Proa':>8}{'kubeadm':>9}{'ratio':>7}")
     for title in ours[0]:
         proa = statistics.median(figures[title] for figures in ours)
