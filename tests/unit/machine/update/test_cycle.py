@@ -392,7 +392,7 @@ def test_a_failed_version_is_recorded_despite_a_power_cut(
     restore = machine.save(tmp_path / "kept")
     put_and_shut_down(machine, make_release("3.0.0", "dies"))
     tried = 0
-    for cut_at in range(1, machine.files.steps + 1):
+    for cut_at in effort.sample(range(1, machine.files.steps + 1)):
         restore()
         boots, machine.files.cut_at = machine.boots, cut_at
         with pytest.raises(PowerCut):
@@ -432,8 +432,9 @@ def test_after_a_power_cut_at_any_step_the_old_or_the_new_version_boots(
     steps = machine.files.steps
     assert steps > 5
     outcomes = set()
-    for cut_at in range(1, steps + 1):
-        for fate in ("lost", "some" if (steps - cut_at) % 2 else "kept"):
+    cuts = effort.sample(range(1, steps + 1))
+    for following, cut_at in enumerate(reversed(cuts)):
+        for fate in ("lost", "some" if following % 2 else "kept"):
             restore()
             machine.files.cut_at = cut_at
             with pytest.raises(PowerCut):

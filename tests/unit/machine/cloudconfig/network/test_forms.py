@@ -175,7 +175,7 @@ def test_values_cannot_inject_lines(example: Path, text: str) -> None:
     tree = yaml.load(example.read_text(), Loader=yaml.BaseLoader)  # noqa: S506 (only texts)
     paths = list(leaves(tree))
     assert len(paths) > 20 and checked(form_of(example), json.dumps(tree).encode())
-    for path in paths:
+    for path in effort.sample(paths):
         checked(form_of(example), json.dumps(replace_at(tree, path, text)).encode())
 
 
