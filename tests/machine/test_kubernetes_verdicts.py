@@ -15,10 +15,12 @@ pytestmark = pytest.mark.machine
 PLANE = "node-1"
 WORKER = "node-2"
 
+# In systemd-nspawn, the table would outlast a reboot.
 DROP_FORWARDED_PACKETS = """\
 [Service]
 ExecStartPre=nft add table ip broken
 ExecStartPre=nft add chain ip broken forward "{ type filter hook forward priority 0; policy drop; }"
+ExecStopPost=nft delete table ip broken
 """
 # Like many agents, it depends on a file of the host.
 AGENT = {
