@@ -162,7 +162,7 @@ def patches(node: Node) -> dict[str, Document]:
 
 
 def _probe_patch(container: str) -> Document:
-    """Notice sooner that a pod has started: kubeadm asks every 10 seconds, for as long."""
+    """Notice within 2 seconds that a pod has started. Like kubeadm, wait 250 seconds for it."""
     probe = {"initialDelaySeconds": 2, "periodSeconds": 2, "failureThreshold": 124}
     return {"spec": {"containers": [{"name": container, "startupProbe": probe}]}}
 
