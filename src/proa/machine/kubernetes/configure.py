@@ -23,6 +23,7 @@ _ETC = "/etc/kubernetes"
 _ISSUED = f"{model.DIRECTORY}/issued.json"
 _SERVICE = "/etc/proa/services/kubernetes"
 _KUBECONFIGS = ("admin.conf", "super-admin.conf", "controller-manager.conf", "scheduler.conf")
+_PODS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
 _DAY = 24 * 3600
 _READY = f"curl -fsk --noproxy 127.0.0.1 -m 3 https://127.0.0.1:{kubernetes.API_PORT}/readyz"
 
@@ -103,8 +104,9 @@ def _configure_control_plane(system: System, node: Node, configuration: Document
     kubeadms = {kind: configuration[kind] for kind in ("InitConfiguration", "ClusterConfiguration")}
     fingerprint = hashlib.sha256(json.dumps(kubeadms, sort_keys=True).encode()).hexdigest()
     issued = json.loads(system.text(_ISSUED, "{}"))
-    for target, patch in settings.patches(node).items():
-        write(system, f"{settings.PATCHES}/{target}.json", json.dumps(patch))
+    write(
+        system, f"{settings.PATCHES}/corednsdeployment.json", json.dumps(settings.dns_patch(node))
+    )
     if issued.get("fingerprint") == fingerprint and not is_renewal_due(
         node.name, system.now() - issued["time"]
     ):
@@ -115,7 +117,7 @@ def _configure_control_plane(system: System, node: Node, configuration: Document
     kubeadms["ClusterConfiguration"] = settings.with_stamp(kubeadms["ClusterConfiguration"], stamp)
     kubeadm.phase(system, kubeadms, "etcd", "local")
     kubeadm.phase(system, kubeadms, "control-plane", "all")
-    for name in settings.PODS:
+    for name in _PODS:
         with system.files.target(system.path(f"{_ETC}/manifests/{name}.yaml")) as manifest:
             manifest.sync()
     system.files.fsync_dir(system.path(f"{_ETC}/manifests"))
@@ -147,7 +149,7 @@ def _issue_certificates(system: System, configuration: Documents) -> None:
 def _remove_control_plane(system: System) -> None:
     """Leave only what a worker has. The key of the authority goes last: it shows what is left."""
     files = [_ISSUED, _SERVICE, api.ADMIN_CERTIFICATE]
-    files += (f"{_ETC}/manifests/{name}.yaml" for name in settings.PODS)
+    files += (f"{_ETC}/manifests/{name}.yaml" for name in _PODS)
     files += (f"{_ETC}/{name}" for name in _KUBECONFIGS)
     for path in files:
         system.files.remove(system.path(path))

@@ -16,8 +16,6 @@ PATCHES = f"{model.DIRECTORY}/patches"
 ETCD_DATA = f"{model.DIRECTORY}/etcd"
 RESOLV_CONF = f"{model.DIRECTORY}/resolv.conf"
 KUBELET = "KubeletConfiguration"
-PODS = ("etcd", "kube-apiserver", "kube-controller-manager", "kube-scheduler")
-"""The static pods of a control plane. Each has one container of the same name."""
 
 _KUBEADM = "kubeadm.k8s.io/v1beta4"
 _SOCKET = f"unix://{kubernetes.CONTAINERD_STATE}/containerd.sock"
@@ -156,19 +154,8 @@ def _proxy() -> Document:
     }
 
 
-def patches(node: Node) -> dict[str, Document]:
-    """Return the patches for what kubeadm creates, by the name of their target."""
-    return {"corednsdeployment": _dns_patch(node)} | {name: _probe_patch(name) for name in PODS}
-
-
-def _probe_patch(container: str) -> Document:
-    """Notice within 2 seconds that a pod has started. Like kubeadm, wait 250 seconds for it."""
-    probe = {"initialDelaySeconds": 2, "periodSeconds": 2, "failureThreshold": 124}
-    return {"spec": {"containers": [{"name": container, "startupProbe": probe}]}}
-
-
-def _dns_patch(node: Node) -> Document:
-    """Keep CoreDNS's two pods from starting on the first node."""
+def dns_patch(node: Node) -> Document:
+    """Return the patch that keeps CoreDNS's two pods from starting on the first node."""
     constraint = {
         "topologyKey": "kubernetes.io/hostname",
         "maxSkew": 1,
