@@ -17,6 +17,7 @@ from proa import paths
 from proa.lab.machines import accelerator, qemu
 from proa.lab.machines.emulator import Emulator
 from support.cpio import newc
+from support.priority import prefer
 
 # These lines separate the output of a command from kernel messages.
 _BEGIN, _END = "=== begin ", "=== end "
@@ -120,14 +121,23 @@ def run(
     )
     if namespace:
         command = ["ip", "netns", "exec", namespace, *command]
-    result = subprocess.run(
-        command, stdin=subprocess.DEVNULL, capture_output=True, timeout=timeout, check=False
-    )
-    output = result.stdout.decode(errors="replace").replace("\r", "")
+    with subprocess.Popen(
+        command,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        start_new_session=True,
+    ) as emulated:
+        prefer(emulated.pid)
+        try:
+            console, errors = emulated.communicate(timeout=timeout)
+        finally:
+            emulated.kill()
+    output = console.decode(errors="replace").replace("\r", "")
     (work / "serial.log").write_text(output)
     answers = dict(_answers(output))
     missing = set(commands) - set(answers)
-    assert not missing, f"no output of {missing}: {output[-2000:]} {result.stderr.decode()[-500:]}"
+    assert not missing, f"no output of {missing}: {output[-2000:]} {errors.decode()[-500:]}"
     return answers
 
 
