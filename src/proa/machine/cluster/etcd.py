@@ -265,6 +265,14 @@ class Etcd:
         put = {"key": _encoded(key), "value": _encoded(value), "lease": str(lease)}
         return await self._change(key, changed, {"requestPut": put})
 
+    async def create(self, key: str, value: str, *, along_with: Mapping[str, str]) -> bool:
+        """Set a key and some others at once, unless the first exists. Return False if it does."""
+        puts = (
+            {"requestPut": {"key": _encoded(name), "value": _encoded(text)}}
+            for name, text in {key: value, **along_with}.items()
+        )
+        return await self._change(key, 0, *puts)
+
     async def delete(self, key: str, changed: int | None = None) -> bool:
         """Delete a key. Returns False if it has changed since the revision ``changed``."""
         if changed is not None:

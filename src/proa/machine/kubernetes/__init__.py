@@ -3,10 +3,10 @@
 Every machine can write to the cluster's etcd, so Kubernetes does not store its data there, and does
 not trust what it reads there. The control planes run a separate etcd, with another authority.
 
-1. The first member that claims :data:`invitations.FOUNDER` creates the authorities, and becomes the
-   only control plane.
-2. Every other machine asks for an invitation. The *leader*, which is the control plane whose etcd
-   leads, answers with the certificate of that one node, encrypted for that machine.
+1. Every machine asks for an invitation. One member creates the authorities, and invites all members
+   as the first control planes (``founding``).
+2. The *leader*, which is the control plane whose etcd leads, answers each other machine with the
+   certificate of that one node, encrypted for that machine.
 3. While control planes are missing, the leader adds a member of the cluster to its etcd, and sends
    it the authorities. ``decide`` has the rules.
 4. The leader publishes an :class:`model.Overview` in a ConfigMap. All nodes follow it: for the

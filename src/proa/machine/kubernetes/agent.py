@@ -16,8 +16,8 @@ from proa.machine.kubernetes import (
     api,
     backup,
     configure,
+    founding,
     invitations,
-    kubeadm,
     model,
     network,
     store,
@@ -55,6 +55,7 @@ class _Agent:
         self._shared: Client | None = None
         self._nonce = ""
         """That of the open request for an invitation, or ""."""
+        self._first_asked = float("inf")
         self._leader: Leader | None = None
         self._network: tuple[Node, Overview] | None = None
         self._checked = float("-inf")
@@ -114,31 +115,15 @@ class _Agent:
     # --- Joining ---
 
     async def _join(self, joined: Answer, shared: Etcd) -> Node | None:
-        """Found the cluster, or get an invitation to it."""
-        founder = await shared.get(invitations.FOUNDER)
-        if founder is None and etcd_settings.is_member(self._system):
-            await shared.replace(invitations.FOUNDER, joined.name, 0)
-            founder = await shared.get(invitations.FOUNDER)
-        if founder is not None and founder.value == joined.name:
-            return await self._found(joined, shared)
-        report("waiting for an invitation from a control plane")
-        return await self._ask(None, joined, shared)
-
-    async def _found(self, joined: Answer, shared: Etcd) -> Node:
+        """Get an invitation. If there is no cluster yet, a member may found it."""
         system = self._system
-        name = model.node_name(joined.name)
-        node = Node(
-            name=name,
-            address=joined.address,
-            networks=model.read_networks(system),
-            size=await members.size(shared, joined),
-            etcd_peers={name: joined.address},
-            etcd_data="first",
-        )
-        report("founding the cluster")
-        configure.save_keys(system, kubeadm.create_authorities(system, node))
-        model.save_overview(system, Overview(signers=(joined.name,)))
-        return self._save(node)
+        report("waiting for an invitation from a control plane")
+        if node := await self._ask(None, joined, shared):
+            return node
+        if etcd_settings.is_member(system) and await shared.get(invitations.FOUNDER) is None:
+            self._first_asked = min(self._first_asked, system.monotonic())
+            await founding.take_turn(system, joined, shared, system.monotonic() - self._first_asked)
+        return None
 
     async def _ask(self, node: Node | None, joined: Answer, shared: Etcd) -> Node | None:
         """Ask for an invitation. Return the node if one has come."""

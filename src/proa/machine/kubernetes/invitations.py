@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from dataclasses import asdict, dataclass, field
 
 from proa.machine.cluster import encryption, joining
@@ -21,7 +21,7 @@ from proa.machine.system.machine import System
 from proa.machine.system.openssl import openssl
 
 FOUNDER = "/proa/kubernetes/founder"
-"""Has the name of the machine that founds the cluster, and is empty afterwards."""
+"""Exists once the cluster has been founded."""
 _REQUESTS = "/proa/kubernetes/requests/"
 _INVITATIONS = "/proa/kubernetes/invitations/"
 
@@ -62,9 +62,12 @@ async def ask(
 ) -> Invitation | None:
     """Return the invitation for this machine, or ask for one."""
     entry = await etcd.get(_INVITATIONS + machine)
-    if entry is not None and (invitation := _opened(system, entry)) and invitation.nonce == nonce:
-        return invitation
     if entry is not None:
+        invitation = _opened(system, entry)
+        if invitation and invitation.nonce == nonce:
+            return invitation
+        if invitation and invitation.node.is_founder and not has_joined:
+            return invitation  # also after a restart, because nobody would send it again
         await etcd.delete(_INVITATIONS + machine, entry.changed)
     request = {
         "certificate": system.path(CERTIFICATE).read_text(),
@@ -98,30 +101,42 @@ def _opened(system: System, entry: KeyValue) -> Invitation | None:
         return None
 
 
-# --- The leader ---------------------------------------------------------------------------------
+# --- A machine that answers ---------------------------------------------------------------------
 
 
-async def end_founding(etcd: Etcd) -> None:
-    """Make sure that no machine founds a second cluster, even if it has lost its files."""
-    entry = await etcd.get(FOUNDER)
-    if entry is None or entry.value:
+async def found(
+    system: System, etcd: Etcd, founder: str, answers: Mapping[Request, Invitation]
+) -> bool:
+    """Send the first invitations. Return False if another machine has been faster."""
+    sealed = {
+        _INVITATIONS + request.machine: _sealed(system, request, invitation)
+        for request, invitation in answers.items()
+    }
+    return await etcd.create(FOUNDER, founder, along_with=sealed)
+
+
+async def prevent_founding(etcd: Etcd) -> None:
+    """Make sure that no machine founds a second cluster, even if the key was deleted."""
+    if await etcd.get(FOUNDER) is None:
         await etcd.put(FOUNDER, "")
 
 
-async def unanswered(system: System, etcd: Etcd) -> list[Request]:
-    """Return the genuine requests that have no invitation yet."""
+async def unanswered(
+    system: System, etcd: Etcd, machines: Collection[str] | None = None
+) -> list[Request]:
+    """Return the genuine requests that have no invitation yet: all, or those of some machines."""
     requests, _ = await etcd.entries(_REQUESTS)
     answered = (await etcd.entries(_INVITATIONS))[0] if requests else {}
-    found = []
+    genuine = []
     for key, entry in sorted(requests.items()):
         machine = key.removeprefix(_REQUESTS)
-        if _INVITATIONS + machine in answered:
+        if _INVITATIONS + machine in answered or (machines is not None and machine not in machines):
             continue
         if request := verified(system, machine, entry.document):
-            found.append(request)
+            genuine.append(request)
         else:  # the machine asks again when it has a valid certificate
             await etcd.delete(key, entry.changed)
-    return found
+    return genuine
 
 
 def verified(system: System, machine: str, document: Mapping[str, object]) -> Request | None:
@@ -150,6 +165,10 @@ def verified(system: System, machine: str, document: Mapping[str, object]) -> Re
 
 
 async def send(system: System, etcd: Etcd, request: Request, invitation: Invitation) -> None:
+    await etcd.put(_INVITATIONS + request.machine, _sealed(system, request, invitation))
+
+
+def _sealed(system: System, request: Request, invitation: Invitation) -> str:
     reader = encryption.Reader(request.machine, request.certificate, ready=True)
     signed = joining.sign(system, asdict(invitation))
-    await etcd.put(_INVITATIONS + request.machine, encryption.seal(system, signed, [reader]))
+    return encryption.seal(system, signed, [reader])

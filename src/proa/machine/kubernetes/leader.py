@@ -105,9 +105,8 @@ class Leader:
         if learner and not learner.absent:
             with contextlib.suppress(EtcdError):  # it is still copying the data
                 await members.promote(own, learner.id)
-        voters = (member for member in await members.listed(shared) if not member.learner)
-        addresses = {store.address_of(member): member.name for member in voters}
-        await invitations.end_founding(shared)
+        addresses = await store.voters(shared)
+        await invitations.prevent_founding(shared)
         requests = await invitations.unanswered(self._system, shared)
         for request in requests:
             if not request.has_joined:

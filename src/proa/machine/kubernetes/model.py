@@ -22,6 +22,8 @@ PKI = f"{DIRECTORY}/pki"
 KUBELET_CONF = "/etc/kubernetes/kubelet.conf"
 KUBELET_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-client-current.pem"
 ENDPOINT = "kubernetes.service.internal"
+FIRST_DATA = "first"
+"""The :attr:`Node.etcd_data` of the control planes that have founded the cluster."""
 
 _NODE = f"{DIRECTORY}/node.json"
 _OVERVIEW = f"{DIRECTORY}/overview.json"
@@ -56,6 +58,10 @@ class Node:
     @property
     def is_control_plane(self) -> bool:
         return bool(self.etcd_data)
+
+    @property
+    def is_founder(self) -> bool:
+        return self.etcd_data == FIRST_DATA
 
     @property
     def api_host(self) -> str:

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Mapping
 from ipaddress import IPv4Network
 from typing import Any
 
-from proa.machine.kubernetes import model
+from proa.machine.kubernetes import api, model
 from proa.machine.kubernetes.model import Node
 from proa.machine.system import kubernetes
 
@@ -121,7 +121,7 @@ def _etcd_options(node: Node) -> dict[str, str]:
         "listen-peer-urls": etcd_peer_url(node.address),
         "initial-advertise-peer-urls": etcd_peer_url(node.address),
         "initial-cluster": ",".join(peers),
-        "initial-cluster-state": "existing" if len(node.etcd_peers) > 1 else "new",
+        "initial-cluster-state": "new" if node.is_founder else "existing",
     }
     return options | ({"force-new-cluster": "true"} if node.is_alone else {})
 
@@ -155,7 +155,12 @@ def _proxy() -> Document:
 
 
 def dns_patch(node: Node) -> Document:
-    """Return the patch that keeps CoreDNS's two pods from starting on the first node."""
+    """Return the patch that puts CoreDNS's two pods on different nodes, best on control planes.
+
+    A worker with such a pod could answer for every name in the cluster.
+    """
+    on_control_plane = {"matchExpressions": [{"key": api.CONTROL_PLANE, "operator": "Exists"}]}
+    preferred = [{"weight": 100, "preference": on_control_plane}]
     constraint = {
         "topologyKey": "kubernetes.io/hostname",
         "maxSkew": 1,
@@ -163,7 +168,13 @@ def dns_patch(node: Node) -> Document:
         "whenUnsatisfiable": "DoNotSchedule",
         "labelSelector": {"matchLabels": {"k8s-app": "kube-dns"}},
     }
-    return {"spec": {"template": {"spec": {"topologySpreadConstraints": [constraint]}}}}
+    pod = {
+        "affinity": {
+            "nodeAffinity": {"preferredDuringSchedulingIgnoredDuringExecution": preferred}
+        },
+        "topologySpreadConstraints": [constraint],
+    }
+    return {"spec": {"template": {"spec": pod}}}
 
 
 def kubeconfig(server: str, cluster: Document, user: Document) -> Document:

@@ -50,6 +50,12 @@ def address_of(member: Member) -> str:
     return urlsplit(member.peer_url).hostname or ""
 
 
+async def voters(etcd: Etcd) -> dict[str, str]:
+    """Return the names of the members that vote, by their addresses."""
+    found = await members.listed(etcd)
+    return {address_of(member): member.name for member in found if not member.learner}
+
+
 async def answering(etcd: Etcd, found: Iterable[Member]) -> set[str]:
     """Return the IDs of the members that answer."""
     listed = list(found)

@@ -9,7 +9,7 @@ import pytest
 
 from proa.machine.cluster import encryption, joining
 from proa.machine.cluster.etcd import KeyValue
-from proa.machine.kubernetes import invitations, model
+from proa.machine.kubernetes import founding, invitations, kubeadm, model, settings
 from proa.machine.kubernetes.invitations import Invitation
 from proa.machine.kubernetes.model import Networks, Node, Overview
 from proa.machine.system import KUBERNETES_CONF
@@ -23,6 +23,7 @@ NOW = datetime.now(UTC)
 OURS = authority.create("web", NOW)
 OVERVIEW = Overview(signers=("leader",))
 NODE = Node("new", "10.0.0.1", Networks("10.244.0.0/16", "10.96.0.0/16", "vxlan"), 3)
+MEMBERS = {"a": "10.0.0.11", "b": "10.0.0.12", "c": "10.0.0.13"}
 INVITATION = Invitation("nonce", "1.34", NODE, OVERVIEW, {"ca.key": "swordfish"}, "")
 
 
@@ -41,8 +42,21 @@ class Keys(dict):
     async def delete(self, key, _changed=0):
         self.pop(key, None)
 
-    def ask(self, system, name="new", nonce="nonce"):
-        return asyncio.run(invitations.ask(system, self, name, nonce, has_joined=True))
+    async def create(self, key, value, *, along_with):
+        is_new = key not in self
+        if is_new:
+            self.update({key: value, **along_with})
+        return is_new
+
+    async def call(self, _path, _body, **_options):
+        urls = {name: [f"https://{address}:2380"] for name, address in MEMBERS.items()}
+        return {"members": [{"ID": name, "name": name, "peerURLs": urls[name]} for name in urls]}
+
+    def ask(self, system, name="new", nonce="nonce", has_joined=True):
+        return asyncio.run(invitations.ask(system, self, name, nonce, has_joined=has_joined))
+
+    def found(self, system, waited=0):
+        asyncio.run(founding.take_turn(system, joining.joined(system), self, waited))
 
     def requests(self, system):
         return asyncio.run(invitations.unanswered(system, self))
@@ -52,12 +66,13 @@ class Keys(dict):
         asyncio.run(invitations.send(system, self, request, INVITATION))
 
 
-def machine(root, name, signer=OURS):
+def machine(root, name, signer=OURS, overview=OVERVIEW):
     system = System(root / name, run=lambda *_: Completed(0, "v1.34.3"))
     key = openssl("genpkey", "-algorithm", "EC", "-pkeyopt", "ec_paramgen_curve:P-256")
     public = openssl("pkey", "-pubout", stdin=key).decode()
-    certificate = authority.issue(signer, public, name, "10.0.0.1", NOW)
-    answer = Answer("web", name, "10.0.0.1", 3, 0, certificate, OURS.certificate)
+    address = MEMBERS.get(name, "10.0.0.1")
+    certificate = authority.issue(signer, public, name, address, NOW)
+    answer = Answer("web", name, address, 3, 0, certificate, OURS.certificate)
     files = {
         "key.pem": key.decode(),
         "cert.pem": certificate,
@@ -66,8 +81,8 @@ def machine(root, name, signer=OURS):
     }
     for file, text in files.items():
         model.write(system, f"/var/lib/proa/cluster/{file}", text)
-    model.write(system, KUBERNETES_CONF, "")
-    model.save_overview(system, OVERVIEW)
+    model.write(system, KUBERNETES_CONF, "PODS=10.244.0.0/16\nSERVICES=10.96.0.0/16\nNETWORK=vxlan")
+    model.save_overview(system, overview)
     return system
 
 
@@ -103,3 +118,42 @@ def test_what_a_worker_signs_does_not_count(tmp_path):
     keys.ask(new)
     keys.answer(worker)
     assert keys.ask(new) is None
+
+
+@pytest.fixture
+def new(tmp_path, monkeypatch):
+    """Three members and a client, before there is a cluster."""
+    monkeypatch.setattr(
+        kubeadm, "create_authorities", lambda system, _node: {"ca.key": system.root.name}
+    )
+    return {name: machine(tmp_path, name, overview=Overview()) for name in (*MEMBERS, "client")}
+
+
+def test_all_members_become_control_planes_at_once(new):
+    keys = Keys()
+    for name, system in new.items():
+        keys.found(new["a"])
+        assert keys.ask(system, name, has_joined=False) is None
+    assert keys.ask(new["client"], "client", has_joined=False) is None
+    for name in MEMBERS:
+        invitation = keys.ask(new[name], name, nonce="after a restart", has_joined=False)
+        assert invitation.keys == {"ca.key": "a"}
+        assert invitation.overview.signers == ("a", "b", "c")
+        etcd = settings.documents(invitation.node, "v1.34.3", ())["ClusterConfiguration"]["etcd"]
+        options = {entry["name"]: entry["value"] for entry in etcd["local"]["extraArgs"]}
+        assert options["initial-cluster-state"] == "new"
+        assert options["initial-cluster"].count("https://") == 3
+        assert options["listen-peer-urls"] == f"https://{MEMBERS[name]}:2480"
+    assert keys.ask(new["b"], "b", nonce="as a worker", has_joined=True) is None
+
+
+def test_a_member_that_waits_in_vain_begins_alone_and_no_other_does(new):
+    keys = Keys()
+    for name in "bc":
+        keys.ask(new[name], name, has_joined=False)
+    keys.found(new["b"], waited=founding.PATIENCE - 1)
+    assert invitations.FOUNDER not in keys
+    for name in "bc":
+        keys.found(new[name], waited=founding.PATIENCE + 1)
+    assert keys.ask(new["b"], "b", has_joined=False).node.etcd_peers == {"b": MEMBERS["b"]}
+    assert keys.ask(new["c"], "c", has_joined=False) is None
