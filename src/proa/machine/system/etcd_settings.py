@@ -153,6 +153,7 @@ def for_member(
         "ETCD_EXPERIMENTAL_WATCH_PROGRESS_NOTIFY_INTERVAL": "10s",
         "ETCD_AUTO_COMPACTION_MODE": "periodic",
         "ETCD_AUTO_COMPACTION_RETENTION": "1h",
+        "GOGC": "50",  # by default, Go lets the heap double before it collects garbage
         **{f"ETCD_{name}": value for name, value in certificates.items()},
         **{f"ETCD_PEER_{name}": value for name, value in certificates.items()},
     }
