@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from operator import attrgetter
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, TypeVar, cast, dataclass_transform, overload
 
 T = TypeVar("T")
@@ -77,6 +78,7 @@ def _convert(cls: type, frozen: bool, slots: bool) -> type:
         "__record__": known,
         "__compared__": staticmethod(attrgetter(*compared) if compared else lambda _: ()),
         "__dataclass_fields__": _StandardFields(),
+        "__dataclass_params__": SimpleNamespace(repr=True, frozen=frozen),  # pprint reads it
         "__match_args__": tuple(known),
         "__init__": _init,
         "__repr__": _repr,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import pprint
 import subprocess
 import sys
 from typing import ClassVar
@@ -62,6 +63,7 @@ def test_records_compare_hash_print_and_copy_like_dataclasses(
 ) -> None:
     ours, theirs = Record(**first), Dataclass(**first)  # type: ignore[arg-type]
     assert repr(ours) == repr(theirs).replace("Dataclass", "Record")
+    assert pprint.pformat(ours, width=1) == repr(ours)
     assert (ours == Record(**second)) == (theirs == Dataclass(**second))  # type: ignore[arg-type]
     assert record.asdict(ours) == dataclasses.asdict(theirs)
     assert record.asdict(record.replace(ours, **second)) == dataclasses.asdict(
