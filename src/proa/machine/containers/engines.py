@@ -24,8 +24,12 @@ _IF_USED = (
 )
 _ACTIONS = ("attach", "start", "kill", "stop", "die", "died")
 _SIGHUP = "1"
-_DOCKERS_EVENTS = 256
-"""Docker remembers so many events, of all kinds together."""
+_DOCKERS_EVENTS = 192
+"""With so many events, Docker may have forgotten some.
+
+It remembers 256 of all kinds. On a busy machine, many of them come while its client is starting,
+and are too new for the answer.
+"""
 _STOP_SECONDS = 10
 """The event of a command that ends a container comes at most so long before the container's end."""
 

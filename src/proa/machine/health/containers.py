@@ -140,7 +140,14 @@ def findings(
     return {
         container.part: of_container(container, boot, now, quiet=quiet)
         for container in _one_for_each_swarm_service(containers, boot.began)
+        if not _is_about_to_be_removed(container)
     }
+
+
+def _is_about_to_be_removed(container: Seen) -> bool:
+    """Return whether a container has ended, and the program that has waited for it knows how."""
+    has_ended = container.inspected["State"]["Status"] == "exited"
+    return has_ended and _is_attached(container) and not container.stopped_on_request
 
 
 def _one_for_each_swarm_service(containers: Sequence[Seen], began: float) -> Iterator[Seen]:
@@ -192,9 +199,13 @@ def of_container(container: Seen, boot: Survey, now: float, *, quiet: bool = Fal
 
 def _belongs_to_service(container: Seen) -> bool:
     """Return whether a service creates this container at each start, and waits for it."""
+    return _is_attached(container) or bool(_MANAGED & container.labels.keys())
+
+
+def _is_attached(container: Seen) -> bool:
+    """Return whether it runs in the foreground of `docker run --rm`."""
     is_removed = container.inspected["HostConfig"].get("AutoRemove")
-    is_attached = is_removed and container.inspected["Config"].get("AttachStdout")
-    return bool(is_attached or _MANAGED & container.labels.keys())
+    return bool(is_removed and container.inspected["Config"].get("AttachStdout"))
 
 
 def _by_state(container: Seen, boot: Survey, now: float, *, quiet: bool) -> Finding:

@@ -129,6 +129,8 @@ class Watch:
         for part in found.keys() & last.keys():
             if found[part].state is State.UNKNOWN and last[part].is_down:
                 found[part] = replace(found[part], state=last[part].state)
+            elif _has_forgotten_stop(part, last[part], found[part]):
+                found[part] = last[part]
         for part in (before.keys() & last.keys()) - found.keys():
             if Kind.of(part) is Kind.CONTAINER and not last[part].is_up:
                 found[part] = last[part]  # the engine has forgotten how it ended
@@ -198,6 +200,13 @@ class Watch:
         if Kind.of(part) is Kind.CHECK and self._change is Change.RELEASE:
             return part not in (self._before or {})  # nothing says that it can ever pass
         return part in now and now[part].state is State.FAILED
+
+
+def _has_forgotten_stop(part: str, last: Finding, now: Finding) -> bool:
+    """Return whether the engine still knows the end of a removed container, but not its reason."""
+    is_removed = Kind.of(part) is Kind.CONTAINER and not now.run
+    has_same_id = now.aliases[:1] == last.aliases[:1]
+    return last.stopped_by_owner and is_removed and has_same_id and now.state is State.BROKEN
 
 
 def _may_close(port: Finding, last: Condition, now: Condition) -> bool:

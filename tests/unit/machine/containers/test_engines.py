@@ -96,7 +96,7 @@ def test_a_container_that_runs_has_no_exit():
     assert engines.exits([START]) == {}
 
 
-@pytest.mark.parametrize(("newer", "exits"), [(254, [WEB]), (255, [])])
+@pytest.mark.parametrize(("newer", "exits"), [(150, [WEB]), (220, []), (255, [])])
 def test_an_end_whose_command_docker_may_have_forgotten_is_no_crash(newer, exits):
     events = [DIE, *[docker_event("exec_start: true", 300)] * newer]
     system = answering((0, "\n".join(map(json.dumps, events))))

@@ -3,7 +3,7 @@
 import pytest
 
 from proa.machine.apps import model
-from proa.machine.health import output
+from proa.machine.health import observe, output
 from proa.wire import health
 from proa.wire.findings import State
 from proa.wire.health import Change
@@ -54,6 +54,28 @@ def test_docker_stop_is_no_crash(host, flag, expected):
     settings = f"/var/lib/docker/containers/{id_of('web')}/config.v2.json"
     host.write(settings, f'{{"HasBeenManuallyStopped":{flag}}}')
     assert worse(before, host) == expected
+
+
+def test_docker_rm_does_not_become_a_crash_when_docker_forgets_the_command(host):
+    host.container("web")
+    before = host.condition()
+    watch = observe.Watch(before, 600, change=Change.RELEASE, returned=False)
+    host.containers.clear()
+    host.event("web", "kill", NOW - 31, signal="9")
+    host.event("web", "die", NOW - 30, exitCode="137", execDuration="100")
+    for _ in range(3):
+        assert not health.judge(before, watch.follow(host.condition())).worse
+        host.events[:1] = []
+
+
+@pytest.mark.parametrize(("is_attached", "expected"), [(True, []), (False, [WEB])])
+def test_the_end_of_a_container_in_the_foreground_is_left_to_its_unit(host, is_attached, expected):
+    host.container("web", policy="no")
+    baseline = host.condition()
+    container = host.container("web", policy="no", Status="exited", ExitCode=1)
+    container["HostConfig"]["AutoRemove"] = True
+    container["Config"]["AttachStdout"] = is_attached
+    assert worse(baseline, host, Change.TIME) == expected
 
 
 def test_a_health_check_with_a_long_interval_is_run_at_once(host):
