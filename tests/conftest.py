@@ -108,7 +108,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         return item.path.relative_to(tests).as_posix()
 
     for item in items:
-        item.add_marker(pytest.mark.xdist_group(file(item)))
+        if not item.get_closest_marker("xdist_group"):
+            item.add_marker(pytest.mark.xdist_group(file(item)))
         if f"{file(item)}::{item.name}".startswith(slow):
             item.add_marker(pytest.mark.slow)
     items.sort(key=lambda item: [*map(file(item).startswith, ORDER)].index(True))

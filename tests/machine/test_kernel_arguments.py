@@ -12,8 +12,13 @@ from proa.lab.tours import actions, tour
 
 pytestmark = pytest.mark.machine
 
+SIDE_BY_SIDE = [
+    pytest.param(firmware, marks=pytest.mark.xdist_group(f"kernel-arguments-{firmware.value}"))
+    for firmware in (Firmware.UEFI, Firmware.BIOS)
+]
 
-@pytest.fixture(scope="module", params=[Firmware.UEFI, Firmware.BIOS])
+
+@pytest.fixture(scope="module", params=SIDE_BY_SIDE)
 def stage(request):
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         actions.build_first(stage)
