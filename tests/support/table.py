@@ -1,5 +1,6 @@
 """A machine in systemd-nspawn that carries cells of the table of verdicts."""
 
+import contextlib
 import io
 import itertools
 import json
@@ -11,6 +12,7 @@ from dataclasses import dataclass, field
 from proa.lab import site
 from proa.lab.machines import machine
 from proa.lab.machines.qemu import Firmware
+from proa.lab.machines.shell import ShellError
 from proa.lab.tours import actions, tour
 from proa.wire import findings, health
 from proa.wire.findings import Kind
@@ -179,7 +181,9 @@ class Table:
         return part
 
     def print_log(self):
-        print(self.stage.run("sudo journalctl -b -n 20 -t proactl -t before-reboot", check=False))
+        command = "sudo journalctl -b -n 20 -t proactl -t before-reboot"
+        with contextlib.suppress(ShellError):  # the machine may be rolling back
+            print(self.stage.run(command, check=False))
 
 
 def image(stage):
