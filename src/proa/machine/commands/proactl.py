@@ -255,7 +255,7 @@ def _update(system: System, options: argparse.Namespace) -> int:
         scheduled=options.scheduled,
         source=options.source,
         version=options.to,
-        paced=options.scheduled and pace.started_this_check(),
+        paced=options.scheduled and bool(pace.trigger(system)),
         ask_cluster=partial(manager.ask_cluster, system, settings.read(system)),
     )
     # Frequent checks log a result only if it is new.

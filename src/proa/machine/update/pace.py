@@ -17,14 +17,19 @@ _EVERY = "proa-update-every@"
 _ONCE = "proa-update-in@"
 
 
-def started_this_check() -> bool:
-    """Return whether one of these timers has started the running program."""
-    return os.environ.get("TRIGGER_UNIT", "").startswith((_EVERY, _ONCE))
+def trigger(system: System) -> str:
+    """Return the one of these timers that has started the running check, or "".
+
+    $TRIGGER_UNIT does not tell: systemd keeps its first value for all later starts of a service.
+    """
+    command = ["systemctl", "list-units", "--state=running", "--plain", "--no-legend", "--full"]
+    listed = system.run([*command, f"{_EVERY}*.timer", f"{_ONCE}*.timer"], 60).output
+    return next((word for word in listed.split() if word.startswith((_EVERY, _ONCE))), "")
 
 
-def retry_seconds() -> int:
+def retry_seconds(system: System) -> int:
     """Return when to repeat a check without an answer. The jitter adds up, so this grows."""
-    last = os.environ.get("TRIGGER_UNIT", "").partition("@")[2].removesuffix(".timer")
+    last = trigger(system).partition("@")[2].removesuffix(".timer")
     return max(int(last) if last.isdecimal() else 0, RETRY_SECONDS)
 
 

@@ -487,7 +487,7 @@ class _Updater:
             interval = check.poll_interval if check else None
             pace.follow(self._system, interval, once=not self._options.scheduled)
         elif self._options.paced:
-            pace.follow(self._system, pace.retry_seconds(), once=True)
+            pace.follow(self._system, pace.retry_seconds(self._system), once=True)
 
     def record_failure(self, error: MachineError) -> None:
         """Record why this run failed, and report it to the server if necessary."""

@@ -25,12 +25,15 @@ class Timers:
         self.main = "ActiveState=active\nFragmentPath=/usr/lib/systemd/system/proa-update.timer"
         self.active: list[str] = []
         self.starts = 0
+        self.trigger = "proa-update-every@60.timer loaded active running Check for updates"
         self._others = system.run
         self.system = replace(system, run=self._run)
 
     def _run(self, command: Sequence[str], timeout: float) -> Completed:
         if "@" not in command[-1]:
             return self._others(command, timeout)
+        if command[1] == "list-units":
+            return Completed(0, self.trigger)
         if command[1] != "show":
             self.active = [command[-1]] if command[1] == "start" else []
             self.starts += len(self.active)
@@ -44,12 +47,12 @@ class Timers:
 
 @pytest.fixture
 def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[World]:
-    monkeypatch.setenv("TRIGGER_UNIT", "proa-update-every@60.timer")
+    monkeypatch.setenv("TRIGGER_UNIT", "proa-update-in@5.timer")  # from the first check of a boot
     with world_at(tmp_path) as world:
         yield world
 
 
-@pytest.fixture
+@pytest.fixture(autouse=True)
 def timers(world: World) -> Timers:
     timers = Timers(world.system)
     world.system = timers.system
@@ -130,7 +133,7 @@ def test_the_same_result_is_neither_logged_nor_written_again(
     assert Store(world.system).load().check.time == world.machine.now
 
 
-def test_a_failed_download_backs_off(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_failed_download_backs_off(world: World, timers: Timers) -> None:
     world.publish(make_release("1.1.0"))
     world.wire.missing = manifest.USR
     attempts = []
@@ -141,7 +144,7 @@ def test_a_failed_download_backs_off(world: World, monkeypatch: pytest.MonkeyPat
         world.system.sleep(60)
     assert attempts == [0, 1, 3, 7]
     world.wire.missing = "never"
-    monkeypatch.delenv("TRIGGER_UNIT")  # the owner starts the unit
+    timers.trigger = ""  # the owner starts the unit
     assert check(world, 60, "1.1.0") == 0
 
 
