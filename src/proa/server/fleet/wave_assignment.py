@@ -91,11 +91,17 @@ class WaveAssigner:
         for rollout in rollouts:
             if rollout.current or machine.rollout == rollout.id:
                 machine = progress.in_rollout(machine, app, rollout, self._now)
-        if before and before.missing:  # another machine may have its place by now
-            for rollout in rollouts:
-                if admission.can_lose_place(machine, rollout):
-                    machine = admission.without_place(machine)
+        if before and before.missing:
+            machine = self.after_absence(machine)
         return self.count(before, machine)
+
+    def after_absence(self, machine: Machine) -> Machine:
+        """Return a machine that was missing without its place, which another may have by now."""
+        _, current, earlier = self.source(machine)
+        for rollout in (current, earlier):
+            if rollout and admission.can_lose_place(machine, rollout):
+                machine = admission.without_place(machine)
+        return machine
 
     def after_check(self, machine: Machine, window_in: int | None) -> Machine:
         """Return a machine after its update check has given, kept or taken its place."""

@@ -118,8 +118,12 @@ def _gather_facts(db: Connection, context: RequestContext, machine: Machine) -> 
     clock = settings.clock(db)
     assigner = WaveAssigner(db, clock.seconds)
     channel, rollout, earlier = assigner.source(machine)
+    present = machine
+    if machine.missing:
+        returned = machine._replace(missing=0, off=0)
+        present = assigner.count(machine, assigner.after_absence(returned))
     # Its next check may give it a place. A reboot window can keep it from getting one.
-    checked = assigner.after_check(machine, _FAR_WINDOW if machine.has_window else None)
+    checked = assigner.after_check(present, _FAR_WINDOW if machine.has_window else None)
     decision = policy.decide(
         checked, channel, rollout, context.catalogue(), context.now, earlier=earlier
     )
@@ -136,7 +140,7 @@ def _gather_facts(db: Connection, context: RequestContext, machine: Machine) -> 
         rollout=rollout,
         evidence=membership.evidence(db, rollout) if rollout else None,
         decision=decision,
-        takes_free_place=(checked.rollout, checked.wave) != (machine.rollout, machine.wave),
+        takes_free_place=(checked.rollout, checked.wave) != (present.rollout, present.wave),
         blocked=blocked,
         clock=clock,
         now=context.now,
@@ -227,12 +231,12 @@ def _after_offer(facts: _Facts, version: str) -> tuple[str, float | None]:
         return f"It does not go back to {version}: {machine.waits_for}.", None
     if facts.blocked or (machine.status is Status.OFFERED and machine.waits_for):
         return f"Its group waits: {facts.blocked or machine.waits_for}.", None
-    if machine.next_version == version:
+    if machine.next_version == version and not facts.takes_free_place:
         waits = f" The reboot waits: {machine.waits_for}." if machine.waits_for else ""
         return f"It has staged {version}, and starts it next.{waits}", None
     if machine.status_version == version:
         match machine.status:
-            case Status.DOWNLOADING | Status.DOWNLOADED:
+            case Status.DOWNLOADING | Status.DOWNLOADED if not facts.takes_free_place:
                 return f"It is downloading {version}.", None
             case Status.ROLLED_BACK:
                 return f"It does not try {version} again without `proactl update --force`.", None
