@@ -137,7 +137,7 @@ class Guest:
         return result.outcome
 
     def problems(self) -> list[str]:
-        end = time.monotonic() + (600 if self._is_emulated else 120)
+        end = self.machine.seconds() + (600 if self._is_emulated else 120)
 
         def settled_problems(remote: Shell) -> list[str] | None:
             output = remote.run("sudo proactl health --json", check=False, timeout=600)
@@ -146,7 +146,7 @@ class Guest:
             except (ValueError, KeyError, TypeError):
                 reasons = [f"`proactl health` fails: {printable(output[-200:])}"]
             self.report(f"waiting: {reasons[0]}" if reasons else "healthy")
-            return reasons if not reasons or time.monotonic() > end else None
+            return reasons if not reasons or self.machine.seconds() > end else None
 
         return self._wait(settled_problems, "result of the health checks")
 
@@ -231,13 +231,14 @@ class Guest:
 
         def ask(remote: Shell) -> T | None:
             nonlocal silent_since
-            if silent_since and time.monotonic() > silent_since + longest_silence:
+            if silent_since is not None and self.machine.seconds() > silent_since + longest_silence:
                 minutes = round(longest_silence / 60)
                 raise MachineFailed(f"the machine has not answered for {minutes} minutes")
             try:
                 result = probe(remote)
             except ShellError:
-                silent_since = silent_since or time.monotonic()
+                if silent_since is None:
+                    silent_since = self.machine.seconds()
                 raise
             silent_since = None
             if result is None and self._is_emulated:

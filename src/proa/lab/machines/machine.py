@@ -34,6 +34,7 @@ from typing import TypeVar
 
 from proa.lab import process
 from proa.lab.machines import configdrive, qemu, qmp, tpm
+from proa.lab.machines.clock import MachineClock
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Accelerator, Firmware, Hardware
 from proa.lab.machines.shell import USER, Shell, ShellError
@@ -154,6 +155,7 @@ class Machine:
         """Its interface on a bridge. Without one, it has QEMU's user network."""
         self._restart: Callable[[], None] | None = None
         self._powered_on = 0
+        self._clock = MachineClock()
 
     # --- settings ---
 
@@ -303,6 +305,10 @@ class Machine:
             return False
         return bool(card["multicast-table"])
 
+    def seconds(self) -> float:
+        """Return the time for time-outs. It stands still while the host has no processor free."""
+        return self._clock.read(self.record.qemu.pid if self.record.qemu else None)
+
     def wait_until(
         self,
         shell: Shell,
@@ -316,9 +322,9 @@ class Machine:
 
         Raises :class:`WaitTimedOut` after ``timeout`` seconds, and :class:`UserError` if QEMU ends.
         """
-        end = time.monotonic() + timeout
+        end = self.seconds() + timeout
         last = ""
-        while time.monotonic() < end:
+        while self.seconds() < end:
             if not self.is_running:
                 is_nspawn = self.record.accelerator is Accelerator.NSPAWN
                 raise UserError(
