@@ -118,12 +118,9 @@ def _gather_facts(db: Connection, context: RequestContext, machine: Machine) -> 
     clock = settings.clock(db)
     assigner = WaveAssigner(db, clock.seconds)
     channel, rollout, earlier = assigner.source(machine)
-    present = machine
-    if machine.missing:
-        returned = machine._replace(missing=0, off=0)
-        present = assigner.count(machine, assigner.after_absence(returned))
+    unchecked = assigner.after_absence(machine) if machine.missing else machine
     # Its next check may give it a place. A reboot window can keep it from getting one.
-    checked = assigner.after_check(present, _FAR_WINDOW if machine.has_window else None)
+    checked = assigner.after_check(unchecked, _FAR_WINDOW if machine.has_window else None)
     decision = policy.decide(
         checked, channel, rollout, context.catalogue(), context.now, earlier=earlier
     )
@@ -140,7 +137,7 @@ def _gather_facts(db: Connection, context: RequestContext, machine: Machine) -> 
         rollout=rollout,
         evidence=membership.evidence(db, rollout) if rollout else None,
         decision=decision,
-        takes_free_place=(checked.rollout, checked.wave) != (present.rollout, present.wave),
+        takes_free_place=(checked.rollout, checked.wave) != (unchecked.rollout, unchecked.wave),
         blocked=blocked,
         clock=clock,
         now=context.now,

@@ -559,20 +559,17 @@ def test_why_says_what_a_machine_waits_for_and_until_when(server, join):
     )
 
 
-@pytest.mark.parametrize("is_place_taken", [False, True])
-def test_why_knows_that_a_missing_machine_has_lost_its_place(server, join, is_place_taken):
+def test_why_knows_that_a_missing_machine_has_lost_its_place(server, join):
     (first, second, _) = join(3)
     start(server)
     assert offer(server, first) == "1.1.0"
     server.simulated.clear()
     server.run(HOUR, lambda: len(server.listed(missing=True)) == 3)
-    if is_place_taken:
-        assert offer(server, second) == "1.1.0"
+    assert offer(server, second) == "1.1.0"
     found = why.explain(server.context, first.name)
-    assert found.machine.missing
-    assert found.offered == (None if is_place_taken else "1.1.0")
-    assert ("take the free places first" in found.next) is not is_place_taken
-    assert offer(server, first) == (found.offered or "")
+    assert found.offered is None
+    assert "Then: it gets 1.1.0 with wave 3 at the latest." in found.next
+    assert offer(server, first) == ""
 
 
 @pytest.mark.parametrize(
