@@ -86,6 +86,12 @@ class Host(simulated.Machine):
         return self.is_on and self.died_at is None
 
     @property
+    def is_rebooting(self) -> bool:
+        """Whether it cannot report. In a long step, its reboot may end before its life does."""
+        has_expired_after_the_boot = self.due <= self.expires <= self.world.seconds
+        return self.phase is Phase.REBOOTING and not has_expired_after_the_boot
+
+    @property
     def is_broken(self) -> bool:
         return self.fate(self.version) is Fate.FAILS_LATE
 
@@ -214,7 +220,7 @@ class World(Server):
     def switch_off(self, hosts: list[Host]) -> None:
         polite = [host for host in hosts if host.is_running and host.habits.says_goodbye]
         if self.is_connected:
-            able = [host for host in polite if host.phase is not Phase.REBOOTING]
+            able = [host for host in polite if not host.is_rebooting]
             self._exchange(able, leaving=True)
         for host in hosts:
             host.is_on = False

@@ -50,6 +50,15 @@ def test_some_days(tmp_path):
 
 
 @pytest.mark.slow
+def test_an_autoscaler_whose_machines_report_their_shutdown_pauses_no_rollout(tmp_path):
+    with worlds.opened(tmp_path, seed=0, interval=INTERVAL) as world:
+        life = Life(world)
+        life.begin(Season(50, SCALING))
+        life.live(Week(hour=1, incident="machine restored"), DAY)
+    assert_only_bad_releases_have_needed_the_owner(life.record)
+
+
+@pytest.mark.slow
 def test_a_year(tmp_path):
     seed = random.getrandbits(32)
     chance = random.Random(seed)
