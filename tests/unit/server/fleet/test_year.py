@@ -55,7 +55,8 @@ def test_an_autoscaler_whose_machines_report_their_shutdown_pauses_no_rollout(tm
         life = Life(world)
         life.begin(Season(50, SCALING))
         life.live(Week(hour=1, incident="machine restored"), DAY)
-    assert_only_bad_releases_have_needed_the_owner(life.record)
+    assert life.record.false_alarms == []
+    assert life.record.outcomes == {(Flaw.NONE, RolloutState.DONE): 1}
 
 
 @pytest.mark.slow
