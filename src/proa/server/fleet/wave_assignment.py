@@ -96,7 +96,7 @@ class WaveAssigner:
         return self.count(before, machine)
 
     def after_absence(self, machine: Machine) -> Machine:
-        """Take the place of a machine that has been missing. Another one may have it by now."""
+        """Return a machine that was missing. It loses its place, which another may have by now."""
         _, current, earlier = self.source(machine)
         for rollout in (current, earlier):
             if rollout and admission.can_lose_place(machine, rollout):
