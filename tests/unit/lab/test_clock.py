@@ -40,9 +40,9 @@ def seconds_until_time_out(guest, timeout):
 
 def test_a_machine_with_a_fifth_of_a_processor_gets_more_time(tmp_path):
     with machine_that_runs(BUSY, tmp_path, competitors=4) as guest:
-        assert seconds_until_time_out(guest, 0.15) > 0.4
+        assert seconds_until_time_out(guest, 0.3) > 0.8
 
 
 def test_an_idle_machine_does_not(tmp_path):
     with machine_that_runs(["sleep", "60"], tmp_path, competitors=4) as guest:
-        assert 0.15 <= seconds_until_time_out(guest, 0.15) < 10
+        assert 0.3 <= seconds_until_time_out(guest, 0.3) < 10

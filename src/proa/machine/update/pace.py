@@ -18,7 +18,7 @@ _ONCE = "proa-update-in@"
 
 
 def trigger(system: System) -> str:
-    """Return the one of these timers that has started the running check, or "".
+    """Return the name of the timer that has started the running check, or "" if it is not ours.
 
     $TRIGGER_UNIT does not tell: systemd keeps its first value for all later starts of a service.
     """
