@@ -1,0 +1,45 @@
+"""Kubernetes for a fleet that already runs an application. Each test needs those before it."""
+
+import pytest
+
+from proa.lab import own_fleet
+from proa.lab.own_fleet import DOMAIN, wait_for_version
+from support import kubernetes_fleet
+from support.kubernetes_fleet import NAMES, as_printed
+
+pytestmark = pytest.mark.machine
+
+VISIT_SHOP = f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}"
+
+
+@pytest.fixture(scope="module")
+def lab(stage):
+    with kubernetes_fleet.running(stage.site) as provider:
+        yield provider
+
+
+def test_three_machines_run_a_shop_without_kubernetes(lab):
+    lab.type(f"echo web-1 | {as_printed(lab, 'proa install')[0]}", "web-1 runs Proa 1.0.0")
+    kubernetes_fleet.install_the_others(lab)
+    own_fleet.write_shop(lab, print)
+    lab.type(f"proa deploy ~/shop/compose.yaml web-1 --domain {DOMAIN}", f"{DOMAIN} answers.")
+
+
+def test_the_shop_answers_while_the_machines_wait_for_the_release(lab):
+    lab.type(as_printed(lab, "sed")[0])
+    lab.type("proa deploy", *(f"{name}  has the settings for Kubernetes" for name in NAMES))
+    lab.wait_for("proa ssh web-1 proactl cluster status", "3 members, healthy", 300)
+    lab.type(VISIT_SHOP, "one")
+
+
+def test_the_machines_join_when_they_run_the_new_release(lab):
+    for name in NAMES:
+        wait_for_version(lab, name, "1.0.1", seconds=3600)
+    kubernetes_fleet.wait_for_three_control_planes(lab)
+    lab.type("proa deploy", "Nothing has changed.")
+    lab.type("proa status", "1.0.1 on 3")
+
+
+def test_pods_and_the_shop_run_side_by_side(lab):
+    kubernetes_fleet.run_the_application(lab)
+    lab.type(VISIT_SHOP, "one")
