@@ -3,12 +3,16 @@
 import pytest
 
 from proa.lab import own_fleet
-from proa.lab.own_fleet import DOMAIN, wait_for_version
+from proa.lab.own_fleet import DOMAIN, edit, wait_for_version
+from proa.lab.provider import FLEET
+from proa.wire.errors import ErrorKind
 from support import kubernetes_fleet
 from support.kubernetes_fleet import NAMES, as_printed
 
 pytestmark = pytest.mark.machine
 
+RECIPE = f"{FLEET}/recipe.toml"
+SENT = [f"{name}  has the settings for Kubernetes" for name in NAMES]
 VISIT_SHOP = f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}"
 
 
@@ -25,11 +29,29 @@ def test_three_machines_run_a_shop_without_kubernetes(lab):
     lab.type(f"proa deploy ~/shop/compose.yaml web-1 --domain {DOMAIN}", f"{DOMAIN} answers.")
 
 
-def test_the_shop_answers_while_the_machines_wait_for_the_release(lab):
+def test_no_machine_changes_while_a_control_plane_is_off(lab):
     lab.type(as_printed(lab, "sed")[0])
-    lab.type("proa deploy", *(f"{name}  has the settings for Kubernetes" for name in NAMES))
+    edit(lab, RECIPE, '"1.34"', '"1.43"')
+    lab.machines.cut_power("web-3")
+    try:
+        unreachable = ErrorKind.UNREACHABLE.exit_status
+        output = lab.type("proa deploy", "cannot start without web-3", status=unreachable)
+    finally:
+        lab.machines.start("web-3")
+    assert "has the" not in output
+    lab.wait_for("proa ssh web-3 proactl status", "1.0.0", 120)
+
+
+def test_the_shop_answers_while_the_machines_wait_for_the_release(lab):
+    lab.type("proa deploy", *SENT)
     lab.wait_for("proa ssh web-1 proactl cluster status", "3 members, healthy", 300)
     lab.type(VISIT_SHOP, "one")
+
+
+def test_a_mistyped_version_can_be_corrected(lab):
+    lab.wait_for("proa autopilot", "no release of kubernetes 1.43", 600)
+    edit(lab, RECIPE, '"1.43"', '"1.34"')
+    lab.type("proa deploy", *SENT)
 
 
 def test_the_machines_join_when_they_run_the_new_release(lab):

@@ -91,7 +91,8 @@ def send_cluster(fleet: Fleet, inputs: Inputs, *, dry_run: bool) -> Iterator[Sen
     if not inputs.recipe.kubernetes:
         return
     what = "the settings for Kubernetes"
-    for name in sorted(fleet.machines, key=lambda name: name != fleet.first):
+    kubernetes.check_control_planes(fleet)
+    for name in kubernetes.in_order(fleet):
         try:
             with access.connected(fleet, name) as remote:
                 if not kubernetes.is_missing(fleet, remote, inputs.recipe):

@@ -90,12 +90,10 @@ def add_machine(
         return _Joining(fleet, options, owner, progress, work).run()
 
 
-def obstacles(server: Server, *, with_kubernetes: bool = False) -> Iterator[str]:
+def obstacles(server: Server) -> Iterator[str]:
     """Yield the reasons why a server is too small to be the first machine."""
     memory = server.memory >> 20
-    if with_kubernetes and memory < 2 * _MEMORY_MIB:
-        yield f"it has {memory} MiB of memory; to build and run Kubernetes, it needs 4 GB"
-    elif memory < _MEMORY_MIB:
+    if memory < _MEMORY_MIB:
         yield f"it has {memory} MiB of memory; the first machine needs 2 GB"
     disk_gb = min((disk.size for disk in server.layout.targets), default=0) // 10**9
     if 0 < disk_gb < _DISK_GB:
@@ -218,8 +216,9 @@ class _Joining:
         chosen = replace(self._options.install, instance_id=access.instance_id(fleet))
         installation = install.Installation(old, chosen, self._work, self._progress)
         server = installation.server
-        too_small = obstacles(server, with_kubernetes=bool(self._inputs.recipe.kubernetes))
-        problems = list(too_small) if self._becomes_first else []
+        problems = list(obstacles(server)) if self._becomes_first else []
+        if self._inputs.recipe.kubernetes:
+            problems += kubernetes.obstacles(server.memory, self._position())
         if self._becomes_first and not old.run("command -v apt-get || true"):
             problems.append("the first machine builds with apt; start with Debian or Ubuntu")
         installation.check(problems)
@@ -236,6 +235,14 @@ class _Joining:
         installation.prepare(release)
         self._owner.keep_recovery_key(installation.save_recovery_key())
         installation.run()
+
+    def _position(self) -> int:
+        """Return how many of the fleet's machines come before this one."""
+        if self._becomes_first:
+            return 0
+        names = kubernetes.in_order(self._fleet)
+        name = self._fleet.name_of(self._options.host)
+        return names.index(name) if name in names else len(names)
 
     def _promote(self, remote: Remote) -> None:
         """Prepare the data for a machine that already runs Proa."""

@@ -3,25 +3,32 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Iterator
 
 import yaml
 
 from proa.client.http import Client
 from proa.factory.recipe import Recipe
-from proa.factory.takeover.remote import Remote
+from proa.factory.takeover import look
+from proa.factory.takeover.remote import Remote, Unreachable
 from proa.fleet import access, transfer
 from proa.fleet.directory import Fleet
 from proa.machine.cloudconfig import seed
 from proa.machine.cloudconfig.changes.files import CLUSTER_CONF
+from proa.machine.kubernetes.model import NODE_FILE
 from proa.machine.system import KUBERNETES_CONF
+from proa.machine.update import EXTENSIONS_SERVICE, KUBERNETES_EXTENSION
 from proa.release.progress import Progress
 from proa.server.cluster import admin
-from proa.wire.errors import UserError
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.kubernetes import extension
 
 CLUSTER = "fleet"
 CONTROL_PLANES = 3
 """A smaller fleet has one: two would be less reliable."""
 
+# The firmware and the kernel take some of each gigabyte.
+_MIB_PER_GB = 875
 _JOINED = "/etc/proa/fleet/cluster"
 """Has the URL of the server through which the machine has joined."""
 # The machine's own cloud-config would remove what another document has written. So the settings
@@ -36,13 +43,59 @@ sync .new && mv .new vendor-data && rm .merged
 _DOCUMENT = "/run/proa/fleet-cluster.yaml"
 
 
+def in_order(fleet: Fleet) -> list[str]:
+    """Return the machines in the order in which they join. The first ones become control planes."""
+    return sorted(fleet.machines, key=lambda name: name != fleet.first)
+
+
+def obstacles(memory: int, position: int) -> Iterator[str]:
+    """Yield why so many bytes are too few for the machine at this position of :func:`in_order`."""
+    memory_mib = memory >> 20
+    if position == 0 and memory_mib < 4 * _MIB_PER_GB:
+        yield f"it has {memory_mib} MiB of memory; to build and run Kubernetes, it needs 4 GB"
+    elif position < CONTROL_PLANES and memory_mib < 2 * _MIB_PER_GB:
+        yield f"it has {memory_mib} MiB of memory; a control plane of Kubernetes needs 2 GB"
+
+
+def check_control_planes(fleet: Fleet) -> None:
+    """Before a fleet gets Kubernetes, raise :class:`UserError` unless they all answer and fit."""
+    try:
+        with access.connected(fleet, fleet.first) as first:
+            if not _has_no_cluster(first):
+                return
+    except Unreachable:
+        return  # no machine can join without it
+    for position, name in enumerate(in_order(fleet)[:CONTROL_PLANES]):
+        try:
+            with access.connected(fleet, name) as remote:
+                memory = look.memory_size(transfer.read(remote, "/proc/meminfo"), "MemTotal")
+        except Unreachable as error:
+            # The others would wait for it, and not reboot for updates meanwhile.
+            message = f"Kubernetes cannot start without {name}: {error.message}"
+            hint = f"start it, or run `proa machines remove {name}`"
+            raise UserError(message, hint=hint, kind=ErrorKind.UNREACHABLE) from None
+        for problem in obstacles(memory, position):
+            hint = "give it more memory, or remove `kubernetes` from the recipe"
+            raise UserError(f"{name} cannot run Kubernetes: {problem}", hint=hint)
+
+
 def is_missing(fleet: Fleet, remote: Remote, plan: Recipe) -> bool:
-    """Return whether a machine has to join, or to learn that the server has moved."""
+    """Return whether a machine has to join, or to learn that the server or the version is new."""
     if not plan.kubernetes:
         return False
     if joined := transfer.read(remote, _JOINED):
-        return joined != fleet.url
-    return remote.run(f"test -e {CLUSTER_CONF}; echo $?") != "0"  # the owner may have a cluster
+        return joined != fleet.url or _waits_for_other_version(remote, plan)
+    return _has_no_cluster(remote)  # the owner may have one
+
+
+def _has_no_cluster(remote: Remote) -> bool:
+    return remote.run(f"test -e {CLUSTER_CONF}; echo $?") != "0"
+
+
+def _waits_for_other_version(remote: Remote, plan: Recipe) -> bool:
+    """Return whether a machine that is no node yet has a version that the recipe lacks."""
+    enabled = transfer.read(remote, KUBERNETES_EXTENSION)
+    return enabled not in map(extension, plan.kubernetes) and not transfer.read(remote, NODE_FILE)
 
 
 def join(fleet: Fleet, remote: Remote, server: Client, plan: Recipe) -> None:
@@ -52,12 +105,16 @@ def join(fleet: Fleet, remote: Remote, server: Client, plan: Recipe) -> None:
     else:
         size = CONTROL_PLANES if len(fleet.machines) >= CONTROL_PLANES else 1
         invitation = server.call(admin.create_cluster, CLUSTER, size, uses=1, url=fleet.url)
-    document = invitation.cloud_config(min(plan.kubernetes))
+    version = min(plan.kubernetes)
+    document = invitation.cloud_config(version)
     remote.run(f"set -e\n{_SAVE}", stdin=json.dumps(yaml.safe_load(document)).encode())
     if transfer.read(remote, KUBERNETES_CONF):  # perhaps with the owner's networks
         document = invitation.cloud_config()
     transfer.write(remote, _DOCUMENT, document, 0o600)
     remote.run(f"proactl config apply {_DOCUMENT} && rm {_DOCUMENT}", seconds=1800)
+    if _waits_for_other_version(remote, plan):  # a cloud-config only sets the first one
+        transfer.write(remote, KUBERNETES_EXTENSION, f"{extension(version)}\n")
+        remote.run(f"systemctl restart --no-block {EXTENSIONS_SERVICE}")
     transfer.write(remote, _JOINED, fleet.url)
 
 

@@ -120,8 +120,8 @@ def parse(output: str, mirror: str = "") -> Server:
     return Server(
         hostname=answers["hostname"],
         system=answers["system"] or "an unknown system",
-        memory=_kib(answers["memory"], "MemTotal"),
-        available=_kib(answers["memory"], "MemAvailable"),
+        memory=memory_size(answers["memory"], "MemTotal"),
+        available=memory_size(answers["memory"], "MemAvailable"),
         free=int((re.findall(r"[0-9]+", answers["free"]) or ["0"])[0]),
         layout=layout,
         services=tuple(unit for unit in units if not _USUAL.match(unit)),
@@ -131,8 +131,9 @@ def parse(output: str, mirror: str = "") -> Server:
     )
 
 
-def _kib(memory: str, name: str) -> int:
-    match = re.search(rf"(?m)^{name}: *([0-9]+) kB", memory)
+def memory_size(meminfo: str, name: str) -> int:
+    """Return a value of ``/proc/meminfo`` in bytes."""
+    match = re.search(rf"(?m)^{name}: *([0-9]+) kB", meminfo)
     return 1024 * int(match[1]) if match else 0
 
 

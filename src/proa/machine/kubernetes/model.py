@@ -24,8 +24,9 @@ KUBELET_CERTIFICATE = "/var/lib/kubelet/pki/kubelet-client-current.pem"
 ENDPOINT = "kubernetes.service.internal"
 FIRST_DATA = "first"
 """The :attr:`Node.etcd_data` of the control planes that have founded the cluster."""
+NODE_FILE = f"{DIRECTORY}/node.json"
+"""Exists once the machine has joined."""
 
-_NODE = f"{DIRECTORY}/node.json"
 _OVERVIEW = f"{DIRECTORY}/overview.json"
 
 
@@ -123,7 +124,7 @@ def parse_node(document: Mapping[str, Any]) -> Node:
 
 def load_node(system: System) -> Node | None:
     """Return this node, or None if the machine has not joined yet."""
-    text = system.text(_NODE)
+    text = system.text(NODE_FILE)
     return parse_node(json.loads(text)) if text else None
 
 
@@ -137,7 +138,7 @@ def require_node(system: System) -> Node:
 
 
 def save_node(system: System, node: Node) -> None:
-    write(system, _NODE, json.dumps(asdict(node), indent=1))
+    write(system, NODE_FILE, json.dumps(asdict(node), indent=1))
 
 
 def parse_overview(text: str) -> Overview:
