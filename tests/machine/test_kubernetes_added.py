@@ -65,3 +65,16 @@ def test_the_machines_join_when_they_run_the_new_release(lab):
 def test_pods_and_the_shop_run_side_by_side(lab):
     kubernetes_fleet.run_the_application(lab)
     lab.type(VISIT_SHOP, "one")
+
+
+@pytest.mark.parametrize(
+    ("line", "advice"), [('kubernetes = "1.35"', '["1.34", "1.35"]'), ("# none", '["1.34"]')]
+)
+def test_a_recipe_without_the_running_version_is_refused(lab, line, advice):
+    edit(lab, RECIPE, 'kubernetes = "1.34"', line)
+    try:
+        refused = ErrorKind.WRONG_STATE.exit_status
+        lab.type("proa deploy", "runs Kubernetes 1.34", advice, status=refused)
+    finally:
+        edit(lab, RECIPE, line, 'kubernetes = "1.34"')
+    lab.type("proa deploy", "Nothing has changed.")

@@ -49,6 +49,7 @@ EXITS = {
     0: "the revision is good on all machines",
     ErrorKind.FAILED: "a machine has refused it, or could not get its images",
     app_output.UNDONE: "it does not work, and all machines have returned to the previous revision",
+    ErrorKind.WRONG_STATE: "the fleet's directory lacks something that its machines already have",
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 

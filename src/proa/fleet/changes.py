@@ -66,6 +66,7 @@ def send_configuration(
         try:
             with access.connected(fleet, name) as remote:
                 check_current(fleet, remote)
+                kubernetes.check_version(name, remote, inputs.recipe)
                 channel = inputs.settings.channel
                 if not dry_run and setup.follow_server(fleet, name, remote, channel):
                     yield SentChange(name, "the update settings", ChangeState.SENT)

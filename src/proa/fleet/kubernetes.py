@@ -21,7 +21,7 @@ from proa.machine.update import EXTENSIONS_SERVICE, KUBERNETES_EXTENSION
 from proa.release.progress import Progress
 from proa.server.cluster import admin
 from proa.wire.errors import ErrorKind, UserError
-from proa.wire.kubernetes import extension
+from proa.wire.kubernetes import extension, version_of
 
 CLUSTER = "fleet"
 CONTROL_PLANES = 3
@@ -79,6 +79,18 @@ def check_control_planes(fleet: Fleet) -> None:
             raise UserError(f"{name} cannot run Kubernetes: {problem}", hint=hint)
 
 
+def check_version(name: str, remote: Remote, plan: Recipe) -> None:
+    """Raise :class:`UserError` if a node could not update to releases of this recipe."""
+    version = _dropped_version(remote, plan)
+    if version and transfer.read(remote, NODE_FILE):
+        both = json.dumps(sorted({version, *plan.kubernetes}))
+        raise UserError(
+            f"{name} runs Kubernetes {version}, and would get no updates with this recipe",
+            hint=f"write kubernetes = {both}; `proactl kubernetes upgrade` changes the version",
+            kind=ErrorKind.WRONG_STATE,
+        )
+
+
 def is_missing(fleet: Fleet, remote: Remote, plan: Recipe) -> bool:
     """Return whether a machine has to join, or to learn that the server or the version is new."""
     if not plan.kubernetes:
@@ -93,9 +105,13 @@ def _has_no_cluster(remote: Remote) -> bool:
 
 
 def _waits_for_other_version(remote: Remote, plan: Recipe) -> bool:
-    """Return whether a machine that is no node yet has a version that the recipe lacks."""
-    enabled = transfer.read(remote, KUBERNETES_EXTENSION)
-    return enabled not in map(extension, plan.kubernetes) and not transfer.read(remote, NODE_FILE)
+    return bool(_dropped_version(remote, plan)) and not transfer.read(remote, NODE_FILE)
+
+
+def _dropped_version(remote: Remote, plan: Recipe) -> str:
+    """Return a machine's version of Kubernetes if the recipe lacks it, or ""."""
+    version = version_of(transfer.read(remote, KUBERNETES_EXTENSION))
+    return "" if version in plan.kubernetes else version
 
 
 def join(fleet: Fleet, remote: Remote, server: Client, plan: Recipe) -> None:

@@ -16,3 +16,9 @@ def is_version(text: str) -> bool:
 def extension(version: str) -> str:
     """Return the name of the extension with a minor version, such as ``kubernetes-1-34``."""
     return f"kubernetes-{version.replace('.', '-')}"
+
+
+def version_of(name: str) -> str:
+    """Return the minor version in an extension, or "" if that is not one of Kubernetes."""
+    version = name.removeprefix("kubernetes-").replace("-", ".")
+    return version if is_version(version) and extension(version) == name else ""

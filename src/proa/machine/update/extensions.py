@@ -21,7 +21,7 @@ from proa.machine.update import EXTENSIONS, payload, plan, settings, static
 from proa.machine.update.offer import Offer
 from proa.machine.update.payload import SignedPayload, Unusable
 from proa.machine.update.stage import Release
-from proa.wire import manifest, variant
+from proa.wire import kubernetes, manifest, variant
 from proa.wire.payload.format import Image
 
 BY_HAND = f"{EXTENSIONS}/by-hand"
@@ -220,10 +220,14 @@ def _is_left_out(repositories: Collection[str], version: str) -> bool:
 
 def _not_published(name: str, version: str) -> MachineError:
     # The server and `proactl status` show only the message, so it has the remedy.
+    missing = f"the extension {name} of {version} is not available"
+    message = f"{missing}: the release was published without it"
+    if minor := kubernetes.version_of(name):
+        advice = f'add "{minor}" to os.kubernetes in the recipe, and ship a new version'
+        return MachineError(Code.METADATA_UNTRUSTED, f"{message}; {advice}")
     return MachineError(
         Code.METADATA_UNTRUSTED,
-        f"the extension {name} of {version} is not available: the release was published without "
-        f'it; add "{name}" to os.extensions in the recipe, and ship a new version',
+        f'{message}; add "{name}" to os.extensions in the recipe, and ship a new version',
         f"or build it with `--extensions {name}`; if this machine does not need it, run "
         f"`proactl extension disable {name}`",
     )
