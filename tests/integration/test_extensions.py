@@ -96,6 +96,16 @@ def test_a_version_without_an_extension_that_is_used_is_not_installed(site: Site
     assert "--extensions compose" in e.value.hint
 
 
+def test_a_missing_version_of_kubernetes_names_its_own_key_of_the_recipe(site: Site) -> None:
+    site.system.path("/etc/proa/extensions/boot").write_text("kubernetes-1-34\n")
+    site.publish("1.0.0")
+    with (
+        running(run.ServerSettings(site.repository, site.path / "server.db", port=0)) as url,
+        pytest.raises(MachineError, match=r'add "1\.34" to os\.kubernetes'),
+    ):
+        site.fetch(url, "1.0.0")
+
+
 def test_a_built_in_extension_is_needed_only_for_a_version_without_its_packages(site: Site) -> None:
     site.system.path("/usr/share/proa/extensions.json").write_text(
         '{"compose": ["docker-compose"]}'
