@@ -16,6 +16,7 @@ from support import rented
 GUIDE = Path(__file__).parents[2] / "docs/guides/kubernetes.md"
 NAMES = ("web-1", "web-2", "web-3")
 CONFIG = f"{FLEET}/cloud-config.yaml"
+_REGISTRY_CERTIFICATE = "registry.crt"
 
 
 def as_printed(lab, start):
@@ -39,7 +40,16 @@ def running(site):
         )
         lab.type(as_printed(lab, "proa init")[0], directory=".")
         _adapt(lab, services, mirror)
+        rent_builder(lab, NAMES[0])
         yield lab
+
+
+def rent_builder(lab, name):
+    """Rent a server that trusts the mirror of Kubernetes, and return its address."""
+    address = lab.rent_container(name)
+    trust = "tee -a /etc/ssl/certs/ca-certificates.crt"
+    lab.type(f"ssh root@{address} {trust} < ~/{_REGISTRY_CERTIFICATE} > /dev/null")
+    return address
 
 
 def install_the_others(lab):
@@ -83,6 +93,4 @@ def _adapt(lab, services, mirror):
     certificate = services.images.certificate.read_text()
     edit(lab, CONFIG, "trusted: [", f"trusted: [{json.dumps(certificate)}, ")
     edit(lab, CONFIG, "ca_certs:", f"{services.write_files()}ca_certs:")
-    address = lab.rent_container(NAMES[0])
-    trust = "tee -a /etc/ssl/certs/ca-certificates.crt"
-    lab.type(f"echo '{certificate}' | ssh root@{address} {trust} > /dev/null")
+    lab.laptop.write(_REGISTRY_CERTIFICATE, certificate)

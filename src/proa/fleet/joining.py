@@ -340,6 +340,8 @@ class _Joining:
                 setup.update_first(fleet, first, changed, step.report)
                 access.log_in(fleet, first)
                 access.wait_for_server(fleet)
+            if self._inputs.recipe.kubernetes:
+                kubernetes.forget_if_lost(fleet, self._progress)
             self._enrol(fleet.first)
             if self._options.signing:
                 self._choose_signing(self._options.signing)

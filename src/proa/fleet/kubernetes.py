@@ -116,7 +116,7 @@ def _dropped_version(remote: Remote, plan: Recipe) -> str:
 
 def join(fleet: Fleet, remote: Remote, server: Client, plan: Recipe) -> None:
     """Give a machine a join token that works once, and the recipe's lowest version."""
-    if any(cluster.name == CLUSTER for cluster in server.call(admin.list_clusters)):
+    if _find_cluster(server):
         invitation = server.call(admin.invite, CLUSTER, uses=1, url=fleet.url)
     else:
         size = CONTROL_PLANES if len(fleet.machines) >= CONTROL_PLANES else 1
@@ -149,3 +149,34 @@ def grow(fleet: Fleet, progress: Progress) -> None:
             f"warning: cannot add control planes now: {error.message}\n"
             f"  Do it later: proa ssh {fleet.first} sudo {command}"
         )
+
+
+def forget_if_lost(fleet: Fleet, progress: Progress) -> None:
+    """Let a new first machine start a new cluster if the lost one was the only control plane.
+
+    It would wait for that machine for ever, and not reboot for updates.
+    """
+    with access.connected(fleet, fleet.first) as first:
+        if not _has_no_cluster(first):
+            return
+    with access.api(fleet) as server:
+        cluster = _find_cluster(server)
+        if cluster is None or not 0 < len(cluster.machines) < CONTROL_PLANES:
+            return
+        if any(_answers(fleet, name) for name in fleet.machines if name != fleet.first):
+            return
+        server.call(admin.delete_cluster, CLUSTER)
+    progress.warn("warning: Kubernetes has lost its only control plane, and starts again empty")
+
+
+def _find_cluster(server: Client) -> admin.ListedCluster | None:
+    clusters = server.call(admin.list_clusters)
+    return next((cluster for cluster in clusters if cluster.name == CLUSTER), None)
+
+
+def _answers(fleet: Fleet, name: str) -> bool:
+    try:
+        with access.connected(fleet, name):
+            return True
+    except UserError:  # somebody else may have its address by now
+        return False

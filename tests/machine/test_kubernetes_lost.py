@@ -1,0 +1,30 @@
+"""A fleet with Kubernetes loses its only machine."""
+
+import pytest
+
+from proa.lab.tours.kubernetes import PATIENCE
+from support import kubernetes_fleet
+from support.kubernetes_fleet import as_printed
+
+pytestmark = pytest.mark.machine
+
+READY = "1 of 1 nodes Ready, 1 of 1 control"
+
+
+def test_the_new_first_machine_starts_an_empty_cluster(stage):
+    with kubernetes_fleet.running(stage.site) as lab:
+        lab.type(as_printed(lab, "sed")[0])
+        lab.type(f"echo web-1 | {as_printed(lab, 'proa install')[0]}", "web-1 runs Proa 1.0.0")
+        lab.wait_for("proa ssh web-1 proactl kubernetes status", READY, PATIENCE)
+        lab.type("proa backup proa.backup --no-releases")
+        lab.machines.remove("web-1")
+
+        address = kubernetes_fleet.rent_builder(lab, "web-2")
+        install = f"proa install root@{address} --yes web-2"
+        lab.type(f"{install} --restore proa.backup", "starts again empty")
+        lab.type("proa machines remove web-1")
+        lab.wait_for("proa ssh web-2 proactl kubernetes status", READY, PATIENCE)
+        lab.type("proa kubeconfig && kubectl get nodes", "web-2")
+
+        assert "starts again" not in lab.type(install)
+        lab.type("proa ssh web-2 proactl kubernetes status", READY)
