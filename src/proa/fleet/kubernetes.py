@@ -58,10 +58,10 @@ def obstacles(memory: int, position: int) -> Iterator[str]:
 
 
 def check_control_planes(fleet: Fleet) -> None:
-    """Before a fleet gets Kubernetes, raise :class:`UserError` unless they all answer and fit."""
+    """Raise :class:`UserError` if a future control plane does not answer, or is too small."""
     try:
         with access.connected(fleet, fleet.first) as first:
-            if not _has_no_cluster(first):
+            if _has_cluster(first):
                 return
     except Unreachable:
         return  # no machine can join without it
@@ -74,7 +74,7 @@ def check_control_planes(fleet: Fleet) -> None:
             message = f"Kubernetes cannot start without {name}: {error.message}"
             hint = f"start it, or run `proa machines remove {name}`"
             raise UserError(message, hint=hint, kind=ErrorKind.UNREACHABLE) from None
-        for problem in obstacles(memory, position):
+        if problem := next(obstacles(memory, position), ""):
             hint = "give it more memory, or remove `kubernetes` from the recipe"
             raise UserError(f"{name} cannot run Kubernetes: {problem}", hint=hint)
 
@@ -92,16 +92,16 @@ def check_version(name: str, remote: Remote, plan: Recipe) -> None:
 
 
 def is_missing(fleet: Fleet, remote: Remote, plan: Recipe) -> bool:
-    """Return whether a machine has to join, or to learn that the server or the version is new."""
+    """Return whether a machine has to join, or to learn another server or another version."""
     if not plan.kubernetes:
         return False
     if joined := transfer.read(remote, _JOINED):
         return joined != fleet.url or _waits_for_other_version(remote, plan)
-    return _has_no_cluster(remote)  # the owner may have one
+    return not _has_cluster(remote)  # the owner may have one
 
 
-def _has_no_cluster(remote: Remote) -> bool:
-    return remote.run(f"test -e {CLUSTER_CONF}; echo $?") != "0"
+def _has_cluster(remote: Remote) -> bool:
+    return remote.run(f"test -e {CLUSTER_CONF}; echo $?") == "0"
 
 
 def _waits_for_other_version(remote: Remote, plan: Recipe) -> bool:
@@ -157,7 +157,7 @@ def forget_if_lost(fleet: Fleet, progress: Progress) -> None:
     It would wait for that machine for ever, and not reboot for updates.
     """
     with access.connected(fleet, fleet.first) as first:
-        if not _has_no_cluster(first):
+        if _has_cluster(first):
             return
     with access.api(fleet) as server:
         cluster = _find_cluster(server)
