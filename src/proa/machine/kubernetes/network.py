@@ -24,6 +24,18 @@ _VXLAN_BYTES = 50
 _SCRIPT = "/run/proa/kubernetes-network"
 _ETCD_PORTS = f"{{ 2379, 2380, {kubernetes.ETCD_PORT}, {kubernetes.ETCD_PEER_PORT} }}"
 
+# When Docker starts, it lets the kernel drop forwarded packets that are not its own. It still
+# decides which of its containers the pods may reach.
+_CHAIN = "PROA-PODS"
+_PAST_DOCKER = f"""\
+*filter
+:{_CHAIN} - [0:0]
+-A {_CHAIN} -o docker0 -j RETURN
+-A {_CHAIN} -o br-+ -j RETURN
+-A {_CHAIN} -i cni+ -j ACCEPT
+-A {_CHAIN} -o cni+ -m conntrack --ctstate ESTABLISHED,RELATED,DNAT -j ACCEPT
+COMMIT"""
+
 
 def rules(node: Node, overview: Overview) -> str:
     """Return the table of nftables that keeps pods from etcd, and strangers from the tunnel."""
@@ -97,6 +109,7 @@ def set_up(system: System, node: Node, overview: Overview) -> None:
     subnet = overview.subnets.get(node.name)
     if node.networks.network == "none" or not subnet:
         return
+    _allow_forwarding(system)
     links = json.loads(system.output("ip", "-json", "address"))
     mtu = min(_mtus(links, node.address), default=0) - _VXLAN_BYTES
     if mtu < 0:
@@ -117,6 +130,13 @@ def set_up(system: System, node: Node, overview: Overview) -> None:
     _run(system, ["bridge", "-batch"], "\n".join(forwarding))
     _run(system, ["ip", "-batch"], "\n".join(routes))
     model.write(system, CNI_FILE, json.dumps(cni_settings(subnet, mtu), indent=1), 0o644)
+
+
+def _allow_forwarding(system: System) -> None:
+    _run(system, ["iptables-restore", "--noflush"], _PAST_DOCKER)
+    jump = ["FORWARD", "-j", _CHAIN]
+    if system.run(["iptables", "-C", *jump], 60).code != 0:
+        system.output("iptables", "-A", *jump)
 
 
 def _mtus(links: list[dict[str, Any]], address: str) -> Iterator[int]:
