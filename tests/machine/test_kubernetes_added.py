@@ -59,12 +59,15 @@ def test_the_machines_join_when_they_run_the_new_release(lab):
         wait_for_version(lab, name, "1.0.1", seconds=3600)
     kubernetes_fleet.wait_for_three_control_planes(lab)
     lab.type("proa deploy", "Nothing has changed.")
-    lab.type("proa status", "1.0.1 on 3")
+    # The server still has the reports from the time when the control planes were starting.
+    lab.wait_for("proa status > /dev/null && proa status", "1.0.1 on 3", 300)
 
 
 def test_pods_and_the_shop_run_side_by_side(lab):
     kubernetes_fleet.run_the_application(lab)
     lab.type(VISIT_SHOP, "one")
+    # Docker started first, so it drops what the kernel forwards for others.
+    lab.type("proa ssh web-1 sudo iptables -S FORWARD", "-P FORWARD DROP")
 
 
 @pytest.mark.parametrize(
