@@ -18,7 +18,7 @@ from pathlib import Path
 from typing import Protocol
 
 from proa.factory.signing import keys, storage
-from proa.factory.takeover.look import Server
+from proa.factory.takeover.look import MIB_PER_GB, Server
 from proa.factory.takeover.remote import Remote, Unreachable
 from proa.factory.takeover.run import Release
 from proa.fleet import access, changes, inputs, kubernetes, setup, signing, transfer
@@ -33,8 +33,6 @@ from proa.wire import variant
 from proa.wire.architecture import BY_MACHINE
 from proa.wire.errors import ErrorKind, UserError
 
-# Of 2 GB, the firmware and the kernel take some.
-_MEMORY_MIB = 1750
 _DISK_GB = 30
 _FREE_GB = 8
 _REBOOT_SECONDS = 1200
@@ -93,7 +91,7 @@ def add_machine(
 def obstacles(server: Server) -> Iterator[str]:
     """Yield the reasons why a server is too small to be the first machine."""
     memory = server.memory >> 20
-    if memory < _MEMORY_MIB:
+    if memory < 2 * MIB_PER_GB:
         yield f"it has {memory} MiB of memory; the first machine needs 2 GB"
     disk_gb = min((disk.size for disk in server.layout.targets), default=0) // 10**9
     if 0 < disk_gb < _DISK_GB:

@@ -27,8 +27,6 @@ CLUSTER = "fleet"
 CONTROL_PLANES = 3
 """A smaller fleet has one: two would be less reliable."""
 
-# The firmware and the kernel take some of each gigabyte.
-_MIB_PER_GB = 875
 _JOINED = "/etc/proa/fleet/cluster"
 """Has the URL of the server through which the machine has joined."""
 # The machine's own cloud-config would remove what another document has written. So the settings
@@ -51,9 +49,9 @@ def in_order(fleet: Fleet) -> list[str]:
 def obstacles(memory: int, position: int) -> Iterator[str]:
     """Yield why so many bytes are too few for the machine at this position of :func:`in_order`."""
     memory_mib = memory >> 20
-    if position == 0 and memory_mib < 4 * _MIB_PER_GB:
+    if position == 0 and memory_mib < 4 * look.MIB_PER_GB:
         yield f"it has {memory_mib} MiB of memory; to build and run Kubernetes, it needs 4 GB"
-    elif position < CONTROL_PLANES and memory_mib < 2 * _MIB_PER_GB:
+    elif position < CONTROL_PLANES and memory_mib < 2 * look.MIB_PER_GB:
         yield f"it has {memory_mib} MiB of memory; a control plane of Kubernetes needs 2 GB"
 
 
@@ -156,6 +154,8 @@ def forget_if_lost(fleet: Fleet, progress: Progress) -> None:
 
     It would wait for that machine for ever, and not reboot for updates.
     """
+    if len(fleet.machines) > CONTROL_PLANES:
+        return  # it had three, even if the backup is from an earlier time
     with access.connected(fleet, fleet.first) as first:
         if _has_cluster(first):
             return

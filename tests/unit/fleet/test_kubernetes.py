@@ -1,8 +1,12 @@
 """Which machines of a fleet can run Kubernetes."""
 
+from types import SimpleNamespace
+from unittest.mock import MagicMock
+
 import pytest
 
 from proa.fleet import kubernetes
+from proa.server.cluster import admin
 
 # Servers that are sold with 1, 2 and 4 GB have a little less.
 SMALL = 920 << 20
@@ -22,3 +26,19 @@ def test_a_small_control_plane_is_refused(memory, position, need):
 @pytest.mark.parametrize(("memory", "position"), [(LARGE, 0), (MEDIUM, 1), (MEDIUM, 2), (SMALL, 3)])
 def test_the_sizes_of_the_guide_are_enough(memory, position):
     assert not list(kubernetes.obstacles(memory, position))
+
+
+@pytest.mark.parametrize(("size", "is_deleted"), [(1, True), (2, True), (3, False), (4, False)])
+def test_an_old_backup_does_not_end_a_cluster_that_has_grown(monkeypatch, size, is_deleted):
+    """The backup is from the time of one machine, and no machine answers during the restore."""
+    access = MagicMock()
+    monkeypatch.setattr(kubernetes, "access", access)
+    monkeypatch.setattr(kubernetes, "_answers", lambda *_: False)
+    server = access.api().__enter__()
+    server.call.return_value = [SimpleNamespace(name=kubernetes.CLUSTER, machines=["web-0"])]
+    fleet = SimpleNamespace(first="new", machines=["new", *(f"web-{n}" for n in range(size))])
+
+    kubernetes.forget_if_lost(fleet, MagicMock())
+
+    calls = [call.args[0] for call in server.call.call_args_list]
+    assert (admin.delete_cluster in calls) == is_deleted

@@ -53,6 +53,9 @@ show end
 """
 SCRIPT = f"disks() {{{disks.SCRIPT}}}{_QUESTIONS}"
 
+MIB_PER_GB = 875
+"""What remains of each gigabyte that a server is sold with, beside the firmware and the kernel."""
+
 _MIB = 1 << 20
 # A machine has a little less than 512 MiB or 1 GiB, because its firmware and kernel need some.
 _MINIMUM_MEMORY, _ENOUGH_MEMORY = 440 * _MIB, 900 * _MIB
