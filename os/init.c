@@ -42,6 +42,7 @@
 #define STATE_LABEL "proa-state"       /* of a file system on which such a machine keeps its files */
 #define OPENED_ROOT "/run/proa-root"   /* /usr/lib/proa/disks writes the name of the device here */
 #define WANTS_REBOOT 3                 /* its exit status */
+#define SYSTEM_ESP "/run/proa-esp"     /* for 61-proa-esp.rules */
 #define QUIET 100                      /* times 20 ms without a new device: all disks are here */
 
 /* The system's disk, with partition numbers. 0 means that there is no such partition. */
@@ -471,6 +472,14 @@ static void repair_esp(const struct disk *disk) {
     }
 }
 
+/* Tell udev which partition belongs on /boot. Other disks may have one with the same name. */
+static void mark_esp(const struct disk *disk) {
+    char path[96];
+    snprintf(path, sizeof path, SYSTEM_ESP "%s", strrchr(node(disk, disk->esp), '/'));
+    mkdir(SYSTEM_ESP, 0755);
+    if (mknod(path, S_IFREG | 0644, 0)) FAIL("cannot create %s: %m", path);
+}
+
 /* Switch to the root file system, with /usr, /etc and the kernel's file systems below it. */
 static void switch_root(void) {
     static const char *const links[] = {"bin", "sbin", "lib", "lib64"};
@@ -533,6 +542,7 @@ static void mount_disk(void) {
     complete_partitions(root_hash, &disk);
     mount_root(open_root(&disk));
     repair_esp(&disk);
+    mark_esp(&disk);
 }
 
 /* Return the device whose ext4 file system has `value` at `offset` in its superblock, or NULL. */

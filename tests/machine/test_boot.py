@@ -53,3 +53,20 @@ def test_runc_copies_itself_only_if_its_program_is_writable(stage: Tour) -> None
     read_only, writable = output.splitlines()
     assert read_only == "/usr/sbin/runc"
     assert writable.startswith("/memfd:runc_cloned")
+
+
+ATTACH_DISK_WITH_ESP = """
+set -e
+truncate --size 8M /var/tmp/disk
+echo 'type=U, name=ESP' | sfdisk --quiet --label gpt /var/tmp/disk
+disk=$(losetup --find --show --partscan /var/tmp/disk)
+udevadm trigger --settle "${disk}p1"
+udevadm info --query property --property ID_PART_ENTRY_NAME --value "${disk}p1"
+readlink --canonicalize /dev/disk/by-partlabel/ESP
+"""
+
+
+def test_the_esp_of_another_disk_is_not_mounted_on_boot(stage: Tour) -> None:
+    output = stage.run(f"sudo sh -c {shlex.quote(ATTACH_DISK_WITH_ESP)}")
+    assert output.splitlines() == ["ESP", "/dev/vda1"]
+    assert stage.run("sudo sh -c 'cd /boot && findmnt -nt vfat -o SOURCE /boot'") == "/dev/vda1"

@@ -17,7 +17,7 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
 _ID = f"{mirror.STATE}/id"
-_PREFERRED = f"{mirror.STATE}/esp"  # for 54-proa-disks.rules
+_SOURCE_ESP = f"{mirror.STATE}/esp"  # for 61-proa-esp.rules
 _COMPARED = f"{mirror.STATE}/compared"
 
 
@@ -46,12 +46,12 @@ def disks(system: System) -> tuple[Member, list[Member]]:
 
 def use(system: System, source: Member) -> None:
     """Make this disk the source."""
-    system.path(_PREFERRED).mkdir(parents=True, exist_ok=True)
+    system.path(_SOURCE_ESP).mkdir(parents=True, exist_ok=True)
     if not system.path(_ID).exists():
         system.path(_ID).write_text(str(source.stamp.mirror))
-    for path in system.path(_PREFERRED).iterdir():
+    for path in system.path(_SOURCE_ESP).iterdir():
         path.unlink()
-    (system.path(_PREFERRED) / source.node("ESP").name).touch()
+    (system.path(_SOURCE_ESP) / source.node("ESP").name).touch()
     system.files.replace(system.path(f"{mirror.STATE}/source"), source.name)
 
 
