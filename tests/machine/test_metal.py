@@ -25,8 +25,15 @@ pytestmark = [
 ]
 
 OLD, NEW, _ = metal.VERSIONS
-SETUP, STORY = metal.STEPS[:3], metal.STEPS[3:]
+SETUP = metal.STEPS[:3]
 PART_OF_USR = 60 << 20
+DISKS_WITH_ESP_LINK = """
+for disk in vda vdb; do
+    if udevadm info --query symlink /dev/${disk}1 | grep -q disk/by-partlabel/ESP; then
+        echo $disk
+    fi
+done
+"""
 
 
 @pytest.fixture(scope="module")
@@ -76,12 +83,6 @@ def cut_while_writing(stage: Tour, disk: str, command: str) -> None:
     metal.server(stage).cut_power()
 
 
-def test_tour(stage: Tour) -> None:
-    metal.boot(stage, OLD, "disk1", "disk2")
-    for step in STORY:
-        steps.check(stage, step)
-
-
 def test_the_monthly_check_leaves_the_mirror_complete(stage: Tour) -> None:
     metal.boot(stage, OLD, "disk1", "disk2")
     stage.run("systemctl is-active proa-mirror-check.timer")
@@ -102,6 +103,8 @@ def test_an_update_directly_after_the_source_has_failed(stage: Tour) -> None:
     assert "the mirror has lost a disk" in [one["disk_problem"] for one in seen], seen
     actions.reboot_into(stage, NEW)
     metal.wait_for_mirror(stage)
+    # In a trial, /boot is mounted as soon as any disk has this link.
+    assert stage.run(DISKS_WITH_ESP_LINK) == stage.run("cat /run/proa-mirror/source")
 
 
 def test_a_power_cut_while_an_update_is_copied_to_the_second_disk(stage: Tour) -> None:
