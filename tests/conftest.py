@@ -51,6 +51,7 @@ ORDER = (
     *(f"machine/test_{n}.py" for n in ("released", "update", "boot")),
     "integration/test_tour.py",
     "unit/test_static.py",
+    "unit/server/fleet/test_year.py",
     "unit/machine/",
     "integration/test_cluster.py",
     *(f"integration/test_{n}.py" for n in ("released", "documents")),
