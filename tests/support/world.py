@@ -75,6 +75,8 @@ class Host(simulated.Machine):
         self.off_since = -math.inf
         self.resumed = ""
         """The version that it was starting while it was off, and another took its place."""
+        self.has_old_offer = False
+        """Whether it was off after an offer. It asks again before it starts that version."""
         self._id = self.derive("id")[:16].hex()
 
     @property
@@ -130,6 +132,7 @@ class Host(simulated.Machine):
         return replace(request, window_in=self.window_in())
 
     def _follow(self, answer) -> None:
+        self.has_old_offer = False
         check = answer.update_check
         is_offered = check is not None and check.version == self.target and not answer.blocked
         if not (self.phase is Phase.STAGED and is_offered and self.window_in()):
@@ -232,6 +235,7 @@ class World(Server):
             host.on_since = self.seconds
             if host.phase in (Phase.REBOOTING, Phase.ON_TRIAL):
                 host.resumed = host.target
+            host.has_old_offer = host.phase in (Phase.OFFERED, Phase.DOWNLOADING, Phase.STAGED)
             host.due = self.seconds + self.random.uniform(0, 300)
 
     def terminate(self, hosts: list[Host]) -> None:
@@ -276,7 +280,7 @@ class World(Server):
     def trying(self, version: str) -> int:
         """Return how many running machines are offered a version, and have not proved it."""
         return sum(
-            (host.phase in _TRYING and host.target == version)
+            (host.phase in _TRYING and host.target == version and not host.has_old_offer)
             or (host.version == version and host.age < Rules().healthy_seconds)
             for host in self.hosts
             if host.is_running and host.resumed != version

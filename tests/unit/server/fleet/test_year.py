@@ -60,6 +60,18 @@ def test_an_autoscaler_whose_machines_report_their_shutdown_pauses_no_rollout(tm
 
 
 @pytest.mark.slow
+def test_machines_do_not_start_what_they_were_offered_before_the_night(tmp_path):
+    """The only machine that was healthy with that version has moved on to the next one."""
+    with worlds.opened(tmp_path, seed=1, interval=INTERVAL) as world:
+        life = Life(world)
+        life.begin(Season(1))
+        life.live(Week(hour=1), 16.3 * HOUR)
+        life.begin(Season(30, ABRUPT_NIGHTS))
+        life.live(Week(hour=18, incident="server restored"), DAY)
+    assert_only_bad_releases_have_needed_the_owner(life.record)
+
+
+@pytest.mark.slow
 def test_a_year(tmp_path):
     seed = random.getrandbits(32)
     chance = random.Random(seed)
