@@ -210,7 +210,8 @@ def _while_running(
         return before, ""
     if app.worse:
         return (before if before is Stage.EXCUSED else Stage.UNHEALTHY), app.worse
-    if before is Stage.HEALTHY or machine.settled:
+    # A restore also settles machines that have not proved the version yet.
+    if before is Stage.HEALTHY or (machine.settled and before is not Stage.COMMITTED):
         return Stage.HEALTHY, ""
     waited = now - machine.stage_since
     is_due = before is Stage.COMMITTED and waited >= rollout.rules.healthy_seconds

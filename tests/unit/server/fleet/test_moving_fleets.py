@@ -335,6 +335,18 @@ def test_the_time_in_which_a_machine_was_off_does_not_prove_a_version(world):
     run_until(world, RolloutState.DONE, 15 * MINUTE)
 
 
+def test_a_restore_does_not_prove_a_version_that_a_machine_is_trying(world):
+    first = world.add(1)
+    world.ship(NEW)
+    run_until(world, RolloutState.DONE)
+    world.terminate(first)
+    later = world.add(12)
+    world.run(HOUR, lambda: any(host.phase is Phase.REBOOTING for host in later), step=10)
+    rollouts.after_restore(world.context)
+    run_within_the_limit(world, HOUR)
+    assert world.running(NEW) == len(later)
+
+
 def test_machines_that_came_with_a_version_are_not_its_control_group(world):
     world.add(8)
     early = world.add(8)
