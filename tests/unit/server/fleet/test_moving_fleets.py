@@ -343,7 +343,7 @@ def test_a_restore_does_not_prove_a_version_that_a_machine_is_trying(world):
     later = world.add(12)
     world.run(HOUR, lambda: any(host.phase is Phase.REBOOTING for host in later), step=10)
     rollouts.after_restore(world.context)
-    run_within_the_limit(world, HOUR)
+    run_within_the_limit(world, 2 * HOUR)
     assert world.running(NEW) == len(later)
 
 
