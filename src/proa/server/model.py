@@ -159,7 +159,7 @@ class Machine(NamedTuple):
     has_window: int = 0
     """1 if it reboots only at certain times."""
     settled: int = 0
-    """1 if it has been healthy for so long that new trouble is not blamed on its rollout."""
+    """1 if new trouble is not blamed on its rollout: after a healthy day, or after a restore."""
     lagging: int = 0
     """1 if it has lacked the version of its channel or pin for too long."""
     machine_id: str = ""

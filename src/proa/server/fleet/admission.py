@@ -24,6 +24,13 @@ def wants_place(machine: Bucket | Machine, rollout: Rollout) -> bool:
     return waves.stage_of(machine, rollout) in waves.NOT_STARTED
 
 
+def is_proving(machine: Machine, rollout: Rollout, now: int) -> bool:
+    """Return whether a machine has committed a rollout's version too recently to be healthy."""
+    if machine.rollout != rollout.id or machine.stage is not Stage.COMMITTED:
+        return False
+    return now - machine.stage_since < rollout.rules.healthy_seconds
+
+
 def gets_place(machine: Machine, evidence: Evidence, window_in: int | None = None) -> bool:
     """Return whether a waiting machine is admitted to the open wave.
 

@@ -108,6 +108,8 @@ class WaveAssigner:
         _, current, earlier = self.source(machine)
         if machine.awaits_verdict:
             return machine
+        if earlier and admission.is_proving(machine, earlier, self._now):
+            return machine  # in the next rollout, it would not count against the earlier limit
         if current:
             machine = self._admit(machine, current, window_in)
             if waves.has_place(machine, current) or policy.has_result(machine, current):

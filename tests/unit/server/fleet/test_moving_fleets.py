@@ -106,6 +106,20 @@ def test_the_limit_outlasts_the_start_of_the_next_rollout(world):
     assert world.running(NEW) + world.running("1.2.0") == 61
 
 
+def test_a_machine_proves_the_channels_version_before_it_tries_the_next(world):
+    first = world.add(1)
+    world.ship(NEW)
+    run_until(world, RolloutState.DONE)
+    world.terminate(first)
+    later = world.add(3)
+    world.run(HOUR, lambda: world.running(NEW), step=10)
+    (proving,) = (host for host in later if host.version == NEW)
+    world.ship("1.2.0")
+    proving.due = world.seconds
+    run_within_the_limit(world, 3 * HOUR)
+    assert world.running("1.2.0") == len(later)
+
+
 def test_a_queued_rollout_that_begins_during_an_outage_still_has_waves(world):
     world.add(60)
     world.ship(NEW)
