@@ -248,6 +248,9 @@ class World(Server):
     def stop_server(self, seconds: float) -> None:
         """Let time pass without a server. Machines wait longer and longer to try again."""
         self.seconds += seconds
+        for host in self._expired():
+            host.is_on = False  # no server has heard of its shutdown
+            host.off_since = host.expires
         longest = min(120 + seconds / 20, 45 * MINUTE)
         for host in self.hosts:
             if host.due < self.seconds:
@@ -330,12 +333,15 @@ class World(Server):
             is_doomed = self.flaws[host.version] is Flaw.KILLS_LATER
             if is_doomed and host.is_running and host.age >= 25 * MINUTE:
                 self._kill(host, host.version)
-        expired = [host for host in self.hosts if host.expires <= self.seconds]
+        expired = self._expired()
         if expired and self.is_connected:
             self.terminate(expired)
             kinds = Counter((host.habits, host.behaviour.group) for host in expired)
             for (habits, group), number in kinds.items():
                 self.add(number, habits, group=group)
+
+    def _expired(self) -> list[Host]:
+        return [host for host in self.hosts if host.expires <= self.seconds]
 
 
 def _with(check, **changes):
