@@ -80,7 +80,7 @@ def test_the_api_passes_all_checks(schemathesis, database, small_repository, tmp
         node.start_rollout(["m1", "m2", "m3"])
         node.check("m2", events=(ROLLED_BACK,))
         node.ok("POST", "/clusters", name="c")
-        # It would find its own token in the list of tokens, and revoke it.
+        # It would find its own token in the list of tokens, and revoke or replace it.
         own = node.token.partition(".")[0]
         hook = f"""
 import schemathesis
@@ -89,6 +89,8 @@ import schemathesis
 def before_call(context, case, kwargs):
     if (case.path_parameters or {{}}).get("token") in ("alice", "{own}"):
         case.path_parameters["token"] = "another"
+    if isinstance(case.body, dict) and case.body.get("name") == "alice":
+        case.body["name"] = "another"
 """
         (tmp_path / "hooks.py").write_text(hook)
         (tmp_path / "schemathesis.toml").write_text(CONFIG)

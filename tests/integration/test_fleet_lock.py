@@ -64,7 +64,7 @@ def steps_until_it_reboots():
         except Rebooting:
             return count
 
-manager.begin = reboot
+setattr(manager, "begin" if hasattr(manager, "begin") else "now", reboot)  # 0.2.0 has now()
 seen["a stranger takes it"] = stranger("pre-reboot")
 manager.request(system, settings.read(system), "alice")
 seen["steps to a requested reboot"] = steps_until_it_reboots()
