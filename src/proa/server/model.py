@@ -159,7 +159,10 @@ class Machine(NamedTuple):
     has_window: int = 0
     """1 if it reboots only at certain times."""
     settled: int = 0
-    """1 if new trouble is not blamed on its rollout: after a healthy day, or after a restore."""
+    """1 if new trouble is not blamed on its rollout.
+
+    That holds after a healthy day, after a restore, and if it was replaced during an outage.
+    """
     lagging: int = 0
     """1 if it has lacked the version of its channel or pin for too long."""
     machine_id: str = ""

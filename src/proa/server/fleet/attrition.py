@@ -18,6 +18,8 @@ _MINIMUM_RATIO = 2
 """The rates must also differ by this factor. In a large fleet, any difference is significant."""
 _SHUTDOWNS_PER_LOSS = 10
 """This many shutdowns count as one loss, because a rebooting machine cannot report a shutdown."""
+_SMALLEST_TURNOVER = 4
+"""Fewer new machines do not show that machines are replaced all the time."""
 
 
 @dataclass(frozen=True)
@@ -44,6 +46,26 @@ class Attrition:
     """The losses during the current rollout, among machines that were trying its version."""
     shutdowns: int = 0
     """The shutdowns of control machines that do not count in ``earlier`` yet."""
+
+
+@dataclass(frozen=True)
+class Turnover:
+    """How many machines have joined a channel around an outage of the server."""
+
+    machines: int
+    """The machines that it had when the outage began."""
+    joined_before: int
+    """Those of them that were younger than the outage was long."""
+    joined_since: int
+    """The machines that have first reported after the outage."""
+
+    def explains(self, *, lost: int, among: int) -> bool:
+        """Return whether it is usual to lose ``lost`` machines ``among`` so many in that time."""
+        replaced = min(self.joined_before, self.joined_since)
+        if replaced < _SMALLEST_TURNOVER:
+            return False
+        usually_left = 1 - replaced / self.machines
+        return among - lost >= round(among * usually_left**_MINIMUM_RATIO)
 
 
 def is_trying(machine: Bucket | Machine, rollout: Rollout | None) -> bool:

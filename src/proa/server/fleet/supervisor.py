@@ -22,6 +22,7 @@ from proa.server.fleet import (
     membership,
     pace,
     stale_machines,
+    turnover,
     wave_assignment,
     waves,
 )
@@ -74,6 +75,9 @@ class Supervisor:
             self._seconds = max(self._seconds + step, before.seconds)
             clock = pace.advanced(before, int(self._seconds), int(now.timestamp()))
             is_lenient = before.seconds < clock.lenient_until
+            if is_lenient and clock.seconds >= clock.lenient_until:
+                for rollout in channels.current_rollouts(db).values():
+                    turnover.settle_replaced(db, rollout, now)
             vanished = machines.mark_missing(db, [] if is_lenient else overdue, before.seconds)
             stale_machines.forget(db, stale, ACTOR, now)
             sources = wave_assignment.update_sources(db)

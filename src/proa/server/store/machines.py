@@ -124,8 +124,7 @@ def _for_apps(stored: Machine) -> tuple[object, ...]:
 
 def update(db: Connection, which: sa.ColumnElement[bool], **values: Any) -> int:
     """Change all machines that match to the same values. Return their number."""
-    counted = sa.select(*_BUCKET_COLUMNS, sa.func.count()).where(which).group_by(*_BUCKET_COLUMNS)
-    return _move(db, which, _buckets(db.execute(counted)), values)
+    return _move(db, which, matching(db, which), values)
 
 
 def change(db: Connection, ids: Collection[str], **values: Any) -> None:
@@ -206,6 +205,17 @@ def buckets(db: Connection, groups: Collection[str] | None = None) -> dict[Bucke
     return _buckets(db.execute(_BUCKETS_OF_GROUPS, {"groups": list(groups)}).all())
 
 
+def matching(db: Connection, which: sa.ColumnElement[bool]) -> dict[Bucket, int]:
+    """Count the machines that match by their bucket. This may read all machines."""
+    counted = sa.select(*_BUCKET_COLUMNS, sa.func.count()).where(which).group_by(*_BUCKET_COLUMNS)
+    return _buckets(db.execute(counted))
+
+
+def last_report(db: Connection, which: sa.ColumnElement[bool]) -> str:
+    """Return when any of the machines that match has last reported, or ""."""
+    return db.execute(sa.select(sa.func.max(machine.c.last_seen)).where(which)).scalar() or ""
+
+
 def examples(db: Connection, chosen: Iterable[Bucket], limit: int) -> list[Machine]:
     """Return the first machines of some buckets."""
     found: list[Machine] = []
@@ -267,6 +277,22 @@ def in_bucket(values: Bucket) -> sa.ColumnElement[bool]:
 def in_stage_before(seconds: int) -> sa.ColumnElement[bool]:
     """Return the condition for the machines that have reached their stage before a time."""
     return machine.c.stage_since < seconds
+
+
+def expected_in(groups: Collection[str]) -> sa.ColumnElement[bool]:
+    """Return the condition for the approved machines of some groups that are not missing."""
+    is_approved = machine.c.trust != Trust.PENDING
+    return machine.c.group_name.in_(groups) & is_approved & (machine.c.missing == 0)
+
+
+def first_seen_before(time: str) -> sa.ColumnElement[bool]:
+    """Return the condition for the machines whose first report came before a time."""
+    return machine.c.first_seen < time
+
+
+def last_seen_before(time: str) -> sa.ColumnElement[bool]:
+    """Return the condition for the machines that have not reported since a time."""
+    return machine.c.last_seen < time
 
 
 def has_key() -> sa.ColumnElement[bool]:

@@ -307,6 +307,32 @@ def test_two_days_without_a_server_make_no_machine_silent(world):
     assert alerts(world) == []
 
 
+def stop_server_during_rollout(world, seconds, *, updated, flaw=Flaw.NONE):
+    world.ship(NEW, flaw)
+    world.run(6 * HOUR, lambda: world.running(NEW) >= updated, STEP)
+    assert world.state is RolloutState.RUNNING
+    world.stop_server(seconds)
+
+
+@pytest.mark.parametrize("seconds", [4 * HOUR, DAY])
+def test_machines_that_an_autoscaler_replaces_without_a_server_pause_nothing(world, seconds):
+    world.add(24, Habits(mean_life=6 * HOUR))
+    world.run(6 * HOUR, step=10 * MINUTE)
+    stop_server_during_rollout(world, seconds, updated=18)
+    run_until(world, RolloutState.DONE, 8 * HOUR, step=5 * MINUTE)
+    assert alerts(world) == []
+
+
+@pytest.mark.parametrize(("mean_life", "seconds"), [(1000 * DAY, DAY), (12 * HOUR, 2 * HOUR)])
+def test_an_outage_of_the_server_does_not_hide_a_release_that_kills(world, mean_life, seconds):
+    world.add(24, Habits(mean_life=mean_life))
+    world.run(6 * HOUR, step=10 * MINUTE)
+    stop_server_during_rollout(world, seconds, updated=8, flaw=Flaw.KILLS_LATER)
+    world.add(6)
+    run_until(world, RolloutState.PAUSED, 70 * MINUTE, step=5 * MINUTE)
+    assert len(world.listed(stage=Stage.SILENT)) >= 8
+
+
 def test_a_rollout_that_starts_while_all_machines_are_off_begins_with_one_of_them(world):
     hosts = world.add(20)
     world.switch_off(hosts)
