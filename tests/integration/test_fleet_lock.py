@@ -64,7 +64,8 @@ def steps_until_it_reboots():
         except Rebooting:
             return count
 
-setattr(manager, "begin" if hasattr(manager, "begin") else "now", reboot)  # 0.2.0 has now()
+# In 0.2.0, the function that starts a reboot is named `now`.
+setattr(manager, "begin" if hasattr(manager, "begin") else "now", reboot)
 seen["a stranger takes it"] = stranger("pre-reboot")
 manager.request(system, settings.read(system), "alice")
 seen["steps to a requested reboot"] = steps_until_it_reboots()
