@@ -46,7 +46,7 @@ providers._get_local_constants = getattr(providers, "Constants", None)  # Debian
 # processor busy alternate with those that mostly wait. Unit tests run during the first build.
 ORDER = (
     *(f"machine/test_{n}.py" for n in ("random_faults", "tour", "platforms", "groups", "cluster")),
-    *(f"machine/test_{n}.py" for n in ("install", "workload", "power_cuts", "health_tour")),
+    *(f"machine/test_{n}.py" for n in ("takeover", "workload", "power_cuts", "health_tour")),
     *(f"machine/test_{n}.py" for n in ("quiet", "copies", "extensions", "container_faults")),
     *(f"machine/test_{n}.py" for n in ("released", "update", "boot")),
     "integration/test_tour.py",
