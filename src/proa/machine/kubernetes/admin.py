@@ -167,7 +167,7 @@ def restore(system: System, snapshot: Path | None) -> None:
         if snapshot is not None and has_quorum(system):
             _with_etcd(system, node, lambda etcd: _remove_others(etcd, node))
         model.save_node(system, restored)
-        configure.configure(system, restored)
+        configure.configure(system)
     finally:
         members.systemctl(system, "start", _AGENT)
 

@@ -77,7 +77,7 @@ class _Agent:
             return
         if not node.is_control_plane and node.address != joined.address:
             node = self._save(replace(node, address=joined.address))
-        if configure.configure(system, node):
+        if configure.configure(system):
             members.systemctl(system, "restart", "kubelet.service")
         if system.monotonic() - self._checked > _REPAIR_SECONDS:
             self._repair()
@@ -144,11 +144,12 @@ class _Agent:
         return invitation.node
 
     def _accept(self, invitation: Invitation) -> None:
-        if invitation.kubelet:
-            configure.save_kubelet_certificate(self._system, invitation.kubelet)
-        configure.save_keys(self._system, invitation.keys)
-        model.save_overview(self._system, invitation.overview)
-        self._save(invitation.node)
+        with configure.locked(self._system):
+            if invitation.kubelet:
+                configure.save_kubelet_certificate(self._system, invitation.kubelet)
+            configure.save_keys(self._system, invitation.keys)
+            model.save_overview(self._system, invitation.overview)
+            self._save(invitation.node)
         self._has_certificate = True
 
     async def _stop_asking(self, joined: Answer, shared: Etcd) -> None:

@@ -28,9 +28,10 @@ _DAY = 24 * 3600
 _READY = f"curl -fsk --noproxy 127.0.0.1 -m 3 https://127.0.0.1:{kubernetes.API_PORT}/readyz"
 
 
-def configure(system: System, node: Node) -> bool:
+def configure(system: System) -> bool:
     """Bring all files up to date. Return whether kubelet must restart to read its own."""
-    with _locked(system):
+    with locked(system):
+        node = model.require_node(system)
         configuration = kubeadm.documents(system, node)
         if node.is_control_plane:
             _configure_control_plane(system, node, configuration)
@@ -40,7 +41,11 @@ def configure(system: System, node: Node) -> bool:
 
 
 @contextlib.contextmanager
-def _locked(system: System) -> Iterator[None]:
+def locked(system: System) -> Iterator[None]:
+    """Keep other processes from :func:`configure`, which also runs when kubelet starts.
+
+    It deletes the authorities' keys on a worker, so keys and role must change under this lock.
+    """
     system.path(model.DIRECTORY).mkdir(mode=0o700, parents=True, exist_ok=True)
     with system.path(f"{model.DIRECTORY}/lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)

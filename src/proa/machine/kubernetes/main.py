@@ -31,9 +31,9 @@ def _run(system: System, job: str, arguments: list[str]) -> None:
 
         asyncio.run(agent.run(system))
     elif job == "configure":
-        from proa.machine.kubernetes import configure, model
+        from proa.machine.kubernetes import configure
 
-        configure.configure(system, model.require_node(system))
+        configure.configure(system)
     elif job == "findings":
         from proa.machine.kubernetes import health
         from proa.wire import findings
