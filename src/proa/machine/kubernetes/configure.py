@@ -42,9 +42,9 @@ def configure(system: System) -> bool:
 
 @contextlib.contextmanager
 def locked(system: System) -> Iterator[None]:
-    """Keep other processes from :func:`configure`, which also runs when kubelet starts.
+    """Hold the lock of :func:`configure`, which runs in the agent and whenever kubelet starts.
 
-    It deletes the authorities' keys on a worker, so keys and role must change under this lock.
+    On a worker, it deletes the authorities' keys. So save keys and a new role under this lock.
     """
     system.path(model.DIRECTORY).mkdir(mode=0o700, parents=True, exist_ok=True)
     with system.path(f"{model.DIRECTORY}/lock").open("w") as lock:
