@@ -12,7 +12,8 @@ import time
 import zlib
 from collections.abc import Iterator, Mapping
 
-from proa.machine.kubernetes import api, kubeadm, model, settings
+from proa.machine.kubernetes import additions, api, kubeadm, model, settings
+from proa.machine.kubernetes.additions import Additions, Record
 from proa.machine.kubernetes.kubeadm import Documents
 from proa.machine.kubernetes.model import Node, write
 from proa.machine.system import NAMES_ADDRESS, CommandFailed, kubernetes, programs
@@ -32,12 +33,31 @@ def configure(system: System) -> bool:
     """Bring all files up to date. Return whether kubelet must restart to read its own."""
     with locked(system):
         node = model.require_node(system)
-        configuration = kubeadm.documents(system, node)
-        if node.is_control_plane:
-            _configure_control_plane(system, node, configuration)
-        elif system.path(f"{model.PKI}/ca.key").exists():
-            _remove_control_plane(system)
-        return _configure_kubelet(system, node, configuration)
+        added = additions.read(system)
+        try:
+            must_restart = _configure_with(system, node, added)
+        except MachineError as error:
+            accepted = additions.load_record(system).accepted
+            if accepted == added:  # then they are not the cause
+                raise
+            rejection = Record(accepted, rejected=added, problem=error.message)
+            is_new = additions.save_record(system, rejection)
+            if accepted is None:
+                raise
+            if is_new:
+                print(f"keeping the earlier settings: {error.message}", flush=True)
+            return _configure_with(system, node, accepted)
+        additions.save_record(system, Record(accepted=added))
+        return must_restart
+
+
+def _configure_with(system: System, node: Node, added: Additions) -> bool:
+    configuration = kubeadm.documents_with(system, node, added)
+    if node.is_control_plane:
+        _configure_control_plane(system, node, configuration)
+    elif system.path(f"{model.PKI}/ca.key").exists():
+        _remove_control_plane(system)
+    return _configure_kubelet(system, node, configuration)
 
 
 @contextlib.contextmanager
@@ -82,10 +102,7 @@ def _configure_kubelet(system: System, node: Node, configuration: Documents) -> 
         {"certificate-authority": f"{model.PKI}/ca.crt"},
         dict.fromkeys(("client-certificate", "client-key"), model.KUBELET_CERTIFICATE),
     )
-    registration = configuration["InitConfiguration"]["nodeRegistration"]
-    options = {"hostname-override": node.name, "node-ip": node.address}
-    options |= {entry["name"]: entry["value"] for entry in registration.get("kubeletExtraArgs", ())}
-    flags = " ".join(f"--{name}={value}" for name, value in options.items())
+    flags = settings.kubelet_flags(node, configuration["InitConfiguration"])
     files = {
         "/var/lib/kubelet/config.yaml": json.dumps(configuration[settings.KUBELET], indent=1),
         "/var/lib/kubelet/kubeadm-flags.env": f'KUBELET_KUBEADM_ARGS="{flags}"\n',

@@ -2,21 +2,53 @@
 
 from __future__ import annotations
 
+import hashlib
+import json
 from collections.abc import Collection
 from datetime import datetime
 
-from proa.machine.kubernetes import api, model
+from proa.machine.kubernetes import additions, api, model
 from proa.machine.kubernetes.api import Api, ApiError, Document
+from proa.machine.kubernetes.model import Node
 from proa.machine.system import FetchError, http, kubernetes
 from proa.machine.system.kubernetes import NODE
 from proa.machine.system.machine import System
 from proa.wire.findings import Cause, Condition, Finding, Role, State
+from proa.wire.record import replace
+
+SETTINGS = "Kubernetes settings"
+_EFFECT_SECONDS = 30
+"""Until kubelet has stopped the pods with the old settings, new ones only seem to work."""
 
 
 def observe(system: System) -> Condition:
     node = model.load_node(system)
     if node is None:
         return {}
+    return {SETTINGS: of_settings(system), **_node_and_pods(system, node)}
+
+
+def of_settings(system: System) -> Finding:
+    """Return whether the node uses what the owner has added to its configuration."""
+    added = additions.read(system)
+    record = additions.load_record(system)
+    if added == record.rejected:
+        finding = Finding(State.BROKEN, f"Kubernetes cannot use its settings: {record.problem}")
+    elif added != record.accepted or abs(additions.seconds_since_record(system)) < _EFFECT_SECONDS:
+        finding = Finding(State.STARTING, "Kubernetes is still applying its settings")
+    else:
+        finding = Finding(State.HEALTHY)
+    booted = system.now() - system.uptime
+    return replace(
+        finding,
+        role=Role.PERMANENT,
+        parent=NODE,
+        definition=hashlib.sha256(json.dumps(added).encode()).hexdigest(),
+        defined_after_boot=any(file.stat().st_mtime > booted for file in additions.files(system)),
+    )
+
+
+def _node_and_pods(system: System, node: Node) -> Condition:
     if problem := _kubelet_problem():
         return {NODE: _node(State.UNHEALTHY, f"kubelet does not answer: {problem}")}
     client = Api.as_node(system, node)

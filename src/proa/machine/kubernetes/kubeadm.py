@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import tempfile
 from base64 import b64decode
@@ -11,11 +12,11 @@ from pathlib import Path
 
 import yaml
 
-from proa.machine.kubernetes import model, settings
+from proa.machine.kubernetes import additions, model, settings
+from proa.machine.kubernetes.additions import Additions
 from proa.machine.kubernetes.model import Node
 from proa.machine.kubernetes.settings import Document
 from proa.machine.system import CommandFailed, programs
-from proa.machine.system.disk import listing
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
@@ -28,16 +29,26 @@ AUTHORITIES = (
 Documents = Mapping[str, Document]
 
 
-def documents(system: System, node: Node) -> dict[str, Document]:
-    """Return the configuration of this node, with the owner's additions."""
+def documents(system: System, node: Node) -> Documents:
+    """Return the configuration that this node uses."""
+    return documents_with(system, node, additions.in_use(system))
+
+
+def documents_with(system: System, node: Node, added: Additions) -> Documents:
+    """Return the configuration of this node with these additions, or raise MachineError."""
     version = model.installed_version(system)
     owners: list[object] = []
-    for file in listing(system.path(settings.OWNERS), "*.yaml"):
+    for name, text in added.items():
+        # An error in a stream does not quote its line, which may have a secret.
+        stream = io.BytesIO(text.encode("utf-8", "surrogateescape"))
         try:
-            owners += yaml.safe_load_all(file.read_bytes())
-            json.dumps(settings.documents(node, version, owners))
+            owners += yaml.safe_load_all(stream)
+            so_far = settings.documents(node, version, owners)
+            json.dumps(so_far, sort_keys=True)
+            settings.kubelet_flags(node, so_far["InitConfiguration"])
         except (yaml.YAMLError, ValueError, TypeError) as error:
-            message = f"{settings.OWNERS}/{file.name}: {' '.join(str(error).split())}"
+            reason = " ".join(str(error).replace('"<file>", ', "").split())
+            message = f"{additions.DIRECTORY}/{name}: {reason}"
             raise MachineError(Code.UNEXPECTED, message, "correct or remove that file") from None
     return settings.documents(node, version, owners)
 

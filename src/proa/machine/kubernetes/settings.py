@@ -10,8 +10,6 @@ from proa.machine.kubernetes import api, model
 from proa.machine.kubernetes.model import Node
 from proa.machine.system import kubernetes
 
-OWNERS = "/etc/proa/kubernetes.d"
-"""Has YAML files whose documents are merged into those of the same kind."""
 PATCHES = f"{model.DIRECTORY}/patches"
 ETCD_DATA = f"{model.DIRECTORY}/etcd"
 RESOLV_CONF = f"{model.DIRECTORY}/resolv.conf"
@@ -42,12 +40,26 @@ def merged(base: Any, added: Any) -> Any:
     if isinstance(base, dict) and isinstance(added, dict):
         return base | {key: merged(base.get(key), value) for key, value in added.items()}
     if isinstance(base, list) and isinstance(added, list):
-        names = [entry.get("name") for entry in added if isinstance(entry, dict)]
-        kept = (
-            entry for entry in base if not isinstance(entry, dict) or entry["name"] not in names
-        )
+        names = [name for name in map(_name, added) if name is not None]
+        kept = (entry for entry in base if _name(entry) not in names)
         return [*kept, *added]
     return added
+
+
+def _name(entry: object) -> object:
+    return entry.get("name") if isinstance(entry, dict) else None
+
+
+def kubelet_flags(node: Node, init: Document) -> str:
+    """Return the flags of kubelet. Raise ValueError if the owner's have the wrong form."""
+    options = {"hostname-override": node.name, "node-ip": node.address}
+    try:
+        for entry in init["nodeRegistration"].get("kubeletExtraArgs") or ():
+            options[entry["name"]] = entry["value"]
+    except (AttributeError, KeyError, TypeError):
+        form = "a list of entries with a name and a value"
+        raise ValueError(f"nodeRegistration.kubeletExtraArgs must be {form}") from None
+    return " ".join(f"--{name}={value}" for name, value in options.items())
 
 
 def with_stamp(cluster: Document, stamp: str) -> Document:

@@ -37,14 +37,14 @@ def saved_keys(system):
 
 
 def test_the_invitation_arrives_while_the_files_are_written(system, monkeypatch):
-    documents = kubeadm.documents
+    documents = kubeadm.documents_with
     with ThreadPoolExecutor() as other_process:
 
         def documents_after_the_invitation(*arguments):
             wait([other_process.submit(accept, system)], timeout=0.3)
             return documents(*arguments)
 
-        monkeypatch.setattr(kubeadm, "documents", documents_after_the_invitation)
+        monkeypatch.setattr(kubeadm, "documents_with", documents_after_the_invitation)
         start_kubelet(system)
     assert model.load_node(system) == PLANE
     assert saved_keys(system) == KEYS

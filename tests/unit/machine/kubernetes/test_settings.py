@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from proa.machine.kubernetes import configure, kubeadm, model, network, settings
+from proa.machine.kubernetes import additions, configure, kubeadm, model, network
 from proa.machine.kubernetes.model import Networks, Node, Overview
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import Completed, System
@@ -19,7 +19,7 @@ OVERVIEW = Overview(
 
 def with_file(root, text):
     system = System(root, run=lambda *_: Completed(0, "v1.34.3\n"))
-    model.write(system, f"{settings.OWNERS}/mine.yaml", text)
+    model.write(system, f"{additions.DIRECTORY}/mine.yaml", text)
     return kubeadm.documents(system, NODE)
 
 
@@ -40,13 +40,30 @@ def test_the_owners_settings_are_merged_into_those_of_proa(tmp_path):
     ]
 
 
+def test_entries_without_a_name_are_appended(tmp_path):
+    tainted = "kind: InitConfiguration\nnodeRegistration: {taints: [{key: %s}]}\n---\n"
+    found = with_file(tmp_path, tainted % "a" + tainted % "b")
+    assert found["InitConfiguration"]["nodeRegistration"]["taints"] == [{"key": "a"}, {"key": "b"}]
+
+
 @pytest.mark.parametrize(
     "text",
-    ["maxPods: 200", "kind: Pod", "[1]", "a: [", "kind: KubeletConfiguration\na: 2026-01-01"],
+    [
+        "maxPods: 200",
+        "kind: Pod",
+        "[1]",
+        "a: [",
+        "password: swordfish: b",
+        "kind: KubeletConfiguration\na: 2026-01-01",
+        "kind: ClusterConfiguration\n1: a",
+        "kind: InitConfiguration\nnodeRegistration:",
+        "kind: InitConfiguration\nnodeRegistration: {kubeletExtraArgs: {node-labels: a=b}}",
+    ],
 )
-def test_a_file_with_a_mistake_is_named(tmp_path, text):
-    with pytest.raises(MachineError, match=r"^/etc/proa/kubernetes\.d/mine\.yaml: "):
+def test_a_file_with_a_mistake_is_named_but_not_quoted(tmp_path, text):
+    with pytest.raises(MachineError, match=r"^/etc/proa/kubernetes\.d/mine\.yaml: ") as raised:
         with_file(tmp_path, text)
+    assert "swordfish" not in str(raised.value)
 
 
 def test_certificates_are_renewed_in_time_and_not_on_all_machines_at_once():
