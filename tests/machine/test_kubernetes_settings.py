@@ -46,17 +46,20 @@ def test_good_settings_are_kept(cluster):
     ("text", "reason"),
     [
         pytest.param("kind: KubeletConfig\n", "mine.yaml: each document needs", id="proa"),
-        pytest.param("kind: ClusterConfiguration\napiServer: [1]\n", "kubeadm init", id="kubeadm"),
+        pytest.param(
+            "kind: ClusterConfiguration\napiServer: [1]\n",
+            "kubeadm init phase certs: error: json: cannot unmarshal array",
+            id="kubeadm",
+        ),
         pytest.param(
             "kind: ClusterConfiguration\napiServer: {extraArgs: [{name: nothing, value: a}]}\n",
-            "6443",
+            "Kubernetes' API",
             id="api-server",
         ),
     ],
 )
 def test_a_cloud_config_with_a_mistake_is_undone(cluster, text, reason):
     output = push(cluster, text)
-    print(output)
     assert reason in output
     assert "stopped: no other machine" in output
     assert "maxPods: 200" in cluster.run(NODE, f"sudo cat {FILE}")
@@ -68,4 +71,4 @@ def test_kubelet_starts_after_a_mistake_by_hand(cluster):
     cluster.run(NODE, "sudo systemctl restart kubelet")
     wait_for(cluster, NODE, "ok", "curl -s http://127.0.0.1:10248/healthz")
     assert '"maxPods": 200' in cluster.run(NODE, "sudo cat /var/lib/kubelet/config.yaml")
-    print(wait_for(cluster, NODE, "Kubernetes cannot use its settings", "sudo proactl status"))
+    wait_for(cluster, NODE, "Kubernetes cannot use its settings", "sudo proactl status")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import io
 import json
+import re
 import tempfile
 from base64 import b64decode
 from collections.abc import Iterator, Mapping
@@ -25,6 +26,9 @@ AUTHORITIES = (
     *("etcd/ca.crt", "etcd/ca.key", "sa.key", "sa.pub"),
 )
 """The files that all control planes share, and no worker has."""
+
+# Its warnings begin with the time, so the same error would look new at each try.
+_NOISE = re.compile(r"W\d{4} |To see the stack")
 
 Documents = Mapping[str, Document]
 
@@ -72,7 +76,7 @@ def run(system: System, configuration: Documents, *arguments: str) -> bytes:
             raise MachineError(Code.UNEXPECTED, str(error)) from None
     if code != 0:
         lines = output.decode(errors="replace").strip().splitlines()
-        reason = " ".join(line for line in lines[-3:] if not line.startswith("To see the stack"))
+        reason = " ".join(line for line in lines[-3:] if not _NOISE.match(line))
         raise MachineError(Code.UNEXPECTED, f"kubeadm {' '.join(arguments[:3])}: {reason[-400:]}")
     return output
 
