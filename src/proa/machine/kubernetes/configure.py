@@ -37,18 +37,23 @@ def configure(system: System) -> bool:
         try:
             must_restart = _configure_with(system, node, added)
         except MachineError as error:
-            accepted = additions.load_record(system).accepted
-            if accepted == added:  # then they are not the cause
+            earlier = _reject(system, added, error.message)
+            if earlier is None:
                 raise
-            rejection = Record(accepted, rejected=added, problem=error.message)
-            is_new = additions.save_record(system, rejection)
-            if accepted is None:
-                raise
-            if is_new:
-                print(f"keeping the earlier settings: {error.message}", flush=True)
-            return _configure_with(system, node, accepted)
+            return _configure_with(system, node, earlier)
         additions.save_record(system, Record(accepted=added))
         return must_restart
+
+
+def _reject(system: System, added: Additions, problem: str) -> Additions | None:
+    """Record that these additions have failed. Return the last good ones, if there are others."""
+    accepted = additions.load_record(system).accepted
+    if accepted == added:  # then they are not the cause
+        return None
+    is_new = additions.save_record(system, Record(accepted, rejected=added, problem=problem))
+    if is_new and accepted is not None:
+        print(f"keeping the earlier settings: {problem}", flush=True)
+    return accepted
 
 
 def _configure_with(system: System, node: Node, added: Additions) -> bool:

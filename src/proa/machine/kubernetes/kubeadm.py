@@ -47,14 +47,18 @@ def documents_with(system: System, node: Node, added: Additions) -> Documents:
         stream = io.BytesIO(text.encode("utf-8", "surrogateescape"))
         try:
             owners += yaml.safe_load_all(stream)
-            so_far = settings.documents(node, version, owners)
-            json.dumps(so_far, sort_keys=True)
-            settings.kubelet_flags(node, so_far["InitConfiguration"])
+            _check(node, settings.documents(node, version, owners))
         except (yaml.YAMLError, ValueError, TypeError) as error:
             reason = " ".join(str(error).replace('"<file>", ', "").split())
             message = f"{additions.DIRECTORY}/{name}: {reason}"
             raise MachineError(Code.UNEXPECTED, message, "correct or remove that file") from None
     return settings.documents(node, version, owners)
+
+
+def _check(node: Node, configuration: Documents) -> None:
+    """Raise now what writing the files would raise later, when no file can be named as cause."""
+    json.dumps(configuration, sort_keys=True)  # YAML has dates, and keys that are no strings
+    settings.kubelet_flags(node, configuration["InitConfiguration"])
 
 
 @contextlib.contextmanager
