@@ -32,7 +32,7 @@ def save_result(part: str, columns: list[str]) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         results = read_results() | {part: columns}
         rows = [("part", ["result", "minutes", "commit"]), *sorted(results.items())]
-        lines = ("{:19} {:8}{:>7}  {}\n".format(name, *values) for name, values in rows)
+        lines = ("{:22} {:8}{:>7}  {}\n".format(name, *values) for name, values in rows)
         RESULTS.write_text("".join(lines))
 
 

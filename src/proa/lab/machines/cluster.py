@@ -26,8 +26,8 @@ class Cluster:
     machines: dict[str, Machine] = field(default_factory=dict)
     shells: dict[str, Shell] = field(default_factory=dict)
 
-    def add(self, name: str, user_data: str) -> None:
-        """Create a machine."""
+    def add(self, name: str, user_data: str, address: str = "") -> None:
+        """Create a machine, by default with a new address."""
         guest = nspawn.create(
             self.site.machines / name,
             nspawn.new_record(name),
@@ -36,6 +36,7 @@ class Cluster:
             ssh_keys=[shell.make_key(self.site.ssh_key)],
             user_data=user_data,
             network=self.network,
+            address=address,
         )
         self.machines[name] = guest
         self.shells[name] = guest.shell(self.site.ssh_key)

@@ -111,12 +111,14 @@ def create(
     ssh_keys: Sequence[str],
     user_data: str,
     network: Network | None = None,
+    address: str = "",
 ) -> Machine:
     """Create the machine ``record`` in ``directory`` from the raw disk image ``disk``.
 
-    It gets an address in ``network``, if there is one.
+    In a ``network``, it gets a new address unless one is given.
     """
-    address = network.new_address() if network is not None else ""
+    if network is not None:
+        address = address or network.new_address()
     directory.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(
         prefix=f".{directory.name}-", dir=directory.parent

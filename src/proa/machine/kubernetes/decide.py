@@ -13,7 +13,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from proa.machine.cluster.members import REPLACE_SECONDS
 from proa.machine.kubernetes import api
-from proa.machine.kubernetes.model import minor_of
+from proa.machine.kubernetes.model import minor_of, node_name
 from proa.wire.text import printable
 
 
@@ -71,12 +71,18 @@ def node_state(document: api.Document) -> NodeState:
 # --- Control planes -----------------------------------------------------------------------------
 
 
-def to_remove(planes: Sequence[ControlPlane], members: Collection[str]) -> ControlPlane | None:
-    """Return a control plane that is lost. ``members`` are the addresses of the cluster's."""
+def to_remove(planes: Sequence[ControlPlane], members: Mapping[str, str]) -> ControlPlane | None:
+    """Return a control plane that is lost. ``members`` are the cluster's, by their addresses."""
     for plane in planes:
-        if plane.absent > REPLACE_SECONDS and (plane.is_learner or plane.address not in members):
+        if plane.absent > REPLACE_SECONDS and (plane.is_learner or not _is_member(plane, members)):
             return plane
     return None
+
+
+def _is_member(plane: ControlPlane, members: Mapping[str, str]) -> bool:
+    """A machine that was installed again has the same address, but another name."""
+    machine = members.get(plane.address)
+    return machine is not None and plane.name in ("", node_name(machine))
 
 
 def to_add(planes: Sequence[ControlPlane], candidates: Iterable[str], size: int) -> str:

@@ -30,17 +30,23 @@ def test_control_planes_are_added_one_at_a_time_until_there_are_enough(planes, a
 
 
 @pytest.mark.parametrize(
-    ("third", "is_member", "is_removed"),
+    ("third", "member", "is_removed"),
     [
-        (replace(C, absent=LONG), False, True),
-        (replace(C, absent=LONG, is_learner=True), True, True),
-        (replace(C, absent=LONG), True, False),  # only its Kubernetes is broken
-        (replace(C, absent=60), False, False),
-        (C, False, False),  # a worker may have removed it from the cluster's etcd
+        (replace(C, absent=LONG), {}, True),
+        (replace(C, absent=LONG, is_learner=True), {C.address: "c"}, True),
+        (replace(C, absent=LONG), {C.address: "c"}, False),  # only its Kubernetes is broken
+        (replace(C, absent=LONG, name=model.node_name("C")), {C.address: "C"}, False),
+        (replace(C, absent=LONG), {C.address: "c-1a2b3c"}, True),  # it was installed again
+        (replace(C, absent=LONG), {"10.0.0.9": "c"}, True),  # it has another address
+        (replace(C, absent=LONG, name=""), {C.address: "c"}, False),  # it has never started
+        (replace(C, absent=LONG, name=""), {}, True),
+        (replace(C, absent=60), {}, False),
+        (replace(C, absent=60), {C.address: "c-1a2b3c"}, False),
+        (C, {}, False),  # a worker may have removed it from the cluster's etcd
     ],
 )
-def test_a_control_plane_is_lost_only_after_a_long_absence(third, is_member, is_removed):
-    members = [A.address, B.address, *([C.address] if is_member else [])]
+def test_a_control_plane_is_lost_only_after_a_long_absence(third, member, is_removed):
+    members = {A.address: "a", B.address: "b", **member}
     assert decide.to_remove([A, B, third], members) == (third if is_removed else None)
 
 

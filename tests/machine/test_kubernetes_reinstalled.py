@@ -1,0 +1,42 @@
+"""A control plane is installed again: it keeps its address and hostname, and loses its data."""
+
+import json
+
+import pytest
+
+from proa.lab.tours import kubernetes
+from proa.lab.tours.cluster import wait_for
+from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, VERSION, in_pod, kubectl
+from proa.machine.cluster.members import REPLACE_SECONDS
+
+pytestmark = pytest.mark.machine
+
+FIRST, AGAIN, THIRD = PLANES
+WHOLE = "3 of 3 nodes Ready, 3 of 3 control"
+
+
+def test_it_becomes_a_control_plane_again_without_a_command(stage):
+    config = kubernetes.prepare(stage, [VERSION])
+    machines = stage.machines()
+    kubernetes.start(stage, config, PLANES)
+    wait_for(machines, FIRST, WHOLE, STATUS, PATIENCE)
+    kubernetes.deploy(machines)
+
+    address = machines.machines[AGAIN].address
+    machines.remove(AGAIN)
+    machines.add(AGAIN, config + stage.kubernetes_lab().write_files(), address)
+    machines.start(AGAIN)
+    wait_for(machines, FIRST, "3 of 4 nodes Ready", STATUS, PATIENCE)
+    # Kubernetes now counts the absence anew, so the cluster's own etcd is the first to be whole.
+    for name in (FIRST, THIRD):
+        machines.run(name, "sudo systemctl restart proa-kubernetes")
+
+    wait_for(machines, FIRST, WHOLE, STATUS, REPLACE_SECONDS + PATIENCE)
+    planes = json.loads(machines.run(FIRST, f"{STATUS} --json"))["control_planes"]
+    (new,) = set(planes) - {FIRST, THIRD}
+    assert new.startswith(f"{AGAIN}-")
+    wait_for(machines, AGAIN, "web", "sudo kubectl get deployments", PATIENCE)
+    for workload in ("deployment/web", "daemonset/shell"):
+        kubectl(machines, f"rollout status --timeout=9m {workload}")
+    pages = in_pod(machines, new, "for _ in $(seq 12); do wget -qO- -T 5 http://web/; done")
+    assert pages.splitlines() == [PAGE] * 12
