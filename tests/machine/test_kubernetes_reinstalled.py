@@ -1,9 +1,12 @@
-"""A control plane is installed again: it keeps its address and hostname, and loses its data."""
+"""A control plane returns at its address: with the disk of a backup, or with an empty one."""
 
 import json
+import shutil
+import subprocess
 
 import pytest
 
+from proa.lab.machines import node
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, VERSION, in_pod, kubectl
@@ -15,13 +18,38 @@ FIRST, AGAIN, THIRD = PLANES
 WHOLE = "3 of 3 nodes Ready, 3 of 3 control"
 
 
-def test_it_becomes_a_control_plane_again_without_a_command(stage):
+@pytest.fixture(scope="module")
+def config(stage):
+    """Start three control planes, and return their cloud-config."""
     config = kubernetes.prepare(stage, [VERSION])
-    machines = stage.machines()
     kubernetes.start(stage, config, PLANES)
-    wait_for(machines, FIRST, WHOLE, STATUS, PATIENCE)
-    kubernetes.deploy(machines)
+    wait_for(stage.machines(), FIRST, WHOLE, STATUS, PATIENCE)
+    kubernetes.deploy(stage.machines())
+    return config
 
+
+def test_it_copies_what_its_backup_lacks(stage, config):
+    machines = stage.machines()
+    root = machines.machines[AGAIN].directory / node.ROOT
+    backup = root.with_name("backup")
+    machines.cut_power(AGAIN)
+    subprocess.run(["cp", "-aT", root, backup], check=True)
+    machines.start(AGAIN)
+    wait_for(machines, AGAIN, "web", "sudo kubectl get deployments", PATIENCE)
+    kubectl(machines, "create configmap after-the-backup", on=AGAIN)
+
+    machines.cut_power(AGAIN)
+    shutil.rmtree(root)
+    backup.rename(root)
+    machines.start(AGAIN)
+    wait_for(machines, AGAIN, "after-the-backup", "sudo kubectl get configmaps", PATIENCE)
+    print(machines.run(AGAIN, "sudo journalctl --boot --unit=proa-kubernetes"))
+    wait_for(machines, FIRST, WHOLE, STATUS, PATIENCE)
+    wait_for(machines, FIRST, "3 members, healthy", seconds=PATIENCE)
+
+
+def test_it_becomes_a_control_plane_again_after_a_new_installation(stage, config):
+    machines = stage.machines()
     address = machines.machines[AGAIN].address
     machines.remove(AGAIN)
     machines.add(AGAIN, config + stage.kubernetes_lab().write_files(), address)

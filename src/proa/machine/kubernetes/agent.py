@@ -26,6 +26,7 @@ from proa.machine.kubernetes.api import Api, ApiError
 from proa.machine.kubernetes.invitations import Invitation
 from proa.machine.kubernetes.leader import Leader
 from proa.machine.kubernetes.model import Node, Overview
+from proa.machine.kubernetes.recovery import Recovery
 from proa.machine.system import etcd_settings
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -57,6 +58,7 @@ class _Agent:
         """That of the open request for an invitation, or ""."""
         self._first_asked = float("inf")
         self._leader: Leader | None = None
+        self._recovery: Recovery | None = None
         self._network: tuple[Node, Overview] | None = None
         self._checked = float("-inf")
         self._has_certificate = False
@@ -161,6 +163,7 @@ class _Agent:
     async def _be_worker(self, node: Node, joined: Answer, shared: Etcd) -> bool:
         """Ask to become a control plane if this is a member. Return whether a request is open."""
         self._leader = None
+        self._recovery = None
         with contextlib.suppress(EtcdError):  # a worker keeps working without the cluster's etcd
             if etcd_settings.is_member(self._system) or not self._has_certificate:
                 await self._ask(node, joined, shared)
@@ -179,10 +182,10 @@ class _Agent:
                 status = {}
             if status.get("leader", "0") == "0":
                 self._leader = None
-                if await _was_removed(system, node):
-                    report("this machine is no longer a control plane")
-                    self._save(Node(node.name, node.address, node.networks, node.size))
+                self._recovery = self._recovery or Recovery(system)
+                await self._recovery.take_turn(node)
                 return True
+            self._recovery = None
             if node.is_alone:  # its next start must keep the members that join from now on
                 self._save(replace(node, is_alone=False))
                 return True
@@ -224,14 +227,3 @@ class _Agent:
 @functools.lru_cache(maxsize=1)  # skips a text that repeats the last one
 def log(text: str) -> None:
     print(text, flush=True)
-
-
-async def _was_removed(system: System, node: Node) -> bool:
-    """Return whether the other control planes continue without this one."""
-    addresses = {*node.etcd_peers.values(), *model.load_overview(system).control_planes.values()}
-    if node.is_alone or not (others := sorted(addresses - {node.address})):
-        return False
-    with store.connected(system, others) as etcd, contextlib.suppress(EtcdError):
-        await etcd.choose(2)
-        return node.address not in map(store.address_of, await members.listed(etcd))
-    return False
