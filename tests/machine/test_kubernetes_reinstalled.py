@@ -28,6 +28,13 @@ def config(stage):
     return config
 
 
+def wait_for_own_api(machines, text, arguments):
+    """Ask the API server of that machine, which has only its own etcd. kubectl would take any."""
+    kubectl = f"sudo kubectl --server=https://{machines.machines[AGAIN].address}:6443"
+    command = f"{kubectl} get --raw=/readyz && {kubectl} {arguments}"
+    wait_for(machines, AGAIN, text, command, PATIENCE)
+
+
 def test_it_copies_what_its_backup_lacks(stage, config):
     machines = stage.machines()
     root = machines.machines[AGAIN].directory / node.ROOT
@@ -35,14 +42,15 @@ def test_it_copies_what_its_backup_lacks(stage, config):
     machines.cut_power(AGAIN)
     subprocess.run(["cp", "-aT", root, backup], check=True)
     machines.start(AGAIN)
-    wait_for(machines, AGAIN, "web", "sudo kubectl get deployments", PATIENCE)
-    kubectl(machines, "create configmap after-the-backup", on=AGAIN)
+    wait_for_own_api(machines, "web", "get deployments")
+    kubectl(machines, "create configmap after-the-backup")
+    wait_for_own_api(machines, "after-the-backup", "get configmaps")
 
     machines.cut_power(AGAIN)
     shutil.rmtree(root)
     backup.rename(root)
     machines.start(AGAIN)
-    wait_for(machines, AGAIN, "after-the-backup", "sudo kubectl get configmaps", PATIENCE)
+    wait_for_own_api(machines, "after-the-backup", "get configmaps")
     print(machines.run(AGAIN, "sudo journalctl --boot --unit=proa-kubernetes"))
     wait_for(machines, FIRST, WHOLE, STATUS, PATIENCE)
     wait_for(machines, FIRST, "3 members, healthy", seconds=PATIENCE)
@@ -63,7 +71,7 @@ def test_it_becomes_a_control_plane_again_after_a_new_installation(stage, config
     planes = json.loads(machines.run(FIRST, f"{STATUS} --json"))["control_planes"]
     (new,) = set(planes) - {FIRST, THIRD}
     assert new.startswith(f"{AGAIN}-")
-    wait_for(machines, AGAIN, "web", "sudo kubectl get deployments", PATIENCE)
+    wait_for_own_api(machines, "web", "get deployments")
     for workload in ("deployment/web", "daemonset/shell"):
         kubectl(machines, f"rollout status --timeout=9m {workload}")
     pages = in_pod(machines, new, "for _ in $(seq 12); do wget -qO- -T 5 http://web/; done")
