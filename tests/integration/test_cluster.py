@@ -14,6 +14,7 @@ from proa.lab.machines.cluster import Cluster
 from proa.lab.tours import cluster
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour
+from proa.machine.cluster import names
 from proa.machine.system import etcd_settings
 from proa.server.cluster import authority
 from proa.server.cluster.state import ClusterState, list_states
@@ -68,6 +69,22 @@ def test_the_commands_of_coreos_work_without_sudo(machines: Cluster) -> None:
     assert "Max: 1" in machines.run("web-1", "locksmithctl status")
     status = "update_engine_client -status"
     assert machines.run("web-1", status) == machines.run("web-1", f"sudo {status}")
+
+
+def test_a_service_that_appears_while_the_name_server_starts_is_found(machines: Cluster) -> None:
+    hold = "/run/systemd/system/proa-names.service.d/hold.conf"
+    drop_in = "[Service]\nExecStartPost=sh -c 'until test -e /run/go-on; do sleep 0.1; done'\n"
+    machines.shells["web-1"].run(f"sudo install -D /dev/stdin {hold}", stdin=drop_in.encode())
+    machines.run("web-1", "sudo systemctl daemon-reload")
+    machines.run("web-1", "sudo systemctl restart --no-block proa-names")
+    wait_for(machines, "web-1", "start-post", "systemctl show -P SubState proa-names")
+
+    key = "/proa/services/late/web-1:80"
+    machines.run("web-1", f"""etcdctl put {key} '{{"address": "192.0.2.7", "port": 80}}'""")
+    wait_for(machines, "web-1", "late.service", f"cat {names.ZONE}")
+    machines.run("web-1", f"sleep 1; sudo rm {hold}; sudo touch /run/go-on")
+    wait_for(machines, "web-1", "192.0.2.7", "getent hosts late.service.internal", 20)
+    machines.run("web-1", f"etcdctl del {key}; sudo systemctl daemon-reload")
 
 
 def test_a_member_without_the_others_harms_nobody(machines: Cluster) -> None:

@@ -14,5 +14,7 @@ async def run(node: Node) -> None:
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     async for entries in node.etcd.follow(services.SERVICES):
         node.system.files.replace(path, names.zone(entries))
-        command = ["systemctl", "reload-or-restart", "--no-block", "proa-names.service"]
-        await asyncio.to_thread(node.system.run, command, 60)
+        # systemd drops the reload of a unit that is still starting, perhaps with the earlier zone.
+        for action in ("start", "reload"):
+            command = ["systemctl", action, "proa-names.service"]
+            await asyncio.to_thread(node.system.run, command, 120)
