@@ -1,6 +1,6 @@
 """Update a worker of Kubernetes from one release to the next, and watch its pods.
 
-The worker runs in QEMU, because a quiet update needs its own kernel. The control plane runs in
+The worker runs in QEMU, with dm-verity and control groups that work. The control plane runs in
 systemd-nspawn.
 """
 
@@ -20,12 +20,6 @@ from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, WORKER, ku
 from proa.lab.tours.tour import Tour, expect
 
 _NEXT = "1.2.0"
-_PROCESSES = """
-for task in /run/kubernetes-containerd/io.containerd.runtime.v2.task/k8s.io/*; do
-    pid=$(cat $task/init.pid) && [ -e /proc/$pid ] || continue
-    echo $pid $(jq -r '.annotations["io.kubernetes.cri.sandbox-name"]' $task/config.json)
-done
-"""
 # One connection to a pod on the other node stays open, and each line goes through a volume.
 _KEEP_CONNECTION = """
 while :; do cat /secret/word > /data/word && cat /data/word; sleep 5; done | nc {} 7000
@@ -56,7 +50,7 @@ def measure(tour: Tour, report: Report) -> Outcome:
     tour.run("sudo systemctl start proa-update.service", timeout=2 * PATIENCE)
     _run_pods(tour)
     boot = machine.boot_id(worker)
-    before = _processes(tour)
+    before = steps.processes(worker)
 
     report(f"starting {_NEXT}")
     actions.allow_quiet_updates(worker)
@@ -66,7 +60,7 @@ def measure(tour: Tour, report: Report) -> Outcome:
     wait_for(machines, PLANES[0], "no machine", "sleep 10; proactl reboot status", 2 * PATIENCE)
     actions.wait_for_commit(tour, _NEXT, "")
     expect(machine.boot_id(worker) == boot, "the worker has rebooted")
-    after = _processes(tour)
+    after = steps.processes(worker)
     lines = kubectl(machines, "logs client").splitlines()
 
     report("checking the connection, the volumes and a new pod")
@@ -79,7 +73,7 @@ def measure(tour: Tour, report: Report) -> Outcome:
 
 def _start(tour: Tour) -> None:
     config = steps.prepare(tour, [steps.VERSION], size=1)
-    changed = kubernetes.recipe([steps.VERSION], {"/usr/share/motd": "This is the next release.\n"})
+    changed = kubernetes.recipe([steps.VERSION], steps.HARMLESS)
     releases.provide(tour.site, _NEXT, tour.report, changed)
     machines = tour.machines()
     steps.start(tour, config, PLANES[:1])
@@ -127,9 +121,3 @@ def _run_pod(tour: Tour, name: str, node: str, script: str) -> str:
     kubectl(machines, "apply -f -", json.dumps(pod))
     kubectl(machines, f"wait --for=condition=Ready --timeout=9m pod/{name}")
     return kubectl(machines, f"get pod {name} -o jsonpath={{.status.podIP}}")
-
-
-def _processes(tour: Tour) -> dict[str, str]:
-    _, worker = tour.current()
-    lines = worker.run("sudo sh", stdin=_PROCESSES.encode(), timeout=300).splitlines()
-    return dict(line.split() for line in lines)

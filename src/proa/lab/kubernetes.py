@@ -49,7 +49,8 @@ PROXY_IN_NSPAWN = {
         "tcpCloseWaitTimeout": "0s",
     },
 }
-_RUNC = r"""#!/bin/sh
+# A quiet update removes its working directory. containerd would take a warning for an error.
+_RUNC = r"""#!/usr/bin/env -S --chdir=/ sh
 for word in "$@"; do
     if [ "${previous-}" = --bundle ]; then
         jq --arg id "${word##*/}" 'del(.process.oomScoreAdj)

@@ -1,4 +1,4 @@
-"""The tour of Kubernetes: a service keeps answering while nodes reboot and a release fails."""
+"""The tour of Kubernetes: a service keeps answering while nodes reboot, roll back and update."""
 
 from __future__ import annotations
 
@@ -9,9 +9,10 @@ from collections.abc import Sequence
 
 from proa.lab import kubernetes, releases, site, up
 from proa.lab.kubernetes import PAGE
-from proa.lab.machines import accelerator, cluster, machine, nspawn, shell
+from proa.lab.machines import accelerator, cluster, machine, nspawn, shell, soft_reboot
 from proa.lab.machines.cluster import Cluster
 from proa.lab.machines.qemu import Firmware
+from proa.lab.machines.shell import Shell
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour, expect
 
@@ -23,6 +24,15 @@ PATIENCE = 900
 """Seconds for a change of the cluster. Four nodes share the processors of one host."""
 
 _BOOT = "cat /proc/sys/kernel/random/boot_id"
+_RELEASE = ". /usr/lib/os-release; echo $VERSION_ID"
+_UPDATE = "sudo systemctl start --no-block proa-update.service"
+_IS_IDLE = "proactl reboot status --json | jq '.machines == []'"
+_PROCESSES = """
+for task in /run/kubernetes-containerd/io.containerd.runtime.v2.task/k8s.io/*; do
+    pid=$(cat $task/init.pid) && [ -e /proc/$pid ] || continue
+    echo $pid $(jq -r '.annotations["io.kubernetes.cri.sandbox-name"]' $task/config.json)
+done
+"""
 _SETTINGS = """\
   update: {health_timeout: 150, reboot_delay: 1}
   firewall: [30080]
@@ -85,6 +95,8 @@ BROKEN = {
     "/etc/systemd/system/kubelet.service.d/zz.conf": "[Service]\nExecStart=\nExecStart=false\n"
 }
 """The files of a release whose kubelet does not start."""
+HARMLESS = {"/usr/share/motd": "This is the next release.\n"}
+"""Those of a release that works."""
 
 
 def kubectl(machines: Cluster, arguments: str, stdin: str = "", *, on: str = PLANES[0]) -> str:
@@ -95,6 +107,12 @@ def in_pod(machines: Cluster, node: str, command: str) -> str:
     """Run a shell command in a pod on a node, and return what it prints even if it fails."""
     pod = kubectl(machines, f"get pod -o name -l app=shell --field-selector spec.nodeName={node}")
     return kubectl(machines, f"exec -i {pod} -- sh", f"{command}; true")
+
+
+def processes(remote: Shell) -> dict[str, str]:
+    """Return the pod of each container on a node, by the ID of its first process."""
+    lines = remote.run("sudo sh", stdin=_PROCESSES.encode(), timeout=300).splitlines()
+    return dict(line.split() for line in lines)
 
 
 def _shown(command: str, output: str) -> list[str]:
@@ -158,6 +176,7 @@ def create(tour: Tour) -> list[str]:
     config = prepare(tour, [VERSION])
     # Now, because a build takes much longer beside four nodes.
     releases.provide(tour.site, "1.1.0", tour.report, kubernetes.recipe([VERSION], BROKEN))
+    releases.provide(tour.site, "1.2.0", tour.report, kubernetes.recipe([VERSION], HARMLESS))
     machines = tour.machines()
     started = time.monotonic()
     start(tour, config, PLANES)
@@ -206,8 +225,7 @@ def _answers(machines: Cluster) -> str:
 
 def wait_until_idle(machines: Cluster) -> str:
     """Wait until no machine reboots, and return the status of Kubernetes."""
-    idle = "proactl reboot status --json | jq '.machines == []'"
-    wait_for(machines, PLANES[0], "true", idle, PATIENCE)
+    wait_for(machines, PLANES[0], "true", _IS_IDLE, PATIENCE)
     status = machines.run(PLANES[0], STATUS)
     expect("drained" not in status and "cordoned" not in status, status)
     return status
@@ -239,19 +257,18 @@ def reject(tour: Tour) -> list[str]:
     machines = tour.machines()
     up.publish(tour.site, "1.1.0")
     first = PLANES[2]
-    update = "sudo systemctl start --no-block proa-update.service"
-    machines.run(first, update)
+    machines.run(first, _UPDATE)
     tour.report(f"waiting until {first} has its turn")
     wait_for(machines, PLANES[0], "rebooting (", "proactl reboot status", PATIENCE)
     for name in machines.machines:
         if name != first:
-            machines.run(name, update)
+            machines.run(name, _UPDATE)
     tour.report(f"waiting until {first} has rolled back")
     blocked = wait_for(machines, PLANES[0], "1.1.0 has failed", "proactl reboot status", PATIENCE)
     expect("kubelet" in blocked, f"the verdict does not name kubelet:\n{blocked}")
     status = wait_until_idle(machines)
     for name in machines.machines:
-        version = machines.run(name, ". /usr/lib/os-release; echo $VERSION_ID")
+        version = machines.run(name, _RELEASE)
         expect(version == "1.0.0", f"{name} runs {version}")
     return [
         "1.1.0 has a kubelet that does not start",
@@ -261,9 +278,35 @@ def reject(tour: Tour) -> list[str]:
     ]
 
 
+def update(tour: Tour) -> list[str]:
+    machines = tour.machines()
+    kubectl(machines, "rollout status --timeout=9m deployment/web")
+    before = {name: processes(remote) for name, remote in machines.shells.items()}
+    up.publish(tour.site, "1.2.0", deltas=0)
+    for remote in machines.shells.values():
+        soft_reboot.allow(remote)
+        remote.run(_UPDATE)
+    for name in machines.machines:
+        tour.report(f"waiting until {name} runs 1.2.0")
+        wait_for(machines, name, "1.2.0", _RELEASE, PATIENCE)
+    wait_for(machines, PLANES[0], "true", _IS_IDLE, PATIENCE)
+    evidence = ["1.2.0 has the same kernel"]
+    for name, remote in machines.shells.items():
+        status = json.loads(remote.run("proactl status --json"))
+        running = f"{status['version']}, {status['condition']}"
+        expect(running == "1.2.0, committed", f"{name} runs {running}")
+        after = processes(remote)
+        restarted = {pod for pid, pod in before[name].items() if after.get(pid) != pod}
+        expect(not restarted, f"these pods on {name} have restarted: {', '.join(restarted)}")
+        pods = len(set(before[name].values()))
+        evidence.append(f"{name}: {running}; its {pods} pods have the same processes")
+    return [*evidence, *_shown(f"$ {STATUS}", wait_until_idle(machines)), _answers(machines)]
+
+
 STEPS: Sequence[Step] = (
     Step("create", "Start three control planes and a worker with one cloud-config", create),
     Step("serve", "Reach a service by its name from each node", serve),
     Step("reboot", "Drain a node and reboot it", reboot),
     Step("reject", "Stop at a release that breaks kubelet after the first machine", reject),
+    Step("update", "Update all nodes while their pods keep running", update),
 )
