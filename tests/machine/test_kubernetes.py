@@ -69,6 +69,14 @@ def test_a_worker_cannot_read_secrets_or_become_an_administrator(machines):
     assert "only a control plane can do this" in as_root(machines, WORKER, push)
 
 
+def test_the_tunnel_between_nodes_stays_when_the_network_is_set_up_again(machines):
+    index = "cat /sys/class/net/cni-vxlan/ifindex"
+    before = machines.run(WORKER, index)
+    machines.run(WORKER, "sudo systemctl restart proa-kubernetes")
+    wait_for(machines, WORKER, f"worker {WORKER}", "systemctl show -P StatusText proa-kubernetes")
+    assert machines.run(WORKER, index) == before
+
+
 def test_a_budget_postpones_a_reboot(machines):
     name = kubectl(machines, "get pods -l app=web -o jsonpath={.items[0].spec.nodeName}")
     kubectl(machines, """patch poddisruptionbudget web -p '{"spec": {"minAvailable": 4}}'""")

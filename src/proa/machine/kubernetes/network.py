@@ -110,7 +110,7 @@ def set_up(system: System, node: Node, overview: Overview) -> None:
     if node.networks.network == "none" or not subnet:
         return
     _allow_forwarding(system)
-    links = json.loads(system.output("ip", "-json", "address"))
+    links = json.loads(system.output("ip", "-json", "-details", "address"))  # with their aliases
     mtu = min(_mtus(links, node.address), default=0) - _VXLAN_BYTES
     if mtu < 0:
         raise MachineError(Code.UNEXPECTED, f"no interface has the address {node.address}")
