@@ -80,7 +80,7 @@ def to_remove(planes: Sequence[ControlPlane], members: Mapping[str, str]) -> Con
 
 
 def _is_member(plane: ControlPlane, members: Mapping[str, str]) -> bool:
-    """A machine that was installed again has the same address, but another name."""
+    """Return whether its machine is a member. One that was installed again has another name."""
     machine = members.get(plane.address)
     return machine is not None and plane.name in ("", node_name(machine))
 
