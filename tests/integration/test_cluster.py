@@ -23,6 +23,41 @@ from support import nspawn, steps
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
+# The provider's name server is at 192.0.2.53. Containers ask 169.254.53.1.
+_WITHOUT_RESOLVED = """
+cd $(mktemp -d)
+printf '@ SOA ns root 1 1 1 1 1\\n@ A 192.0.2.8\\n' > example.org.zone
+cat > knot.conf <<END
+server:
+    rundir: $PWD
+    listen: 192.0.2.53
+database:
+    storage: $PWD
+zone:
+  - domain: example.org
+    storage: $PWD
+END
+ip address add 192.0.2.53/32 dev lo
+systemd-run --quiet --unit=provider --service-type=notify knotd --config $PWD/knot.conf
+resolvectl dns eth0 192.0.2.53
+step() {
+    python3 -c "from proa.machine.reboot import names, quiet
+names.$1(quiet.system_from_environment())"
+}
+
+step stand_in
+systemctl stop systemd-resolved
+echo nameserver 169.254.53.1 > resolv.conf
+unshare --mount sh -c 'mount --bind resolv.conf /etc/resolv.conf
+    getent -s dns hosts kept.service.internal example.org' || true
+systemctl start systemd-resolved
+step end
+
+resolvectl revert eth0
+systemctl stop provider
+ip address delete 192.0.2.53/32 dev lo
+"""
+
 
 @pytest.mark.parametrize("step", cluster.STEPS, ids=lambda step: str(step.name))
 def test_step(stage: Tour, step: Step) -> None:
@@ -85,6 +120,18 @@ def test_a_service_that_appears_while_the_name_server_starts_is_found(machines: 
     machines.run("web-1", f"sleep 1; sudo rm {hold}; sudo touch /run/go-on")
     wait_for(machines, "web-1", "192.0.2.7", "getent hosts late.service.internal", 20)
     machines.run("web-1", f"etcdctl del {key}; sudo systemctl daemon-reload")
+
+
+def test_containers_resolve_names_while_a_quiet_update_stops_the_services(
+    machines: Cluster,
+) -> None:
+    key = "/proa/services/kept/web-1:80"
+    machines.run("web-1", f"""etcdctl put {key} '{{"address": "192.0.2.7", "port": 80}}'""")
+    wait_for(machines, "web-1", "kept.service", f"cat {names.ZONE}")
+    answers = machines.shells["web-1"].run("sudo sh -e", stdin=_WITHOUT_RESOLVED.encode())
+    assert answers.split() == ["192.0.2.7", "kept.service.internal", "192.0.2.8", "example.org"]
+    assert "quiet" not in machines.run("web-1", "sudo nft list tables")
+    machines.run("web-1", f"etcdctl del {key}")
 
 
 def test_a_member_without_the_others_harms_nobody(machines: Cluster) -> None:

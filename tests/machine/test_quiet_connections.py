@@ -16,6 +16,7 @@ STEPS = ("build-1.0.0", "boot-1.0.0", "container", "build-1.1.0")
 WORKLOAD = """
 mkdir /etc/app; echo old > /etc/app/key; echo old > /etc/single
 ip address add 10.0.2.99/32 dev "$(ip route show default | cut -d' ' -f5)"
+fallocate -l 16M /var/swap; chmod 600 /var/swap; mkswap /var/swap; swapon /var/swap
 run() { docker run --detach --network=none --stop-timeout=1 --name "$@"; }
 run reader -v /etc/app:/app:ro -v /etc/single:/single -v /usr/lib/os-release:/release \
   -v /var/run/docker.sock:/docker.sock -v /dev/log:/log hello
@@ -70,6 +71,12 @@ def test_only_a_container_that_holds_old_files_restarts(updated):
 def test_a_container_that_logs_a_lot_does_not_wait_for_docker(updated):
     times = map(int, updated[0].run("sudo docker logs talker | cut -c-10").split())
     assert max(later - earlier for earlier, later in itertools.pairwise(times)) < 10
+
+
+def test_swap_stays_on(updated):
+    stage, _ = updated
+    assert "/var/swap" in stage.run("cat /proc/swaps")
+    assert stage.run("systemctl --failed --no-legend") == ""
 
 
 def test_the_lease_expires_and_other_addresses_stay(updated):

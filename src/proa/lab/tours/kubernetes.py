@@ -15,6 +15,7 @@ from proa.lab.machines.qemu import Firmware
 from proa.lab.machines.shell import Shell
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour, expect
+from proa.machine.kubernetes.model import ENDPOINT
 
 VERSION = "1.34"
 PLANES = ("node-1", "node-2", "node-3")
@@ -82,13 +83,20 @@ spec:
 """
 ASK = "while :; do wget -qO- -T {limit} http://{host}/ || echo FAILED $(date) & sleep {pause}; done"
 _ASK_WEB = ["sh", "-c", ASK.format(host="web", limit=10, pause=0.1)]
+# CoreDNS passes a name from outside of Kubernetes on to its node. Only the lookup counts.
+_RESOLVED = "resolved"
+_LOOK_UP = f"nc -w 1 {ENDPOINT}. 9 -e true 2>&1 | grep 'bad address' || echo {_RESOLVED}"
+_ASK_NAMES = ["sh", "-c", f"while :; do {_LOOK_UP}; sleep 0.5; done"]
 _CLIENT = {
     "apiVersion": "v1",
     "kind": "Pod",
     "metadata": {"name": "client"},
     "spec": {
         "nodeName": WORKER,
-        "containers": [{"name": "client", "image": "web", "command": _ASK_WEB}],
+        "containers": [
+            {"name": "client", "image": "web", "command": _ASK_WEB},
+            {"name": "names", "image": "web", "command": _ASK_NAMES},
+        ],
     },
 }
 BROKEN = {
@@ -217,10 +225,12 @@ def serve(tour: Tour) -> list[str]:
 
 def _answers(machines: Cluster) -> str:
     """Fail the step if a request of the client has failed. Return how many it has made."""
-    lines = kubectl(machines, "logs client").splitlines()
-    others = [line for line in lines if line != PAGE]
+    lines = kubectl(machines, "logs client --all-containers").splitlines()
+    others = [line for line in lines if line not in (PAGE, _RESOLVED)]
     expect(not others, "\n".join([f"not all {len(lines)} requests were answered:", *others[:20]]))
-    return f"the client: {len(lines)} of {len(lines)} requests answered"
+    requests = lines.count(PAGE)
+    lookups = lines.count(_RESOLVED)
+    return f"the client: all {requests} requests and {lookups} lookups of another name answered"
 
 
 def wait_until_idle(machines: Cluster) -> str:

@@ -17,7 +17,7 @@ from typing import Any
 
 from proa.machine.boot import slot
 from proa.machine.containers import docker
-from proa.machine.reboot import logs, pods, volumes
+from proa.machine.reboot import pods, volumes
 from proa.machine.system import kubernetes
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -147,7 +147,6 @@ def prepare(system: System) -> bool:
         if not info["LiveRestoreEnabled"]:
             _set_live_restore(system, on=True)
     system.path(LIVE_RESTORE).touch()
-    logs.enlarge(system)
     return True
 
 
@@ -190,7 +189,8 @@ def keep(system: System) -> None:
     _mark(system, survives=True)
     # Docker removes its rules when it starts, and adds them again later.
     rules = system.output("iptables-save", "-t", "nat").splitlines()
-    ports = [rule.replace("-A DOCKER", f"-A {_CHAIN}") for rule in rules if "-j DNAT" in rule]
+    published = (rule for rule in rules if rule.startswith("-A DOCKER ") and "-j DNAT" in rule)
+    ports = [rule.replace("-A DOCKER", f"-A {_CHAIN}") for rule in published]
     nat = ("*nat", f":{_CHAIN} - [0:0]", *ports, f"-A {_TO_CHAIN}", "COMMIT")
     text = "\n".join((*nat, "*filter", f"-A {_FORWARDED}", "COMMIT", ""))
     system.path(_RULES).write_text(text)

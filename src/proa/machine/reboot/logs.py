@@ -1,6 +1,6 @@
-"""Buffer the output of containers while Docker does not read it.
+"""Buffer the output of containers while Docker and containerd do not read it.
 
-A container blocks when the pipe to Docker is full. Larger pipes use memory only as they fill.
+A container blocks when its pipe is full. Larger pipes use memory only as they fill.
 """
 
 from __future__ import annotations
@@ -10,7 +10,10 @@ import fcntl
 import os
 from pathlib import Path
 
+from proa.machine.system import kubernetes
 from proa.machine.system.machine import System
+
+_PODS = f"{kubernetes.CONTAINERD_STATE}/io.containerd.grpc.v1.cri/containers"
 
 _NORMAL = 64 << 10
 _LARGEST = 8 << 20
@@ -36,7 +39,10 @@ def size_for(pipes: int) -> int:
 
 
 def _pipes(system: System) -> list[Path]:
-    return list(system.path("/run/docker/containerd").glob("*/*-std[oe]*"))
+    return [
+        *system.path("/run/docker/containerd").glob("*/*-std[oe]*"),
+        *system.path(_PODS).glob("*/io/*/*-std[oe]*"),
+    ]
 
 
 def _resize(pipes: list[Path], size: int) -> None:

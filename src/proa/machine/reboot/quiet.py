@@ -12,6 +12,7 @@ program of the units around it:
 from __future__ import annotations
 
 import contextlib
+import fnmatch
 import json
 import shutil
 import sys
@@ -20,7 +21,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from proa.machine.boot import Loaders, slot, verity
-from proa.machine.reboot import containers, logs, pods
+from proa.machine.reboot import containers, logs, names, pods
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import STARTED, System, running, system_from_environment
@@ -93,10 +94,16 @@ def prepare(system: System) -> None:
             raise MachineError(Code.UNEXPECTED, "the other version does not support quiet updates")
         containers.check(system, _NEXT)
         pods.check(system)
+        keeps_names = names.is_needed(system, _NEXT)
     try:
         _keep_addresses(system)
         _keep_unlocked(system)
+        _keep_swap(system)
+        logs.enlarge(system)
         _want(system, "proa-quiet-end.service")
+        if keeps_names:
+            names.stand_in(system)
+            _write(system.path(_UNITS) / f"{names.SERVICE}.d" / _CONF, names.KEEP_ADDRESS)
         if containers.prepare(system):
             _want(system, "docker.service")  # now, and not when something needs it
             for unit, _, drop_in in containers.units(system):
@@ -121,10 +128,21 @@ def _keep_addresses(system: System) -> None:
 
 def _keep_unlocked(system: System) -> None:
     """Leave encrypted data disks open. Containers may use them, and udev stops too early."""
+    for unit in _active(system, "systemd-cryptsetup@*.service"):
+        _write(system.path(_UNITS) / f"{unit}.d" / _CONF, "[Service]\nExecStop=\n")
+
+
+def _keep_swap(system: System) -> None:
+    """Leave swap on. Otherwise, all that containers have there would have to fit into memory."""
+    for unit in _active(system, "*.swap"):
+        _write(system.path(_UNITS) / f"{unit}.d" / _CONF, "[Unit]\nDefaultDependencies=no\n")
+
+
+def _active(system: System, pattern: str) -> list[str]:
+    """Return the active units whose names match."""
     show = ("systemctl", "list-units", "--plain", "--no-legend", "--full", "--state=active")
-    for unit in system.output(*show, "systemd-cryptsetup@*.service").split():
-        if unit.startswith("systemd-cryptsetup@"):
-            _write(system.path(_UNITS) / f"{unit}.d" / _CONF, "[Service]\nExecStop=\n")
+    listed = (line.split()[0] for line in system.output(*show, pattern).splitlines() if line)
+    return fnmatch.filter(listed, pattern)
 
 
 def _write(path: Path, text: str) -> None:
@@ -212,6 +230,7 @@ def end(system: System) -> None:
     """
     for undo in (
         _end_units,
+        names.end,
         containers.end_live_restore,
         containers.end_keeping,
         logs.shrink,

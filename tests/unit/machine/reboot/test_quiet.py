@@ -92,6 +92,65 @@ def test_an_update_begins_a_new_boot_and_cleans_up(host):
     assert host.leftovers() == ["nextroot"]  # systemd has switched to it
 
 
+NAMES = "systemctl restart proa-quiet-names.service"
+PLAIN = "Protocols: -DNSOverTLS DNSSEC=no/unsupported\nDNS Domain: ~internal\n"
+
+
+@pytest.fixture
+def in_cluster(host):
+    host.other_version.append("lib/systemd/system/proa-quiet-names.service")
+    host.answers["resolvectl status"] = PLAIN
+    servers = ("10.0.0.2", "fe80::1%2", "2001:db8::53")
+    host.write("/run/systemd/resolve/resolv.conf", "".join(f"nameserver {a}\n" for a in servers))
+    return host
+
+
+def test_another_name_server_answers_until_the_update_has_ended(in_cluster):
+    system = in_cluster.system
+    quiet.prepare(system)
+    assert NAMES in in_cluster.commands
+    assert "address: [10.0.0.2, 2001:db8::53]" in system.text("/run/proa-quiet-names.conf")
+    quiet.end(system)
+    assert "systemctl stop proa-quiet-names.service" in in_cluster.commands
+    assert in_cluster.leftovers() == []
+
+
+@pytest.mark.parametrize(
+    "rule", ["Protocols: +DNSOverTLS", "Protocols: DNSSEC=yes/supported", "DNS Domain: ~corp"]
+)
+def test_no_request_bypasses_the_owners_rules_for_dns(in_cluster, rule):
+    in_cluster.answers["resolvectl status"] = f"{rule}\n{PLAIN}"
+    quiet.prepare(in_cluster.system)
+    assert NAMES in in_cluster.commands
+    assert in_cluster.system.text("/run/proa-quiet-names.conf") == ""
+
+
+def test_no_name_server_starts_that_the_next_version_would_not_stop(in_cluster):
+    in_cluster.other_version.pop()
+    quiet.prepare(in_cluster.system)
+    assert NAMES not in in_cluster.commands
+
+
+def test_an_update_stays_quiet_if_that_name_server_fails(in_cluster, capsys):
+    in_cluster.failing = (NAMES,)
+    quiet.prepare(in_cluster.system)
+    assert "names will not work" in capsys.readouterr().out
+
+
+def test_only_dockers_ports_get_rules_for_the_update(host):
+    host.answers["iptables-save"] = (
+        "-A DOCKER -p tcp --dport 80 -j DNAT --to-destination 172.17.0.2:80\n"
+        "-A KUBE-SEP-1 -p tcp -j DNAT --to-destination 10.244.0.2:80\n"
+        "-A PREROUTING -p tcp --dport 25 -j DNAT --to-destination 192.0.2.1\n"
+    )
+    quiet.prepare(host.system)
+    quiet.switch(host.system)
+    rules = host.system.text("/run/proa-quiet/rules").splitlines()
+    assert [rule for rule in rules if "-j DNAT" in rule] == [
+        "-A PROA-QUIET -p tcp --dport 80 -j DNAT --to-destination 172.17.0.2:80"
+    ]
+
+
 def test_the_owner_decides_which_addresses_are_kept(host):
     host.answers["networkctl cat"] = "[Network]\nKeepConfiguration=dynamic\n"
     quiet.prepare(host.system)

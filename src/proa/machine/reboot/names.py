@@ -1,0 +1,66 @@
+"""Keep DNS working for the pods and containers of a cluster during a quiet update.
+
+They ask systemd-resolved, which stops like all services. So a second Knot DNS stands in for it: it
+has the cluster's names, and passes all others to the machine's name servers.
+"""
+
+from __future__ import annotations
+
+import re
+
+from proa.machine.system.machine import System
+
+SERVICE = "proa-names.service"
+KEEP_ADDRESS = "[Service]\nExecStopPost=\n"
+"""A drop-in for :data:`SERVICE`."""
+
+_STAND_IN = "proa-quiet-names.service"
+_FORWARDING = "/run/proa-quiet-names.conf"
+_SERVERS = "/run/systemd/resolve/resolv.conf"
+# In the output of `resolvectl status`: what Knot DNS would bypass.
+_OWN_RULES = re.compile(r"\+DNSOverTLS|DNSSEC=yes| ~(?!internal$)", re.MULTILINE)
+_FORWARD_TO = """\
+remote:
+  - id: upstream
+    address: [{addresses}]
+mod-dnsproxy:
+  - id: upstream
+    remote: upstream
+    timeout: 2000
+template:
+  - id: default
+    global-module: mod-dnsproxy/upstream
+"""
+
+
+def is_needed(system: System, root: str) -> bool:
+    """Return whether this machine serves names, and the system at ``root`` can end the stand-in."""
+    if not system.path(f"{root}/usr/lib/systemd/system/{_STAND_IN}").exists():
+        return False
+    return system.run(["systemctl", "is-active", SERVICE], 60).code == 0
+
+
+def stand_in(system: System) -> None:
+    """Answer instead of systemd-resolved. A failure does not prevent the quiet update."""
+    status = system.run(["resolvectl", "status"], 60)
+    is_plain = status.code == 0 and not _OWN_RULES.search(status.output)
+    file = system.path(_FORWARDING)
+    file.write_text(forwarding(system.text(_SERVERS)) if is_plain else "")
+    file.chmod(0o644)
+    done = system.run(["systemctl", "restart", _STAND_IN], 120)
+    if done.code != 0:
+        print(f"names will not work during the update: {done.output.strip()}")
+
+
+def forwarding(resolv_conf: str) -> str:
+    """Return the settings with which Knot DNS passes requests to these name servers."""
+    addresses = re.findall(r"^nameserver ([0-9a-f.:]+)$", resolv_conf, re.MULTILINE)
+    return _FORWARD_TO.format(addresses=", ".join(addresses)) if addresses else ""
+
+
+def end(system: System) -> None:
+    """Undo :func:`stand_in`."""
+    if system.path(_FORWARDING).exists():
+        system.run(["systemctl", "stop", _STAND_IN], 120)
+        system.run(["systemctl", "reset-failed", _STAND_IN], 60)
+        system.path(_FORWARDING).unlink()
