@@ -47,7 +47,7 @@ examples:
   proa tour autopilot         a security fix appears in Debian, and reaches three machines
   proa tour containers        run an application in four ways, then update the system
   proa tour deploy            deploy Compose files with HTTPS, lose a machine, restore its data
-  proa tour kubernetes        four nodes serve without a gap through a reboot and a broken release
+  proa tour kubernetes        four nodes serve without a gap while they reboot and update
   proa tour install           an empty machine boots from the network; Proa is installed
   proa tour takeover          a server with Debian becomes a machine with Proa, over SSH
   proa tour metal             a server with mirrored, encrypted disks loses one, then the other
