@@ -14,6 +14,12 @@ pytestmark = pytest.mark.machine
 NODE = "node-1"
 LINES = 60_000
 """Five times what fits into a usual pipe."""
+# kubelet runs, and the API server still has the status that the last one has sent.
+SILENT_KUBELET = {
+    "/etc/systemd/system/kubelet.service.d/zz.conf": (
+        "[Service]\nEnvironment=HTTPS_PROXY=http://127.0.0.1:9\n"
+    )
+}
 # Running pods have their network, so only a new one can show this fault.
 NO_NEW_NETWORKS = {
     "/etc/systemd/system/kubernetes-containerd.service.d/zz.conf": (
@@ -36,7 +42,7 @@ def cluster(stage):
 @pytest.mark.parametrize(
     ("version", "files", "reason"),
     [
-        pytest.param("1.1.0", kubernetes.BROKEN, "kubelet", id="kubelet"),
+        pytest.param("1.1.0", SILENT_KUBELET, "kubelet has not reported", id="kubelet"),
         pytest.param("1.2.0", NO_NEW_NETWORKS, "pod-network", id="pod-network"),
     ],
 )

@@ -6,6 +6,7 @@ import http.client
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import datetime
 from typing import Any
 
 from proa.machine.kubernetes import model
@@ -18,6 +19,7 @@ from proa.wire.text import printable
 
 NODES = "/api/v1/nodes"
 CONFIG_MAPS = "/api/v1/namespaces/kube-system/configmaps"
+_LEASES = "/apis/coordination.k8s.io/v1/namespaces/kube-node-lease/leases"
 OVERVIEW = "proa"
 """The name of the ConfigMap with the overview."""
 ADMIN_CERTIFICATE = f"{model.DIRECTORY}/admin.pem"
@@ -72,6 +74,21 @@ class Api:
 
     def pods_on(self, node: str) -> list[Document]:
         return self.items(f"/api/v1/pods?fieldSelector=spec.nodeName%3D{node}")
+
+    def has_heard_from(self, node: Document) -> bool:
+        """Return whether this machine's kubelet has reported its node since the boot began."""
+        system = self.system
+        boot_id = node.get("status", {}).get("nodeInfo", {}).get("bootID")
+        if boot_id != system.text("/proc/sys/kernel/random/boot_id"):
+            return False
+        if not system.updated_quietly:
+            return True
+        # The kernel's boot ID has not changed. kubelet renews the lease every ten seconds.
+        lease = self.find(f"{_LEASES}/{node['metadata']['name']}")
+        if lease is None:
+            return False
+        renewed = datetime.fromisoformat(lease["spec"]["renewTime"]).timestamp()
+        return renewed > system.now() - system.uptime
 
     def evict(self, pod: Document, *, dry_run: bool) -> None:
         """Delete a pod if its PodDisruptionBudget allows that. Otherwise, the status is 429."""

@@ -80,8 +80,7 @@ def after_reboot(system: System) -> None:
     path = f"{api.NODES}/{node.name}"
     stored = client.get(path)
     # Right after a reboot, the API server still has the status from before it.
-    boot = stored["status"]["nodeInfo"]["bootID"]
-    if boot != system.text("/proc/sys/kernel/random/boot_id") or not api.is_ready(stored):
+    if not client.has_heard_from(stored) or not api.is_ready(stored):
         raise MachineError(Code.UNEXPECTED, "the node is not Ready")
     if api.annotation(stored, api.DRAINED):
         unmarked = {"annotations": {api.DRAINED: None}}

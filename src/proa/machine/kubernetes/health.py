@@ -54,12 +54,13 @@ def _node_and_pods(system: System, node: Node) -> Condition:
     client = Api.as_node(system, node)
     try:
         stored = client.get(f"{api.NODES}/{node.name}")
+        is_current = client.has_heard_from(stored)
         pods = client.pods_on(node.name)
     except ApiError as error:
         state = State.UNHEALTHY if node.is_control_plane or error.status else State.UNREACHABLE
         return {NODE: _node(state, error.message)}
     running = {kubernetes.container_id(group) for group in kubernetes.containers(system)}
-    found = {NODE: of_node(stored, system.text("/proc/sys/kernel/random/boot_id"))}
+    found = {NODE: of_node(stored, is_current=is_current)}
     now = system.now()
     for pod in pods:
         if finding := of_pod(pod, running, now=now, booted=now - system.uptime):
@@ -79,8 +80,8 @@ def _node(state: State, detail: str = "") -> Finding:
     return Finding(state, detail, Role.PERMANENT)
 
 
-def of_node(stored: Document, boot_id: str) -> Finding:
-    if stored.get("status", {}).get("nodeInfo", {}).get("bootID") != boot_id:
+def of_node(stored: Document, *, is_current: bool) -> Finding:
+    if not is_current:
         return _node(State.UNHEALTHY, "kubelet has not reported to the API server since the boot")
     if not api.is_ready(stored):
         return _node(State.UNHEALTHY, f"the node is not Ready: {api.why_not_ready(stored)}")

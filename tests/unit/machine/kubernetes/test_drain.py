@@ -1,11 +1,13 @@
 """A node is drained within its budgets, and takes pods again only if Proa has cordoned it."""
 
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
 from proa.machine.kubernetes import api, drain, model
 from proa.machine.kubernetes.model import Networks, Node, Overview
 from proa.machine.system.errors import MachineError
-from proa.machine.system.machine import System
+from proa.machine.system.machine import STARTED, System
 
 
 def pod(name, phase="Running", **metadata):
@@ -28,8 +30,9 @@ class Host:
         self.pods = [*STAYING, pod("web"), pod("database")]
         self.protected = set()
         self.ready = {"type": "Ready", "status": "True"}
+        self.lease = {}
         self.stored = {
-            "metadata": {"annotations": {}},
+            "metadata": {"name": "a", "annotations": {}},
             "spec": {},
             "status": {"nodeInfo": {"bootID": "1"}, "conditions": [self.ready]},
         }
@@ -60,6 +63,8 @@ class Host:
             self.stored["metadata"]["annotations"] = {
                 name: text for name, text in body["metadata"]["annotations"].items() if text
             }
+        if "/leases/" in path:
+            return {"spec": self.lease}
         return {"items": self.pods} if "/pods" in path else self.stored
 
     def _sleep(self, seconds):
@@ -83,6 +88,17 @@ def test_a_drained_node_takes_pods_when_it_is_ready_in_its_new_boot(host):
     host.stored["status"]["nodeInfo"]["bootID"] = "2"
     drain.after_reboot(host.system)
     assert not host.is_cordoned
+
+
+def test_after_a_quiet_update_only_the_new_kubelet_makes_the_node_ready(host):
+    model.write(host.system, "/proc/uptime", "1030 0")
+    model.write(host.system, STARTED, "next-boot 1000 1.0.0")
+    now = datetime.now(UTC)
+    host.lease["renewTime"] = (now - timedelta(seconds=40)).isoformat()
+    with pytest.raises(MachineError, match="the node is not Ready"):
+        drain.after_reboot(host.system)
+    host.lease["renewTime"] = now.isoformat()
+    drain.after_reboot(host.system)
 
 
 def test_a_node_that_its_owner_has_cordoned_stays_so(host):

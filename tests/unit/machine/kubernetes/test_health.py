@@ -35,9 +35,9 @@ def pod(name, state=RUNNING, *, owner="ReplicaSet", created=OLD, revision="1", r
     }
 
 
-def condition(*pods, is_ready=True, boot="this", running=("c1",)):
-    node = {"status": {"nodeInfo": {"bootID": boot}, "conditions": ready(is_ready)}}
-    found = {NODE: health.of_node(node, "this")}
+def condition(*pods, is_ready=True, is_current=True, running=("c1",)):
+    node = {"status": {"conditions": ready(is_ready)}}
+    found = {NODE: health.of_node(node, is_current=is_current)}
     for document in pods:
         if finding := health.of_pod(document, running, now=BOOTED + 100, booted=BOOTED):
             found[health.part_of(document)] = finding
@@ -53,7 +53,7 @@ BEFORE = condition(WEB, LOGS, pod("broken", CRASHING))
     ("after", "worse"),
     [
         (condition(WEB, LOGS, is_ready=False), [NODE]),
-        (condition(WEB, LOGS, boot="last"), [NODE]),
+        (condition(WEB, LOGS, is_current=False), [NODE]),
         ({}, [NODE]),
         (condition(pod("web", CRASHING), LOGS), ["pod shop/web"]),
         (condition(pod("logs-a", CRASHING, owner="DaemonSet")), ["DaemonSet shop/logs"]),
