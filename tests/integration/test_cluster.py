@@ -57,6 +57,27 @@ resolvectl revert eth0
 systemctl stop provider
 ip address delete 192.0.2.53/32 dev lo
 """
+_WITH_RULES = """
+may_forward() {
+    python3 -c "from proa.machine.reboot import names, quiet
+print(names.may_forward(quiet.system_from_environment()))"
+}
+for rule in "domain eth0 corp" "domain eth0 ~corp" "dnssec eth0 yes" "dnsovertls eth0 yes"; do
+    resolvectl dns eth0 192.0.2.53
+    resolvectl $rule
+    echo "$rule: $(may_forward)"
+    resolvectl revert eth0
+done
+
+mkdir -p /run/systemd/resolved.conf.d
+printf '[Resolve]\\nDNSOverTLS=yes\\nDNSSEC=yes\\n' > /run/systemd/resolved.conf.d/strict.conf
+systemctl reset-failed systemd-resolved
+systemctl restart systemd-resolved
+echo "everywhere: $(may_forward)"
+getent hosts strict.service.internal | cut -d' ' -f1
+rm /run/systemd/resolved.conf.d/strict.conf
+systemctl restart systemd-resolved
+"""
 
 
 @pytest.mark.parametrize("step", cluster.STEPS, ids=lambda step: str(step.name))
@@ -131,6 +152,22 @@ def test_containers_resolve_names_while_a_quiet_update_stops_the_services(
     answers = machines.shells["web-1"].run("sudo sh -e", stdin=_WITHOUT_RESOLVED.encode())
     assert answers.split() == ["192.0.2.7", "kept.service.internal", "192.0.2.8", "example.org"]
     assert "quiet" not in machines.run("web-1", "sudo nft list tables")
+    machines.run("web-1", f"etcdctl del {key}")
+
+
+def test_the_owners_rules_for_dns_apply_to_all_names_but_the_clusters(machines: Cluster) -> None:
+    key = "/proa/services/strict/web-1:80"
+    machines.run("web-1", f"""etcdctl put {key} '{{"address": "192.0.2.7", "port": 80}}'""")
+    wait_for(machines, "web-1", "strict.service", f"cat {names.ZONE}")
+    answers = machines.shells["web-1"].run("sudo sh -e", stdin=_WITH_RULES.encode())
+    assert answers.splitlines() == [
+        "domain eth0 corp: True",
+        "domain eth0 ~corp: False",
+        "dnssec eth0 yes: False",
+        "dnsovertls eth0 yes: False",
+        "everywhere: False",
+        "192.0.2.7",
+    ]
     machines.run("web-1", f"etcdctl del {key}")
 
 

@@ -85,7 +85,8 @@ ASK = "while :; do wget -qO- -T {limit} http://{host}/ || echo FAILED $(date) & 
 _ASK_WEB = ["sh", "-c", ASK.format(host="web", limit=10, pause=0.1)]
 # CoreDNS passes a name from outside of Kubernetes on to its node. Only the lookup counts.
 _RESOLVED = "resolved"
-_LOOK_UP = f"nc -w 1 {ENDPOINT}. 9 -e true 2>&1 | grep 'bad address' || echo {_RESOLVED}"
+_CONNECT = f"wget -T 1 --spider http://{ENDPOINT}.:9/ 2>&1"
+_LOOK_UP = f"{_CONNECT} | grep -q '^Connecting to' && echo {_RESOLVED} || echo NO ADDRESS $(date)"
 _ASK_NAMES = ["sh", "-c", f"while :; do {_LOOK_UP}; sleep 0.5; done"]
 _CLIENT = {
     "apiVersion": "v1",

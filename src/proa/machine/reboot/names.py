@@ -6,8 +6,11 @@ has the cluster's names, and passes all others to the machine's name servers.
 
 from __future__ import annotations
 
+import json
 import re
+from typing import Any
 
+from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 
 SERVICE = "proa-names.service"
@@ -17,8 +20,8 @@ KEEP_ADDRESS = "[Service]\nExecStopPost=\n"
 _STAND_IN = "proa-quiet-names.service"
 _FORWARDING = "/run/proa-quiet-names.conf"
 _SERVERS = "/run/systemd/resolve/resolv.conf"
-# In the output of `resolvectl status`: what Knot DNS would bypass.
-_OWN_RULES = re.compile(r"\+DNSOverTLS|DNSSEC=yes| ~(?!internal$)", re.MULTILINE)
+_RESOLVED = "org.freedesktop.resolve1"
+_MANAGER = "/org/freedesktop/resolve1"
 _FORWARD_TO = """\
 remote:
   - id: upstream
@@ -42,14 +45,32 @@ def is_needed(system: System, root: str) -> bool:
 
 def stand_in(system: System) -> None:
     """Answer instead of systemd-resolved. A failure does not prevent the quiet update."""
-    status = system.run(["resolvectl", "status"], 60)
-    is_plain = status.code == 0 and not _OWN_RULES.search(status.output)
     file = system.path(_FORWARDING)
-    file.write_text(forwarding(system.text(_SERVERS)) if is_plain else "")
+    file.write_text(forwarding(system.text(_SERVERS)) if may_forward(system) else "")
     file.chmod(0o644)
     done = system.run(["systemctl", "restart", _STAND_IN], 120)
     if done.code != 0:
         print(f"names will not work during the update: {done.output.strip()}")
+
+
+def may_forward(system: System) -> bool:
+    """Return False if systemd-resolved has a rule that Knot DNS would bypass, or does not tell."""
+    try:
+        servers, domains, *modes = _ask(system, "DNS", "Domains", "DNSOverTLS", "DNSSEC")
+        for link in {link for link, _family, _address in servers if link}:
+            modes += _ask(system, "DNSOverTLS", "DNSSEC", link=link)
+    except MachineError:
+        return False
+    routed = {domain for _link, domain, only_routes in domains if only_routes}
+    return "yes" not in modes and routed <= {"internal"}
+
+
+def _ask(system: System, *properties: str, link: int = 0) -> list[Any]:
+    """Return properties of systemd-resolved, or of one of its links."""
+    # D-Bus escapes a leading digit: link 12 is "_312".
+    path, kind = (f"{_MANAGER}/link/_3{link}", "Link") if link else (_MANAGER, "Manager")
+    get = ("busctl", "--json=short", "get-property", _RESOLVED, path, f"{_RESOLVED}.{kind}")
+    return [json.loads(line)["data"] for line in system.output(*get, *properties).splitlines()]
 
 
 def forwarding(resolv_conf: str) -> str:

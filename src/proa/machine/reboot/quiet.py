@@ -12,7 +12,6 @@ program of the units around it:
 from __future__ import annotations
 
 import contextlib
-import fnmatch
 import json
 import shutil
 import sys
@@ -141,8 +140,7 @@ def _keep_swap(system: System) -> None:
 def _active(system: System, pattern: str) -> list[str]:
     """Return the active units whose names match."""
     show = ("systemctl", "list-units", "--plain", "--no-legend", "--full", "--state=active")
-    listed = (line.split()[0] for line in system.output(*show, pattern).splitlines() if line)
-    return fnmatch.filter(listed, pattern)
+    return [line.split()[0] for line in system.output(*show, pattern).splitlines() if line]
 
 
 def _write(path: Path, text: str) -> None:

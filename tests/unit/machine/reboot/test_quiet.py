@@ -93,13 +93,12 @@ def test_an_update_begins_a_new_boot_and_cleans_up(host):
 
 
 NAMES = "systemctl restart proa-quiet-names.service"
-PLAIN = "Protocols: -DNSOverTLS DNSSEC=no/unsupported\nDNS Domain: ~internal\n"
 
 
 @pytest.fixture
 def in_cluster(host):
     host.other_version.append("lib/systemd/system/proa-quiet-names.service")
-    host.answers["resolvectl status"] = PLAIN
+    host.answers["busctl"] = '{"data": []}\n{"data": []}\n{"data": "no"}\n{"data": "no"}'
     servers = ("10.0.0.2", "fe80::1%2", "2001:db8::53")
     host.write("/run/systemd/resolve/resolv.conf", "".join(f"nameserver {a}\n" for a in servers))
     return host
@@ -115,11 +114,8 @@ def test_another_name_server_answers_until_the_update_has_ended(in_cluster):
     assert in_cluster.leftovers() == []
 
 
-@pytest.mark.parametrize(
-    "rule", ["Protocols: +DNSOverTLS", "Protocols: DNSSEC=yes/supported", "DNS Domain: ~corp"]
-)
-def test_no_request_bypasses_the_owners_rules_for_dns(in_cluster, rule):
-    in_cluster.answers["resolvectl status"] = f"{rule}\n{PLAIN}"
+def test_no_request_is_passed_on_if_the_owners_rules_for_dns_are_unknown(in_cluster):
+    in_cluster.failing = ("busctl",)
     quiet.prepare(in_cluster.system)
     assert NAMES in in_cluster.commands
     assert in_cluster.system.text("/run/proa-quiet-names.conf") == ""
@@ -187,7 +183,8 @@ def test_a_version_that_would_leave_containers_an_old_etc_needs_a_reboot(host):
 
 def test_an_encrypted_disk_with_dockers_directory_stays_open_and_mounted(host):
     unit, overlay = "systemd-cryptsetup@a\\x2db.service", "/var/lib/docker/overlay2/1/merged"
-    host.answers["systemctl list-units"] = f"{unit} loaded active exited Cryptography Setup"
+    listing = "systemctl list-units --plain --no-legend --full --state=active systemd-cryptsetup@"
+    host.answers[listing] = f"{unit} loaded active exited Cryptography Setup"
     before = host.system.text("/proc/self/mountinfo")
     added = [f"9 1 0:9 / {path} rw - xfs none rw" for path in (overlay, "/var/lib/docker", "/srv")]
     host.write("/proc/self/mountinfo", "\n".join([*before.splitlines(), *added]))
