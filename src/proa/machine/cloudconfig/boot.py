@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
+from proa.machine.cloudconfig import claims
 from proa.machine.cloudconfig.apply import Outcome, Result
 from proa.machine.cloudconfig.document import Problem
 from proa.machine.cloudconfig.history import (
@@ -132,7 +133,12 @@ def _locate(boot: Boot) -> None:
         files.remove(machine.root, LATER.format(stage))
     boot.candidates = locate(machine)
     if content := fingerprint(machine, boot.candidates):
-        boot.inputs = {**os_release(machine), **environment(machine), "source": content}
+        boot.inputs = {
+            **os_release(machine),
+            **environment(machine),
+            "source": content,
+            "claimed": " ".join(sorted(claims.claimed(remembered(machine, "").fingerprints))),
+        }
 
 
 def _load_plan(boot: Boot) -> None:

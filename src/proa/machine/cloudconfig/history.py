@@ -10,6 +10,7 @@ from binascii import a2b_base64, b2a_base64
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from proa.machine.cloudconfig import claims
 from proa.machine.cloudconfig.apply import Outcome, failure
 from proa.machine.cloudconfig.document import MAX_BYTES
 from proa.machine.cloudconfig.machine import Machine, environment, os_release, root_ids
@@ -133,11 +134,12 @@ def plan_input(machine: Machine, source: Source, history: History, *, online: bo
     """Return all that the plan for a source depends on."""
     from proa.machine.cloudconfig.plan import Given
 
+    claimed = claims.claimed(history.fingerprints)
     return Given(
         source.user_data,
         source.vendor_data,
         source.metadata,
-        remembered=tuple(history.fingerprints),
+        remembered=tuple(name for name in history.fingerprints if name not in claimed),
         unread=source.unread,
         waiting=bool(source.follow),
         copied=history.copied,

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from proa.machine import apps, containers, update
+from proa.machine.cloudconfig import claims
 from proa.machine.cloudconfig.apply import Outcome, added
 from proa.machine.cloudconfig.changes import (
     GROUP_DOCUMENT,
@@ -122,8 +123,9 @@ def changes(planned: Plan) -> tuple[Change, ...]:
 def history_for(machine: Machine, file: str, wanted: Sequence[Change]) -> History:
     """Return what was done so far, as it counts for the document in a file."""
     history = remembered(machine, "")
-    record = added.with_known(history.fingerprints, wanted, name_of(file), history.instance_id)
-    return replace(history, fingerprints=record)
+    document = name_of(file)
+    record = added.with_known(history.fingerprints, wanted, document, history.instance_id)
+    return replace(history, fingerprints=claims.renewed(record, wanted, document))
 
 
 def apply(machine: Machine, file: str, wanted: Sequence[Change]) -> Outcome:

@@ -225,15 +225,23 @@ def signed(system: System, version: Version) -> str:
     return joining.sign(system, asdict(version))
 
 
-def opened(system: System, group: str, number: int, stored: str) -> Version:
-    """Return a version after checking who has signed it, or raise :class:`MachineError`."""
+def opened(
+    system: System, group: str, number: int, stored: str, *, any_signer: bool = False
+) -> Version:
+    """Return a version after checking who has signed it, or raise :class:`MachineError`.
+
+    ``any_signer`` is for looking at it: before Kubernetes, today's workers could push, too.
+    """
     if not encryption.is_readable(system, stored):
         message = f"version {number} of group {group} is not encrypted for this machine yet"
         hint = "wait a minute; if no member of the cluster can read it, push the document again"
         raise MachineError(Code.UNEXPECTED, message, hint)
     try:
         text = encryption.decrypt(system, stored) if encryption.is_encrypted(stored) else stored
-        version = Version(**joining.verify(system, text))
+        version = Version(**joining.verify(system, text, any_signer=any_signer))
+    except joining.NoControlPlane:
+        message = f"version {number} of group {group} was not pushed on a control plane"
+        raise MachineError(Code.METADATA_UNTRUSTED, message, "push the document again") from None
     except (MachineError, ValueError, TypeError):
         version = None
     if version is None or (version.group, version.number) != (group, number):

@@ -39,6 +39,10 @@ _SAVING = threading.Lock()
 _HINT = "create a new token with `proa cluster token`"
 
 
+class NoControlPlane(MachineError):
+    """A document is from a machine of this cluster whose signature does not count."""
+
+
 @dataclass(frozen=True)
 class Settings:
     """``url`` is the join URL without the secret. ``address`` is "" unless the owner set it.
@@ -213,20 +217,24 @@ def sign(system: System, document: Mapping[str, object]) -> str:
     return openssl("cms", *options, *signer, stdin=json.dumps(document).encode()).decode()
 
 
-def verify(system: System, signed: str) -> Any:
-    """Return a document that a machine of this cluster has signed, or raise MachineError."""
+def verify(system: System, signed: str, *, any_signer: bool = False) -> Any:
+    """Return a document that a machine of this cluster has signed, or raise MachineError.
+
+    With ``any_signer``, a worker of Kubernetes may have signed it, so it must not be applied.
+    """
     # By default, openssl also trusts the authorities of the web.
     authority = ("-CAfile", str(system.path(AUTHORITY)), "-no-CApath", "-no-CAstore")
     # The certificate was valid when it was used, and may have expired since.
     options = ("-verify", "-binary", "-inform", "PEM", "-purpose", "any", "-no_check_time")
     command = ("cms", *options, *authority)
-    if not (signers := _signers(system)):
+    signers = _signers(system)
+    if any_signer or not signers:
         return json.loads(openssl(*command, stdin=signed.encode()))
     with tempfile.NamedTemporaryFile() as certificate:
         content = openssl(*command, "-signer", certificate.name, stdin=signed.encode())
         subject = openssl("x509", "-noout", "-subject", "-nameopt=RFC2253", "-in", certificate.name)
     if subject.decode().strip().removeprefix("subject=CN=") not in signers:
-        raise MachineError(Code.METADATA_UNTRUSTED, "it was not signed by a control plane")
+        raise NoControlPlane(Code.METADATA_UNTRUSTED, "it was not signed by a control plane")
     return json.loads(content)
 
 

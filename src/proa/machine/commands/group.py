@@ -102,7 +102,7 @@ def run(system: System, options: argparse.Namespace) -> int:
             raise MachineError(Code.UNEXPECTED, f"group {options.group} has no configuration", hint)
         if options.action == "rollback":
             number = options.version or _previous(found, found.newest)
-            old = _version(system, options.group, found, number)
+            old = _version(system, options.group, found, number, any_signer=False)
             message = f"Return to version {number}"
             return await _push(system, etcd, options, found, old.document, message)
         if options.action == "retry":
@@ -204,7 +204,9 @@ async def _remove(
     return 0
 
 
-def _version(system: System, name: str, found: Group, number: int) -> Version:
+def _version(
+    system: System, name: str, found: Group, number: int, *, any_signer: bool = True
+) -> Version:
     from proa.machine.cluster import group
 
     if number not in found.versions:
@@ -212,7 +214,7 @@ def _version(system: System, name: str, found: Group, number: int) -> Version:
         raise MachineError(
             Code.UNEXPECTED, f"group {name} has no version {number}", f"versions: {numbers}"
         )
-    return group.opened(system, name, number, found.versions[number])
+    return group.opened(system, name, number, found.versions[number], any_signer=any_signer)
 
 
 def _status(

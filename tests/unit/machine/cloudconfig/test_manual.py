@@ -39,6 +39,14 @@ SETTINGS = {
     ),
 }
 
+# Keys of which a machine has only one, by the file that they write.
+PROA_KEYS = {
+    "/etc/proa/cluster.conf": "cluster: {join: 'http://a.example/join/4f2c81d0#" + "x" * 43 + "'}",
+    "/etc/proa/extensions/kubernetes": "kubernetes: {version: '1.34'}",
+    "/etc/proa/proxy.conf": "proxy: {http_proxy: 'http://proxy.example:3128'}",
+    "/etc/proa/enrol-token": "update: {enrol_token: 4f2c81d0." + "x" * 43 + "}",
+}
+
 EARLIER_APPLY = """
 import sys
 from pathlib import Path
@@ -230,8 +238,32 @@ def test_a_group_that_names_a_user_does_not_reset_the_password_at_each_boot(host
 
 def test_the_settings_of_docker_stay_if_a_group_names_the_cluster(host):
     host.reboot("write_files: [{path: /etc/docker/daemon.json, content: '{}'}]")
-    host.add("proa: {cluster: {join: 'http://a.example/join/4f2c81d0#" + "x" * 43 + "'}}")
+    host.add(f"proa: {{{PROA_KEYS['/etc/proa/cluster.conf']}}}")
     assert host.read("/etc/docker/daemon.json") == "{}"
+
+
+@pytest.mark.parametrize("path", PROA_KEYS)
+@pytest.mark.parametrize("once_own", [False, True])
+def test_boots_keep_a_setting_until_the_added_document_drops_it(host, path, once_own):
+    document = f"proa: {{{PROA_KEYS[path]}}}"
+    host.reboot(document if once_own else "hostname: a")
+    host.reboot("hostname: a")
+    host.add(document, "extra.yaml")
+    for own in ("hostname: a", "hostname: b"):  # with a saved plan, and with a new one
+        host.reboot(own)
+        assert host.read(path)
+    host.add("hostname: b", "extra.yaml")
+    host.reboot()
+    assert not host.read(path)
+
+
+def test_a_group_does_not_undo_an_upgrade_of_kubernetes(host):
+    extension = "/etc/proa/extensions/kubernetes"
+    host.reboot("hostname: a")
+    host.add("proa: {kubernetes: {version: '1.34'}}")
+    host.write(extension, "kubernetes-1-35")
+    host.reboot("hostname: b")
+    assert host.read(extension) == "kubernetes-1-35"
 
 
 def test_a_started_unit_restarts_when_its_file_changes(host):

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 
 import pytest
 
-from proa.machine.cluster import encryption, joining
+from proa.machine.cluster import encryption, group, joining
 from proa.machine.cluster.etcd import KeyValue
 from proa.machine.kubernetes import founding, invitations, kubeadm, model, settings
 from proa.machine.kubernetes.invitations import Invitation
@@ -118,6 +118,16 @@ def test_what_a_worker_signs_does_not_count(tmp_path):
     keys.ask(new)
     keys.answer(worker)
     assert keys.ask(new) is None
+
+
+def test_a_version_from_before_kubernetes_can_be_read_but_not_applied(tmp_path):
+    leader, worker = (machine(tmp_path, name) for name in ("leader", "worker"))
+    worker.path(KUBERNETES_CONF).unlink()
+    version = group.Version("web", 1, "#cloud-config\n", "core@worker", "", 1)
+    signed = group.signed(worker, version)
+    assert group.opened(leader, "web", 1, signed, any_signer=True) == version
+    with pytest.raises(MachineError, match="not pushed on a control plane"):
+        group.opened(leader, "web", 1, signed)
 
 
 @pytest.fixture

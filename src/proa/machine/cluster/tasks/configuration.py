@@ -100,12 +100,15 @@ async def _pause(node: Node, state: Group, seconds: float) -> None:
 
 
 def _try(node: Node, state: Group) -> Outcome:
+    stored = state.versions[state.target]
     try:
-        version = group.opened(node.system, state.name, state.target, state.versions[state.target])
+        # The version itself may have turned Kubernetes on, and with it the rule for signers.
+        shown = group.opened(node.system, state.name, state.target, stored, any_signer=True)
+        if group.is_outdated(node.system, shown):
+            return Outcome(Verdict.GOOD)
+        version = group.opened(node.system, state.name, state.target, stored)
     except MachineError as error:
         return Outcome(Verdict.BAD, error.message)
-    if group.is_outdated(node.system, version):
-        return Outcome(Verdict.GOOD)
     outcome = worker.attempt(version)
     worker.clean_up(node.system)
     return outcome
