@@ -6,6 +6,7 @@ import json
 from pathlib import Path
 
 import pytest
+import yaml
 
 from proa import paths
 from proa.lab import releases, site
@@ -146,6 +147,13 @@ def test_a_script_that_breaks_the_workload_stops_and_the_previous_one_repairs_it
     machines.run("web-1", "sudo proactl group rollback stable")
     assert "applied on 1 of 1" in result(machines)
     assert machines.run("web-1", "docker inspect -f '{{.State.Status}}' shop") == "running"
+
+
+def test_a_version_that_restarts_the_clusters_service_gets_its_verdict(machines, config):
+    settings = {**yaml.safe_load(config)["proa"]["cluster"], "certificates_only": True}
+    push(machines, proa={"cluster": settings}, coreos=unit("false", name="broken.service"))
+    status = result(machines)
+    assert "stopped:" in status and "broken.service" in status and "inconclusive" not in status
 
 
 def test_a_trial_by_hand_reports_a_unit_that_fails_late(machines):

@@ -28,13 +28,13 @@ from proa.machine.apps.declaration import COMPOSE_FILE, Declaration
 from proa.machine.apps.declared_state import Progress, Status, Step
 from proa.machine.apps.errors import FAILURES, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
+from proa.machine.system import CONFIG_TRIAL
 from proa.machine.system.machine import System
 from proa.wire.apps import Action, Outcome, Pin, Task, summary
 from proa.wire.errors import UserError
 from proa.wire.health import Verdict
 
 _USER = "cloud-config"
-_TRIAL = "/var/lib/proa/config-try/manifest.json"
 
 
 def run(system: System, reporter: Reporter) -> bool:
@@ -116,7 +116,7 @@ def _begin(app: App, last: Progress, fingerprint: str) -> Progress:
         progress = replace(
             progress,
             fingerprint=fingerprint,
-            trial=json.loads(app.system.text(_TRIAL) or "{}").get("started", 0),
+            trial=json.loads(app.system.text(CONFIG_TRIAL) or "{}").get("started", 0),
             fingerprint_before=last.fingerprint,
             revision_before=running,
             status_before=last.status,

@@ -30,5 +30,7 @@ def renewed(record: Mapping[str, str], changes: Iterable[Change], document: str)
     paths = (CLUSTER_CONF, KUBERNETES_CONF, PROXY_CONF, ENROL_TOKEN)
     names = {f"{_PREFIX}file:{path}@{document}": path for path in paths}
     written = {change.path for change in changes if isinstance(change, WriteFile)}
-    others = {name: value for name, value in record.items() if name not in names}
-    return others | {name: "" for name, path in names.items() if path in written}
+    # A push that forgets the key must not cost a cluster its control planes.
+    ended = {name for name, path in names.items() if path != KUBERNETES_CONF}
+    kept = {name: value for name, value in record.items() if name not in ended}
+    return kept | {name: "" for name, path in names.items() if path in written}

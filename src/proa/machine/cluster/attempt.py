@@ -3,7 +3,7 @@
 The record of the applied version is one of the files on trial, so confirming the trial is the only
 step that keeps anything. The trial is never marked as complete, so the next boot undoes it.
 
-``cluster.worker`` runs this program. The last line of its output is the outcome.
+``cluster.worker`` runs this program.
 """
 
 from __future__ import annotations
@@ -49,14 +49,13 @@ def main() -> int:
     """Do the job that the argument names."""
     system = system_from_environment()
     machine = Machine(system.root, run_program, socket.sethostname)
+    version = Version(**json.load(sys.stdin)) if sys.argv[1] == "attempt" else None
     try:
-        if sys.argv[1] == "restore":
-            outcome = restore(system, machine)
-        else:
-            outcome = attempt(system, machine, Version(**json.load(sys.stdin)))
+        outcome = attempt(system, machine, version) if version else restore(system, machine)
     except (MachineError, FileProblem, CommandFailed, EtcdError, OSError) as error:
         outcome = Outcome(Verdict.INCONCLUSIVE, str(error))
-    print(json.dumps([outcome.verdict.name, outcome.reason]))
+    if version:
+        worker.save_outcome(system, version, outcome)
     return 0
 
 

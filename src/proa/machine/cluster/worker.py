@@ -11,15 +11,15 @@ from proa.machine import apps
 from proa.machine.cloudconfig import first_boot
 from proa.machine.cluster import group, joining
 from proa.machine.cluster.group import Outcome, Version
-from proa.machine.system import CommandFailed, programs
+from proa.machine.system import CONFIG_TRIAL, CommandFailed, programs
 from proa.machine.system.machine import UNCONFINED, System
 from proa.wire.health import Verdict
 
 DISK_FULL = "its disk is full"
 
-# The agent stays small: it imports neither the changes of cloud-config nor the updater.
-_MANIFEST = "/var/lib/proa/config-try/manifest.json"
 _UNIT = "proa-group-config.service"
+_OUTCOME = "/run/proa/group-outcome.json"
+"""An attempt outlives the agent, because the configuration itself may restart the agent."""
 _MAX_SECONDS = 24 * 3600
 _MIN_FREE = 16 << 20
 
@@ -28,7 +28,7 @@ def obstacle(system: System) -> str:
     """Return why a configuration cannot be judged on this machine now, or ""."""
     if is_disk_full(system):
         return DISK_FULL
-    if system.path(_MANIFEST).exists():
+    if system.path(CONFIG_TRIAL).exists():
         return "another configuration is on trial: run `proactl config confirm` or `revert` there"
     if system.path(apps.BUSY).exists():
         return "an application is being changed"
@@ -50,18 +50,34 @@ def is_disk_full(system: System) -> bool:
 
 def is_on_trial(system: System) -> bool:
     """Return whether a group's configuration is on trial, rather than none or the owner's."""
-    return json.dumps(group.DOCUMENT) in system.text(_MANIFEST)
+    return json.dumps(group.DOCUMENT) in system.text(CONFIG_TRIAL)
 
 
-def attempt(version: Version) -> Outcome:
+def attempt(system: System, version: Version) -> Outcome:
     """Apply a version, and keep it only if nothing is worse than before."""
-    return _call("attempt", json.dumps(asdict(version)))
+    problem = _call("attempt", json.dumps(asdict(version)))
+    outcome = take_outcome(system, version.group, version.number)
+    return outcome or Outcome(Verdict.INCONCLUSIVE, problem or group.INTERRUPTED)
+
+
+def save_outcome(system: System, version: Version, outcome: Outcome) -> None:
+    content = [version.group, version.number, outcome.verdict, outcome.reason]
+    system.files.replace(system.path(_OUTCOME), json.dumps(content), 0o600)
+
+
+def take_outcome(system: System, name: str, number: int) -> Outcome | None:
+    """Return the outcome of the last attempt once, if that was for this version of this group."""
+    text = system.text(_OUTCOME)
+    system.path(_OUTCOME).unlink(missing_ok=True)
+    if not text:
+        return None
+    *tried, verdict, reason = json.loads(text)
+    return Outcome(Verdict(verdict), reason) if tried == [name, number] else None
 
 
 def restore(system: System) -> None:
     """Apply the last good configuration again, as every boot does with the machine's own."""
-    # An attempt outlives the agent, because the configuration itself may restart the agent.
-    while is_on_trial(system) and system.run(["systemctl", "is-active", _UNIT], 60).code == 0:
+    while system.run(["systemctl", "is-active", _UNIT], 60).code == 0:
         system.sleep(2)
     if system.path(group.DOCUMENT).exists() or is_on_trial(system):
         _call("restore")
@@ -73,21 +89,18 @@ def clean_up(system: System) -> None:
         _call("restore")
 
 
-def _call(job: str, argument: str = "") -> Outcome:
+def _call(job: str, argument: str = "") -> str:
+    """Run a job to its end. Return why it could not run, or ""."""
     program = (sys.executable, "-I", "-m", "proa.machine.cluster.attempt", job)
     try:
-        _, output = programs.run(
+        status, output = programs.run(
             [*UNCONFINED, f"--unit={_UNIT}", "--", *program],
             argument.encode(),
             environment=os.environ,
             timeout=_MAX_SECONDS,
         )
     except CommandFailed as error:
-        return Outcome(Verdict.INCONCLUSIVE, str(error))
-    text = output.decode(errors="replace").strip()
-    try:
-        verdict, reason = json.loads(text.rpartition("\n")[2])
-        return Outcome(Verdict[verdict], reason)
-    except (ValueError, KeyError, TypeError):
-        print(text, flush=True)
-        return Outcome(Verdict.INCONCLUSIVE, group.INTERRUPTED)
+        return str(error)
+    if status != 0:
+        print(output.decode(errors="replace").strip(), flush=True)
+    return ""

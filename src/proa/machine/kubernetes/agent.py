@@ -27,7 +27,7 @@ from proa.machine.kubernetes.invitations import Invitation
 from proa.machine.kubernetes.leader import Leader
 from proa.machine.kubernetes.model import Node, Overview
 from proa.machine.kubernetes.recovery import Recovery
-from proa.machine.system import etcd_settings
+from proa.machine.system import CONFIG_TRIAL, etcd_settings, kubernetes
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.wire.join import Answer
@@ -119,6 +119,10 @@ class _Agent:
     async def _join(self, joined: Answer, shared: Etcd) -> Node | None:
         """Get an invitation. If there is no cluster yet, a member may found it."""
         system = self._system
+        # A trial can take the setting back, but not a control plane.
+        if system.path(CONFIG_TRIAL).exists() or not kubernetes.is_enabled(system):
+            report("waiting until the configuration is confirmed")
+            return None
         report("waiting for an invitation from a control plane")
         if node := await self._ask(None, joined, shared):
             return node

@@ -4,6 +4,8 @@ This module has the errors of programs and requests, so that callers can catch t
 ``programs`` and ``http``.
 """
 
+CONFIG_TRIAL = "/var/lib/proa/config-try/manifest.json"
+"""Exists while a configuration is on trial (``cloudconfig.trial``)."""
 PROXY_CONF = "/etc/proa/proxy.conf"
 """The settings of ``proxy``, which most boots do not import."""
 KUBERNETES_CONF = "/etc/proa/kubernetes.conf"

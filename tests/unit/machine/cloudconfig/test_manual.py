@@ -42,7 +42,6 @@ SETTINGS = {
 # Keys of which a machine has only one, by the file that they write.
 PROA_KEYS = {
     "/etc/proa/cluster.conf": "cluster: {join: 'http://a.example/join/4f2c81d0#" + "x" * 43 + "'}",
-    "/etc/proa/extensions/kubernetes": "kubernetes: {version: '1.34'}",
     "/etc/proa/proxy.conf": "proxy: {http_proxy: 'http://proxy.example:3128'}",
     "/etc/proa/enrol-token": "update: {enrol_token: 4f2c81d0." + "x" * 43 + "}",
 }
@@ -257,13 +256,17 @@ def test_boots_keep_a_setting_until_the_added_document_drops_it(host, path, once
     assert not host.read(path)
 
 
-def test_a_group_does_not_undo_an_upgrade_of_kubernetes(host):
+def test_a_group_neither_downgrades_nor_removes_kubernetes(host):
     extension = "/etc/proa/extensions/kubernetes"
     host.reboot("hostname: a")
     host.add("proa: {kubernetes: {version: '1.34'}}")
     host.write(extension, "kubernetes-1-35")
     host.reboot("hostname: b")
     assert host.read(extension) == "kubernetes-1-35"
+    host.add("hostname: c")
+    host.reboot()
+    assert host.read(extension) == "kubernetes-1-35"
+    assert host.read("/etc/proa/kubernetes.conf")
 
 
 def test_a_started_unit_restarts_when_its_file_changes(host):

@@ -12,11 +12,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from proa.machine.cluster import group, joining, rollout
+from proa.machine.cluster import group, joining, rollout, worker
 from proa.machine.cluster.etcd import KeyValue
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.server.cluster import authority
+from proa.wire.health import Verdict
 
 
 class Fleet:
@@ -189,6 +190,17 @@ def test_an_old_version_is_not_applied_again(tmp_path: Path) -> None:
     assert group.is_outdated(system, old)
     after_a_restore = replace(old, time=600)
     assert not group.is_outdated(system, after_a_restore)
+
+
+def test_an_outcome_counts_once_and_only_for_its_version(tmp_path: Path) -> None:
+    system = System(root=tmp_path)
+    system.path("/run/proa").mkdir(parents=True)
+    version = group.Version("web", 2, "#cloud-config\n", "core@web-1", "", 1)
+    outcome = group.Outcome(Verdict.BAD, "shop.service failed")
+    for name, number, expected in (("web", 2, outcome), ("web", 3, None), ("db", 2, None)):
+        worker.save_outcome(system, version, outcome)
+        assert worker.take_outcome(system, name, number) == expected
+        assert worker.take_outcome(system, "web", 2) is None
 
 
 def test_only_machines_of_the_cluster_can_sign_a_version(tmp_path: Path) -> None:

@@ -9,10 +9,10 @@ import pytest
 
 from proa.machine.cluster import encryption, group, joining
 from proa.machine.cluster.etcd import KeyValue
-from proa.machine.kubernetes import founding, invitations, kubeadm, model, settings
+from proa.machine.kubernetes import agent, founding, invitations, kubeadm, model, settings
 from proa.machine.kubernetes.invitations import Invitation
 from proa.machine.kubernetes.model import Networks, Node, Overview
-from proa.machine.system import KUBERNETES_CONF
+from proa.machine.system import CONFIG_TRIAL, KUBERNETES_CONF
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import Completed, System
 from proa.machine.system.openssl import openssl
@@ -137,6 +137,23 @@ def new(tmp_path, monkeypatch):
         kubeadm, "create_authorities", lambda system, _node: {"ca.key": system.root.name}
     )
     return {name: machine(tmp_path, name, overview=Overview()) for name in (*MEMBERS, "client")}
+
+
+def test_no_machine_joins_while_its_setting_can_be_taken_back(new):
+    system = new["client"]
+    keys = Keys()
+
+    def has_asked():
+        asyncio.run(agent._Agent(system)._join(joining.joined(system), keys))
+        return bool(keys)
+
+    model.write(system, CONFIG_TRIAL, "{}")
+    assert not has_asked()
+    system.path(CONFIG_TRIAL).unlink()
+    system.path(KUBERNETES_CONF).replace(system.path("/undone"))
+    assert not has_asked()
+    system.path("/undone").replace(system.path(KUBERNETES_CONF))
+    assert has_asked()
 
 
 def test_all_members_become_control_planes_at_once(new):

@@ -46,7 +46,7 @@ async def _step(node: Node, state: Group, lease: Lease, absences: Absences) -> f
     await earlier_releases.forgive_interruption(node.etcd, state)
     await asyncio.to_thread(worker.clean_up, node.system)
     if action == "recover":
-        await group.release(node.etcd, state, node.name, group.INTERRUPTED)
+        await _recover(node, state)
     elif action in ("nothing", "leave"):
         await lease.hold({})
         return _BUSY_SECONDS if state.started else _IDLE_SECONDS
@@ -77,7 +77,19 @@ async def _apply(node: Node, state: Group, lease: Lease) -> None:
     if not await group.start(node.etcd, state, node.name):
         return
     lease.forget()  # the key stays now, even if this machine dies
-    outcome = await asyncio.to_thread(_try, node, state)
+    await _finish(node, state, await asyncio.to_thread(_try, node, state))
+
+
+async def _recover(node: Node, state: Group) -> None:
+    """End a turn that this machine has begun before a reboot, or a restart of this service."""
+    outcome = worker.take_outcome(node.system, state.name, state.target)
+    if outcome and state.started[node.name] == state.target:
+        await _finish(node, state, outcome)
+    else:
+        await group.release(node.etcd, state, node.name, group.INTERRUPTED)
+
+
+async def _finish(node: Node, state: Group, outcome: Outcome) -> None:
     report(f"group {state.name}: version {state.target}: {outcome.reason or 'applied'}")
     while True:  # the other machines wait for the result
         try:
@@ -109,6 +121,6 @@ def _try(node: Node, state: Group) -> Outcome:
         version = group.opened(node.system, state.name, state.target, stored)
     except MachineError as error:
         return Outcome(Verdict.BAD, error.message)
-    outcome = worker.attempt(version)
+    outcome = worker.attempt(node.system, version)
     worker.clean_up(node.system)
     return outcome
