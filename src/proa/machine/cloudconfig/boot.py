@@ -12,7 +12,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
-from proa.machine.cloudconfig import claims
 from proa.machine.cloudconfig.apply import Outcome, Result
 from proa.machine.cloudconfig.document import Problem
 from proa.machine.cloudconfig.history import (
@@ -137,7 +136,7 @@ def _locate(boot: Boot) -> None:
             **os_release(machine),
             **environment(machine),
             "source": content,
-            "claimed": " ".join(sorted(claims.claimed(remembered(machine, "").fingerprints))),
+            "claimed": " ".join(sorted(remembered(machine, "").claimed)),
         }
 
 

@@ -10,7 +10,6 @@ from binascii import a2b_base64, b2a_base64
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from proa.machine.cloudconfig import claims
 from proa.machine.cloudconfig.apply import Outcome, failure
 from proa.machine.cloudconfig.document import MAX_BYTES
 from proa.machine.cloudconfig.machine import Machine, environment, os_release, root_ids
@@ -23,6 +22,8 @@ if TYPE_CHECKING:  # a boot without a document loads no changes, and most make n
     from proa.machine.cloudconfig.sources import Source
 
 STATE = "/var/lib/proa/cloudinit.json"
+CLAIM = "claim:"
+"""The start of "claim:IDENTITY@DOCUMENT": an added document has that setting."""
 _MAX_STATE = 32 * MAX_BYTES
 
 
@@ -45,6 +46,12 @@ class History:
     """The identities of its one-time changes. Some may still wait, after a script has rebooted."""
     held: tuple[str, ...] = ()
     """The identities of the changes that boots hold back since an update."""
+
+    @property
+    def claimed(self) -> set[str]:
+        """Return the identities that boots must not remove, even if the own document lacks them."""
+        claims = (name for name in self.fingerprints if name.startswith(CLAIM))
+        return {claim.removeprefix(CLAIM).rpartition("@")[0] for claim in claims}
 
 
 def remembered(machine: Machine, instance_id: str) -> History:
@@ -134,7 +141,7 @@ def plan_input(machine: Machine, source: Source, history: History, *, online: bo
     """Return all that the plan for a source depends on."""
     from proa.machine.cloudconfig.plan import Given
 
-    claimed = claims.claimed(history.fingerprints)
+    claimed = history.claimed
     return Given(
         source.user_data,
         source.vendor_data,

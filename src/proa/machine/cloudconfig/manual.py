@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from proa.machine import apps, containers, update
-from proa.machine.cloudconfig import claims
 from proa.machine.cloudconfig.apply import Outcome, added
 from proa.machine.cloudconfig.changes import (
     GROUP_DOCUMENT,
@@ -125,7 +124,7 @@ def history_for(machine: Machine, file: str, wanted: Sequence[Change]) -> Histor
     history = remembered(machine, "")
     document = name_of(file)
     record = added.with_known(history.fingerprints, wanted, document, history.instance_id)
-    return replace(history, fingerprints=claims.renewed(record, wanted, document))
+    return replace(history, fingerprints=added.with_claims(record, wanted, document))
 
 
 def apply(machine: Machine, file: str, wanted: Sequence[Change]) -> Outcome:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping
 
 from proa.machine.cloudconfig.changes import (
+    CLUSTER_CONF,
     GROUP_DOCUMENT,
     SHARED_FILES,
     SSHD,
@@ -24,7 +25,13 @@ from proa.machine.cloudconfig.changes import (
     fingerprint,
     grants_access,
 )
+from proa.machine.cloudconfig.history import CLAIM
+from proa.machine.system import KUBERNETES_CONF, PROXY_CONF
+from proa.machine.update import ENROL_TOKEN
 from proa.wire.record import replace
+
+_REMOVED_BY_BOOTS = (CLUSTER_CONF, KUBERNETES_CONF, PROXY_CONF, ENROL_TOKEN)
+"""A boot removes these if the machine's own document lacks their key, and no other claims it."""
 
 
 def is_separate(change: Change) -> bool:
@@ -64,6 +71,18 @@ def with_known(
         if not forms.isdisjoint(record.values()):
             known[identity(change, document)] = fingerprint(change)
     return {**known, **record}
+
+
+def with_claims(
+    record: Mapping[str, str], changes: Iterable[Change], document: str
+) -> dict[str, str]:
+    """Return the record with the claims of a document, instead of those of its last version."""
+    claims = {f"{CLAIM}file:{path}@{document}": path for path in _REMOVED_BY_BOOTS}
+    written = {change.path for change in changes if isinstance(change, WriteFile)}
+    # A push that forgets the key must not cost a cluster its control planes.
+    ended = {name for name, path in claims.items() if path != KUBERNETES_CONF}
+    kept = {name: value for name, value in record.items() if name not in ended}
+    return kept | {name: "" for name, path in claims.items() if path in written}
 
 
 def tell_boots(record: dict[str, str], change: Change, document: str) -> None:
