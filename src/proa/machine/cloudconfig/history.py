@@ -10,7 +10,7 @@ from binascii import a2b_base64, b2a_base64
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
-from proa.machine.cloudconfig.apply import Outcome, failure
+from proa.machine.cloudconfig.apply import CLAIM, Outcome, failure
 from proa.machine.cloudconfig.document import MAX_BYTES
 from proa.machine.cloudconfig.machine import Machine, environment, os_release, root_ids
 from proa.machine.system import files
@@ -22,8 +22,6 @@ if TYPE_CHECKING:  # a boot without a document loads no changes, and most make n
     from proa.machine.cloudconfig.sources import Source
 
 STATE = "/var/lib/proa/cloudinit.json"
-CLAIM = "claim:"
-"""The start of "claim:IDENTITY@DOCUMENT": an added document has that setting."""
 _MAX_STATE = 32 * MAX_BYTES
 
 

@@ -22,6 +22,9 @@ _READERS = {
 """Which service reads a file or directory in /etc/systemd and /run/systemd."""
 _EXTENSIONS = ("/etc/extensions/", "/run/extensions/", "/var/lib/extensions/", "/opt/extensions/")
 
+CLAIM = "claim:"
+"""In the record, the start of "claim:IDENTITY@DOCUMENT": an added document has that setting."""
+
 
 @dataclass
 class Context:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
+from proa.machine.cloudconfig.apply import CLAIM
 from proa.machine.cloudconfig.changes import (
     CLUSTER_CONF,
     GROUP_DOCUMENT,
@@ -25,7 +26,6 @@ from proa.machine.cloudconfig.changes import (
     fingerprint,
     grants_access,
 )
-from proa.machine.cloudconfig.history import CLAIM
 from proa.machine.system import KUBERNETES_CONF, PROXY_CONF
 from proa.machine.update import ENROL_TOKEN
 from proa.wire.record import replace
