@@ -60,6 +60,7 @@ set -e
 truncate --size 8M /var/tmp/disk
 echo 'type=U, name=ESP' | sfdisk --quiet --label gpt /var/tmp/disk
 disk=$(losetup --find --show --partscan /var/tmp/disk)
+udevadm settle  # the partition may vanish for a moment while udev handles the new disk
 udevadm trigger --settle "${disk}p1"
 udevadm info --query property --property ID_PART_ENTRY_NAME --value "${disk}p1"
 readlink --canonicalize /dev/disk/by-partlabel/ESP
