@@ -29,8 +29,8 @@ CONTROL_PLANES = 3
 
 _JOINED = "/etc/proa/fleet/cluster"
 """Has the URL of the server through which the machine has joined."""
-# The machine's own cloud-config would remove what another document has written. So the settings
-# also become a part of its vendor-data, which is JSON after the first line.
+# The settings also become a part of the machine's vendor-data, which is JSON after the first line.
+# So they stay if the owner removes `proa.kubernetes` from the fleet's cloud-config.
 _SAVE = f"""
 cd /{seed.DIRECTORY}
 umask 077

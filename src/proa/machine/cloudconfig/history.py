@@ -47,7 +47,7 @@ class History:
 
     @property
     def claimed(self) -> set[str]:
-        """Return the identities that boots must not remove, even if the own document lacks them."""
+        """Return the identities that belong to added documents, and that boots must not remove."""
         claims = (name for name in self.fingerprints if name.startswith(CLAIM))
         return {claim.removeprefix(CLAIM).rpartition("@")[0] for claim in claims}
 

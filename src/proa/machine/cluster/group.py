@@ -230,7 +230,7 @@ def opened(
 ) -> Version:
     """Return a version after checking who has signed it, or raise :class:`MachineError`.
 
-    ``any_signer`` is for looking at it: before Kubernetes, today's workers could push, too.
+    Use ``any_signer`` only to read it. A worker may have pushed it before Kubernetes was added.
     """
     if not encryption.is_readable(system, stored):
         message = f"version {number} of group {group} is not encrypted for this machine yet"

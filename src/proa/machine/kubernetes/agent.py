@@ -119,7 +119,7 @@ class _Agent:
     async def _join(self, joined: Answer, shared: Etcd) -> Node | None:
         """Get an invitation. If there is no cluster yet, a member may found it."""
         system = self._system
-        # A trial can take the setting back, but not a control plane.
+        # Reverting a trial removes the setting, but cannot undo a join.
         if system.path(CONFIG_TRIAL).exists() or not kubernetes.is_enabled(system):
             report("waiting until the configuration is confirmed")
             return None

@@ -54,7 +54,7 @@ def stand_in(system: System) -> None:
 
 
 def may_forward(system: System) -> bool:
-    """Return False if systemd-resolved has a rule that Knot DNS would bypass, or does not tell."""
+    """Return False if Knot DNS would bypass a rule of systemd-resolved, or if that is unknown."""
     try:
         servers, domains, *modes = _ask(system, "DNS", "Domains", "DNSOverTLS", "DNSSEC")
         for link in {link for link, _family, _address in servers if link}:

@@ -31,7 +31,7 @@ from proa.machine.update import ENROL_TOKEN
 from proa.wire.record import replace
 
 _REMOVED_BY_BOOTS = (CLUSTER_CONF, KUBERNETES_CONF, PROXY_CONF, ENROL_TOKEN)
-"""A boot removes these if the machine's own document lacks their key, and no other claims it."""
+"""A boot removes these files unless its own document has their key or an added one claims them."""
 
 
 def is_separate(change: Change) -> bool:
