@@ -50,19 +50,22 @@ class Writer(threading.Thread):
     def __init__(self, port: int) -> None:
         super().__init__(daemon=True)
         self.url = f"http://127.0.0.1:{port}/v3/kv"
-        self.accepted, self.longest_pause = 0, 0.0
+        self.interval = 1.0
+        self.accepted = 0
+        self.longest_pause = 0.0
         self.ended = threading.Event()
 
     def run(self) -> None:
         last = time.monotonic()
-        while not self.ended.wait(0.02):
+        while not self.ended.wait(self.interval):
             try:
                 self.ask("put", key=_encoded(f"number/{self.accepted}"), value="")
             except OSError:
                 continue
             self.accepted += 1
             now = time.monotonic()
-            self.longest_pause, last = max(self.longest_pause, now - last), now
+            self.longest_pause = max(self.longest_pause, now - last)
+            last = now
 
     def ask(self, method: str, **fields: object) -> dict[str, object]:
         request = urllib.request.Request(f"{self.url}/{method}", json.dumps(fields).encode())
@@ -127,8 +130,12 @@ def test_a_busy_database_loses_nothing(stage: Tour) -> None:
 
     writer.start()
     stage.site.proa("channel", "set", up.CHANNEL, NEW)
-    actions.allow_quiet_updates(remote)
     stage.run(f"{actions.STOP_TIMER} sudo systemctl start proa-update", timeout=1800)
+    # Only now at full speed: the download gives way to services, and would take half an hour.
+    writer.interval = 0.02
+    while_staging = writer.accepted
+    actions.allow_quiet_updates(remote)
+    stage.run("sudo systemctl start --no-block proa-reboot")
     up.wait_for_health_check(guest, remote, version=NEW)
     writer.ended.set()
     writer.join()
@@ -139,7 +146,7 @@ def test_a_busy_database_loses_nothing(stage: Tour) -> None:
     print(f"{writer.accepted} transactions; longest pause {writer.longest_pause:.1f} s")
     assert (machine.boot_id(remote), stage.run(started)) == before
     assert all(old != new for old, new in changes)
-    assert writer.accepted > 100
+    assert writer.accepted > while_staging + 100
     assert writer.stored() >= writer.accepted
     assert stage.status()["condition"] == "committed"
 
