@@ -9,7 +9,8 @@ import json
 from proa.factory.takeover.remote import Remote, Unreachable
 from proa.fleet import access
 from proa.fleet.directory import Fleet
-from proa.machine.cloudconfig import seed, trial
+from proa.machine.cloudconfig import seed
+from proa.machine.system import CONFIG_TRIAL
 from proa.wire.errors import UserError
 from proa.wire.text import printable
 
@@ -29,7 +30,7 @@ _SECONDS = 7200
 
 def is_current(remote: Remote, document: bytes) -> bool:
     """Return whether a machine has this document. While a trial is open, that may not last."""
-    found = remote.run(f"[ -e {trial.MANIFEST} ] || sha256sum < /{seed.DIRECTORY}/user-data")
+    found = remote.run(f"[ -e {CONFIG_TRIAL} ] || sha256sum < /{seed.DIRECTORY}/user-data")
     return found.startswith(hashlib.sha256(document).hexdigest())
 
 

@@ -38,12 +38,11 @@ from proa.machine.cloudconfig.changes import (
     ImportKeys,
 )
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, find_account, root_ids
-from proa.machine.system import CommandFailed, files
+from proa.machine.system import CONFIG_TRIAL, CommandFailed, files
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import Code, MachineError
 
 FOLDER = "/var/lib/proa/config-try"
-MANIFEST = f"{FOLDER}/manifest.json"
 APPLIED = f"{FOLDER}/applied"
 LOCK = "/var/lib/proa/config-try.lock"
 TIMER = "proa-config-revert"
@@ -182,7 +181,7 @@ def applied(machine: Machine) -> None:
 
 def open_trial(machine: Machine) -> dict[str, Any] | None:
     """Return the manifest of the trial, if there is one. A damaged one restores nothing."""
-    file = files.read(machine.root, MANIFEST, MAX_MANIFEST)
+    file = files.read(machine.root, CONFIG_TRIAL, MAX_MANIFEST)
     if file is None:
         return None
     try:
@@ -376,7 +375,7 @@ def resume(machine: Machine) -> str | None:
 
 def _end(machine: Machine) -> None:
     """Remove the manifest first, which ends the trial, and then the backups."""
-    files.remove(machine.root, MANIFEST)
+    files.remove(machine.root, CONFIG_TRIAL)
     _remove(machine, FOLDER)
     _succeeds(machine, "systemctl", "stop", f"{TIMER}.timer")  # which may have called this
 

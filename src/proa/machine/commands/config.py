@@ -11,7 +11,7 @@ import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
-from proa.machine.system import FIREWALL_LISTS
+from proa.machine.system import CONFIG_TRIAL, FIREWALL_LISTS
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.wire.record import asdict
@@ -182,7 +182,7 @@ def _planned(machine: Machine, options: argparse.Namespace) -> Plan | None:
 
 
 def _status(system: System, options: argparse.Namespace) -> int:
-    from proa.machine.cloudconfig import status, trial
+    from proa.machine.cloudconfig import status
 
     report = _json_object(system, status.STATUS)
     if not report:
@@ -190,7 +190,7 @@ def _status(system: System, options: argparse.Namespace) -> int:
         raise MachineError(Code.UNEXPECTED, "there is no status of this boot", hint)
     report["trial_until"] = None
     with contextlib.suppress(PermissionError):  # only root sees a trial
-        report["trial_until"] = _json_object(system, trial.MANIFEST).get("until")
+        report["trial_until"] = _json_object(system, CONFIG_TRIAL).get("until")
     report["applied"] = _json_object(system, APPLIED) or None
     _print(options, report, status_text(report))
     return OK

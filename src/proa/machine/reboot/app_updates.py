@@ -18,11 +18,10 @@ from proa.machine.apps.errors import FAILURES, Reporter, Unavailable
 from proa.machine.apps.main import wait_for_system
 from proa.machine.apps.store import App, Revision
 from proa.machine.apps.updates import Choice, UpdateState
-from proa.machine.cloudconfig.trial import MANIFEST
 from proa.machine.cluster import app_images
 from proa.machine.cluster.etcd import EtcdError
 from proa.machine.reboot import app_turn
-from proa.machine.system import FetchError
+from proa.machine.system import CONFIG_TRIAL, FetchError
 from proa.machine.system.machine import System, system_from_environment
 from proa.machine.update import settings, windows
 from proa.machine.update.settings import Config, Window
@@ -137,7 +136,7 @@ def _look_after(app: App, config: Config, period: Period | None) -> None:
     if period is None:
         _change(app, failure=config.reboot_problem or "the reboot window never opens")
         return
-    if system.path(MANIFEST).exists():  # two changes at once cannot be judged
+    if system.path(CONFIG_TRIAL).exists():  # two changes at once cannot be judged
         return
     is_due = period.contains(system.now()) and state.asked != period.opening
     if is_due and not updates.newer(state.verdicts.good, state, current):
@@ -152,7 +151,7 @@ def _look_after(app: App, config: Config, period: Period | None) -> None:
     with store.exclusive(system, _log):
         trial.recover(system, _REPORTER)
         state, current = _exchange(app)  # the machines before this one have added their verdicts
-        is_allowed = current.settings.auto_update and not system.path(MANIFEST).exists()
+        is_allowed = current.settings.auto_update and not system.path(CONFIG_TRIAL).exists()
         if is_allowed and _has_work(state, current, period, system.now()):
             _perform(app, state, current, period)
 

@@ -16,14 +16,13 @@ import sys
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 
-from proa.machine.cloudconfig.trial import MANIFEST
 from proa.machine.cluster import access, joining, services
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.health import observe
 from proa.machine.reboot import blocks, gates, hooks, manager, quiet
 from proa.machine.reboot.gates import Reboot, Wait
 from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock
-from proa.machine.system import FetchError, etcd_settings
+from proa.machine.system import CONFIG_TRIAL, FetchError, etcd_settings
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System, running, system_from_environment
 from proa.machine.update import progress, settings, start
@@ -142,7 +141,7 @@ class Service:
         if progress.read(system).operation != "idle":
             await self._give_up_turn(config)
             return Wait("an update is being installed")
-        if system.path(MANIFEST).exists() and pending.waits_for_trial:
+        if system.path(CONFIG_TRIAL).exists() and pending.waits_for_trial:
             await self._give_up_turn(config)
             return gates.ON_TRIAL
         if wait := await self._ask_for_turn(config, pending):

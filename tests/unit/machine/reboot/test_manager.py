@@ -17,6 +17,7 @@ from proa.machine.cluster.etcd import Unavailable
 from proa.machine.reboot import gates, hooks, manager, service
 from proa.machine.reboot.gates import Reboot
 from proa.machine.reboot.service import Permission
+from proa.machine.system import CONFIG_TRIAL
 from proa.machine.system.machine import Completed
 from proa.machine.update.settings import Config, read
 from proa.machine.update.state import AvoidedVersion, Candidate, Check, Store
@@ -75,7 +76,7 @@ def test_a_version_has_no_boot_entry_after_a_reboot_that_systemd_rejects(machine
 
 
 def test_a_machine_does_not_reboot_while_a_configuration_is_on_trial(machine):
-    path = machine.system().path(service.MANIFEST)
+    path = machine.system().path(CONFIG_TRIAL)
     path.parent.mkdir()
     path.touch()
     assert step(machine) == "a configuration is on trial"
@@ -193,8 +194,8 @@ def test_an_update_starts_when_the_session_that_has_staged_it_ends(machine):
 def test_a_request_ends_the_wait(machine, reason):
     config = configure(machine, REBOOT_WINDOWS="2099-01-01 +1m" if reason == "window" else "")
     machine.log_in("anna", typing=reason == "in use")
-    machine.system().path(service.MANIFEST).parent.mkdir()
-    machine.system().path(service.MANIFEST).touch()
+    machine.system().path(CONFIG_TRIAL).parent.mkdir()
+    machine.system().path(CONFIG_TRIAL).touch()
     waiting = service.Service(machine.system())
     assert reason in asyncio.run(waiting.step()).reason
     assert manager.request(machine.system(), config, "anna") == "the machine reboots now"
