@@ -167,6 +167,16 @@ def daemon_set_of(pod: Document) -> str:
     return next((owner["name"] for owner in owners if owner["kind"] == "DaemonSet"), "")
 
 
+def belongs_to_node(pod: Document) -> bool:
+    """Return whether a pod always starts again on the same node."""
+    return bool(daemon_set_of(pod)) or is_static(pod)
+
+
+def has_ended(pod: Document) -> bool:
+    """Return whether a pod will never run again. Kubernetes still lists it."""
+    return pod.get("status", {}).get("phase") in ("Succeeded", "Failed")
+
+
 def is_static(pod: Document) -> bool:
     """Return whether kubelet runs a pod from a file."""
     return "kubernetes.io/config.mirror" in pod["metadata"].get("annotations", {})

@@ -42,12 +42,8 @@ def before_reboot(system: System, seconds: int) -> None:
 
 def _movable(client: Api, node: str) -> list[Document]:
     """Return the pods that must leave a node. The others would only start there again."""
-    return [
-        pod
-        for pod in client.pods_on(node)
-        if not api.daemon_set_of(pod) and not api.is_static(pod)
-        if pod.get("status", {}).get("phase") not in ("Succeeded", "Failed")
-    ]
+    pods = client.pods_on(node)
+    return [pod for pod in pods if not api.belongs_to_node(pod) and not api.has_ended(pod)]
 
 
 def _evict(client: Api, pods: Sequence[Document], *, dry_run: bool) -> str:

@@ -96,13 +96,15 @@ def part_of(pod: Document) -> str:
 
 
 def of_pod(pod: Document, running: Collection[str], *, now: float, booted: float) -> Finding | None:
-    """Return the finding for a pod, or None if it is ending or is meant to end.
+    """Return the finding for a pod, or None if it has ended, is ending or is meant to end.
 
     ``running`` are the IDs of the containers on this machine: the API server can be out of date.
     """
     metadata = pod["metadata"]
     if "deletionTimestamp" in metadata or pod["spec"].get("restartPolicy", "Always") != "Always":
         return None
+    if api.has_ended(pod) and not api.belongs_to_node(pod):
+        return None  # by a shutdown or an eviction; its replacement may be on any node
     containers = pod.get("status", {}).get("containerStatuses", ())
     ids = {container.get("containerID", "").rpartition("/")[2] for container in containers}
     states = [container.get("state", {}) for container in containers]

@@ -35,10 +35,10 @@ def _run(system: System, job: str, arguments: list[str]) -> None:
 
         configure.configure(system)
     elif job == "findings":
-        from proa.machine.kubernetes import health
+        from proa.machine.kubernetes import health, shutdown
         from proa.wire import findings
 
-        print(findings.dump(health.observe(system)))
+        print(shutdown.look_or_recall(system, job, lambda: findings.dump(health.observe(system))))
     elif job in ("probe", "connect"):
         from proa.machine.kubernetes import probe
 

@@ -9,7 +9,7 @@ import socket
 from collections.abc import Iterator
 from ipaddress import IPv4Network
 
-from proa.machine.kubernetes import model, network, settings
+from proa.machine.kubernetes import model, network, settings, shutdown
 from proa.machine.system import programs
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -22,17 +22,21 @@ _CONNECT = "/usr/lib/proa/kubernetes", "connect"
 
 def check(system: System) -> None:
     """Raise :class:`MachineError` unless a new pod can reach the API and DNS by their services."""
+    if problem := shutdown.look_or_recall(system, "probe", lambda: _problem(system)):
+        raise MachineError(Code.UNEXPECTED, problem)
+
+
+def _problem(system: System) -> str:
     node = model.load_node(system)
     if node is None or node.networks.network == "none":
-        return  # an add-on's DaemonSet has its own checks
+        return ""  # an add-on's DaemonSet has its own checks
     try:
         _try_services(system, node.networks.services)
-    except MachineError:
+    except MachineError as error:
         # Otherwise, a node that joins during the trial of a release would count against it.
-        if system.path(_HAS_WORKED).exists():
-            raise
-    else:
-        system.path(_HAS_WORKED).touch()
+        return error.message if system.path(_HAS_WORKED).exists() else ""
+    system.path(_HAS_WORKED).touch()
+    return ""
 
 
 def _try_services(system: System, services: str) -> None:

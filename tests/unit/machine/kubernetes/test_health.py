@@ -35,6 +35,11 @@ def pod(name, state=RUNNING, *, owner="ReplicaSet", created=OLD, revision="1", r
     }
 
 
+def ended(document, phase="Failed"):
+    containers = [{"state": {"terminated": {"exitCode": 137}}}]
+    return {**document, "status": {"phase": phase, "containerStatuses": containers}}
+
+
 def condition(*pods, is_ready=True, is_current=True, running=("c1",)):
     node = {"status": {"conditions": ready(is_ready)}}
     found = {NODE: health.of_node(node, is_current=is_current)}
@@ -62,8 +67,9 @@ BEFORE = condition(WEB, LOGS, pod("broken", CRASHING))
             ["DaemonSet shop/logs"],
         ),
         (condition(LOGS, running=()), ["DaemonSet shop/logs"]),
+        (condition(WEB, ended(LOGS)), ["DaemonSet shop/logs"]),
     ],
-    ids=["not ready", "old status", "no node", "pod", "daemon", "new daemon", "old pod status"],
+    ids=["not ready", "old status", "no node", "pod", "daemon", "new daemon", "old pod", "ended"],
 )
 def test_what_counts_against_a_release(after, worse):
     judgement = judge(BEFORE, after)
@@ -79,8 +85,10 @@ def test_what_counts_against_a_release(after, worse):
         condition(WEB, LOGS, pod("new", CRASHING, created=NEW)),
         condition(WEB, pod("logs-b", CRASHING, owner="DaemonSet", created=NEW, revision="2")),
         condition(WEB, LOGS, pod("job", CRASHING, restart="OnFailure")),
+        condition(ended(WEB), LOGS),
+        condition(ended(WEB, "Succeeded"), LOGS),
     ],
-    ids=["drained", "already broken", "new pod", "changed by the owner", "job"],
+    ids=["drained", "already broken", "new pod", "owner's change", "job", "evicted", "shut down"],
 )
 def test_what_does_not(after):
     assert judge(BEFORE, after).verdict is Verdict.GOOD
