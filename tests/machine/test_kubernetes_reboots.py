@@ -14,6 +14,7 @@ pytestmark = pytest.mark.machine
 
 NODE = "node-1"
 BOOT = "cat /proc/sys/kernel/random/boot_id"
+ASK = "curl -sm 5 http://$(hostname -I | cut -d' ' -f1):30080"
 DATABASE = {
     "name": "database",
     "image": "web",
@@ -47,9 +48,7 @@ def reboot(machines, command):
     boot = machines.run(NODE, BOOT)
     machines.run(NODE, command, check=False)
     wait_for(machines, NODE, "new boot", f"[ $({BOOT}) = {boot} ] || echo new boot", PATIENCE)
-    wait_for(
-        machines, NODE, PAGE, "curl -sm 5 http://$(hostname -I | cut -d' ' -f1):30080", PATIENCE
-    )
+    wait_for(machines, NODE, PAGE, ASK, PATIENCE)
 
 
 def test_pods_stop_before_the_network_and_return(cluster):
