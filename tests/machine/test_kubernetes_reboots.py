@@ -8,7 +8,7 @@ from proa.lab import releases, up
 from proa.lab.kubernetes import recipe
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import BROKEN, PAGE, PATIENCE, STATUS, VERSION, in_pod, kubectl
+from proa.lab.tours.kubernetes import BROKEN, HARMLESS, PAGE, PATIENCE, STATUS, VERSION, kubectl
 
 pytestmark = pytest.mark.machine
 
@@ -43,21 +43,16 @@ def cluster(stage):
     return machines
 
 
-def reboot(machines, command):
-    """Reboot the node, and wait until its service answers again."""
-    boot = machines.run(NODE, BOOT)
-    machines.run(NODE, command, check=False)
-    wait_for(machines, NODE, "new boot", f"[ $({BOOT}) = {boot} ] || echo new boot", PATIENCE)
-    wait_for(machines, NODE, PAGE, ASK, PATIENCE)
-
-
 def test_pods_stop_before_the_network_and_return(cluster):
     kubectl(cluster, "apply -f -", json.dumps(POD))
     kubectl(cluster, "wait --for=condition=Ready --timeout=9m pod/database")
     container = kubectl(cluster, "get pod database -o jsonpath={..containerID}").split("/")[-1]
     pods = kubectl(cluster, "get pods -o name")
+    boot = cluster.run(NODE, BOOT)
 
-    reboot(cluster, "sudo proactl reboot")
+    cluster.run(NODE, "sudo proactl reboot", check=False)
+    wait_for(cluster, NODE, "new boot", f"[ $({BOOT}) = {boot} ] || echo new boot", PATIENCE)
+    wait_for(cluster, NODE, PAGE, ASK, PATIENCE)
 
     assert cluster.run(NODE, "cat /var/tmp/last") == "saved"
     shutdown = cluster.run(NODE, "sudo journalctl --boot=-1 --output=cat _PID=1")
@@ -68,23 +63,27 @@ def test_pods_stop_before_the_network_and_return(cluster):
     kubectl(cluster, "wait --for=condition=Ready --timeout=9m pod/database")
 
 
-def test_pods_that_the_owners_reboot_has_ended_are_no_problem(cluster):
-    reboot(cluster, "sudo reboot")
-    kubectl(cluster, "rollout status --timeout=9m deployment/web")
-    assert kubectl(cluster, "get pods -o name --field-selector=status.phase!=Running")
-    wait_for(cluster, NODE, "passed", "sudo proactl health && echo passed")
+def start_by_hand(stage, machines, version, files):
+    """Stage a release, start it with `sudo reboot`, and return the line with its verdict."""
+    releases.provide(stage.site, version, print, recipe([VERSION], files))
+    up.publish(stage.site, version, deltas=0)
+    machines.run(NODE, "sudo systemctl start proa-update.service", timeout=PATIENCE)
+    machines.run(NODE, "sudo reboot", check=False)
+    return wait_for(machines, NODE, f"{version} is", "proactl status | grep ^Verdict", PATIENCE)
 
 
-def test_the_owners_reboot_leaves_a_release_that_breaks_kubelet(stage, cluster):
-    releases.provide(stage.site, "1.1.0", print, recipe([VERSION], BROKEN))
-    up.publish(stage.site, "1.1.0", deltas=0)
-    cluster.run(NODE, "sudo systemctl start proa-update.service", timeout=PATIENCE)
-
-    cluster.run(NODE, "sudo reboot", check=False)
-
-    status = wait_for(cluster, NODE, "Verdict", "proactl status", PATIENCE)
-    assert "1.1.0 is bad" in status
-    assert "kubelet" in status
+def test_a_release_that_breaks_kubelet_is_bad_after_the_owners_reboot(stage, cluster):
+    verdict = start_by_hand(stage, cluster, "1.1.0", BROKEN)
+    assert "1.1.0 is bad" in verdict
+    assert "kubelet" in verdict
     assert cluster.run(NODE, ". /usr/lib/os-release; echo $VERSION_ID") == "1.0.0"
-    kubectl(cluster, "rollout status --timeout=9m daemonset/shell")
-    assert in_pod(cluster, NODE, "wget -qO- -T 10 http://web/") == PAGE
+    wait_for(cluster, NODE, PAGE, ASK, PATIENCE)
+
+
+def test_pods_that_the_owners_reboot_has_ended_do_not_count(stage, cluster):
+    kubectl(cluster, "run ends --image=web")
+    kubectl(cluster, "wait --for=condition=Ready --timeout=9m pod/ends")
+    verdict = start_by_hand(stage, cluster, "1.2.0", HARMLESS)
+    assert verdict.endswith("1.2.0 is good: nothing is worse than before")
+    assert kubectl(cluster, "get pod ends -o jsonpath={.status.phase}") == "Failed"
+    wait_for(cluster, NODE, PAGE, ASK, PATIENCE)

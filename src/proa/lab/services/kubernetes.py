@@ -52,7 +52,8 @@ _WITH_IPTABLES = Software(
     },
 )
 _ETCD = Image(Software(packages=("etcd-server",), paths=("usr/bin/etcd",)), command=("etcd",))
-_PAUSE = Image(Software(packages=(), paths=()), command=("sleep", "inf"), user="65535")
+_WAIT_FOR_SIGTERM = ("sh", "-c", "trap exit TERM; sleep inf & wait")
+_PAUSE = Image(Software(packages=(), paths=()), command=_WAIT_FOR_SIGTERM, user="65535")
 # conda-forge's CoreDNS is older than the options of the plugin "cache" in kubeadm's Corefile.
 _START_DNS = (
     "sed -e '/cache 30 {/,/}/c cache 30' -e /reload/d /etc/coredns/Corefile > /dev/shm/Corefile;"
