@@ -69,13 +69,14 @@ def start_by_hand(stage, machines, version, files):
     up.publish(stage.site, version, deltas=0)
     machines.run(NODE, "sudo systemctl start proa-update.service", timeout=PATIENCE)
     machines.run(NODE, "sudo reboot", check=False)
-    return wait_for(machines, NODE, f"{version} is", "proactl status | grep ^Verdict", PATIENCE)
+    verdict = f"proactl status | grep -E '^(Verdict|Failed) +{version}'"
+    return wait_for(machines, NODE, version, verdict, PATIENCE)
 
 
 def test_a_release_that_breaks_kubelet_is_bad_after_the_owners_reboot(stage, cluster):
     verdict = start_by_hand(stage, cluster, "1.1.0", BROKEN)
-    assert "1.1.0 is bad" in verdict
-    assert "kubelet" in verdict
+    assert verdict.startswith("Failed")
+    assert "kubelet does not answer" in verdict.partition("already broken")[0]
     assert cluster.run(NODE, ". /usr/lib/os-release; echo $VERSION_ID") == "1.0.0"
     wait_for(cluster, NODE, PAGE, ASK, PATIENCE)
 
