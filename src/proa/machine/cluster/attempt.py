@@ -43,6 +43,8 @@ _JOB_MINUTES = 30
 TRIAL_MINUTES = 120  # longer than all waits together
 _HEALTH_SECONDS = 60.0
 _CLUSTER_SECONDS = 12.0
+_RECONNECT_SECONDS = 40.0
+"""TCP doubles its pauses, so a connection may need as long to recover as it was cut off."""
 
 
 def main() -> int:
@@ -123,7 +125,7 @@ def _try(system: System, machine: Machine, version: Version, changes: Sequence[C
         _undo(system, machine)
     if was_full and worker.is_disk_full(system):
         return Outcome(Verdict.INCONCLUSIVE, worker.DISK_FULL)
-    if outcome == _CUT_OFF and not _answers(system, urls):
+    if outcome == _CUT_OFF and not _answers(system, urls, _RECONNECT_SECONDS):
         return Outcome(Verdict.INCONCLUSIVE, outcome.reason)
     if after is None:
         return outcome
@@ -252,9 +254,9 @@ def _working_members(system: System) -> list[str]:
     return next((urls for urls in choices if _answers(system, urls)), [])
 
 
-def _answers(system: System, urls: Sequence[str]) -> bool:
+def _answers(system: System, urls: Sequence[str], seconds: float = _CLUSTER_SECONDS) -> bool:
     with contextlib.suppress(EtcdError):
-        asyncio.run(Etcd(urls, joining.tls(system)).choose(_CLUSTER_SECONDS))
+        asyncio.run(Etcd(urls, joining.tls(system)).choose(seconds))
         return True
     return False
 
