@@ -31,6 +31,11 @@ def test_three_servers_are_three_control_planes(lab):
     lab.type("proa deploy", "Nothing has changed.")
 
 
+def test_dns_does_not_depend_on_the_first_server(lab):
+    pods = "proa ssh web-1 sudo kubectl -n kube-system get pods -l k8s-app=kube-dns -o wide"
+    lab.wait_for(f"{pods} | grep '1/1 .* web-[23] '", "Running", 300)
+
+
 def test_kubectl_runs_an_application(lab):
     kubernetes_fleet.run_the_application(lab)
 

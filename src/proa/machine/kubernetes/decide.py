@@ -111,6 +111,23 @@ def routable(nodes: Iterable[NodeState], pods: str) -> list[NodeState]:
     return found
 
 
+def open_control_planes(nodes: Iterable[NodeState]) -> set[str]:
+    """Return the control planes that take new pods."""
+    return {
+        node.name for node in nodes if node.is_labelled and node.is_ready and not node.is_cordoned
+    }
+
+
+def dns_pod_to_move(pods: Iterable[api.Document], planes: set[str]) -> api.Document | None:
+    """Return one of CoreDNS's pods if all are on one node, and another of ``planes`` is free."""
+    staying = [
+        pod for pod in pods if "deletionTimestamp" not in pod["metadata"] and not api.has_ended(pod)
+    ]
+    hosts = {pod["spec"].get("nodeName") for pod in staying}
+    is_crowded = len(staying) > 1 and len(hosts) == 1 and None not in hosts
+    return staying[-1] if is_crowded and planes - hosts else None
+
+
 # --- Upgrades -----------------------------------------------------------------------------------
 
 

@@ -39,6 +39,8 @@ class Leader:
         self._absent_planes = Absences()
         self._absent_nodes = Absences()
         self._published: Overview | None = None
+        self._dns_planes: set[str] = set()
+        """The control planes that took pods when CoreDNS was last spread."""
 
     async def look_after(self, node: Node, joined: Answer, own: Etcd, shared: Etcd) -> bool:
         """Do one round, and return whether more work is expected soon.
@@ -64,6 +66,7 @@ class Leader:
         self._publish(admin, overview_of(node, record, planes, nodes))
         _label(admin, nodes, planes)
         await self._install_addons(node, record, planes, nodes, own)
+        self._spread_dns(admin, decide.open_control_planes(nodes))
         if failure:
             raise failure
         await self._forget_lost_nodes(admin, nodes, shared)
@@ -195,6 +198,19 @@ class Leader:
             addons.install(self._system, node, configuration)
             await store.change(own, addons=fingerprint)
             print(f"installed the add-ons of {version}", flush=True)
+
+    def _spread_dns(self, admin: Api, planes: set[str]) -> None:
+        """Do not leave all of CoreDNS on the first machine. The scheduler never moves a pod.
+
+        It is tried once for each change of ``planes``, because the owner may have pinned the pods.
+        """
+        if planes == self._dns_planes:
+            return
+        with contextlib.suppress(ApiError):  # its budget refuses while another pod is not ready
+            if pod := decide.dns_pod_to_move(admin.items(api.DNS_PODS), planes):
+                admin.evict(pod, dry_run=False)
+                print(f"moving {api.name_of(pod)} to another control plane", flush=True)
+            self._dns_planes = planes
 
     async def _forget_lost_nodes(
         self, admin: Api, nodes: Sequence[NodeState], shared: Etcd

@@ -75,6 +75,30 @@ def nodes(**versions):
     return [NodeState(name, version=f"v{version}.3") for name, version in versions.items()]
 
 
+def dns_pod(name, node, phase="Running", **metadata):
+    spec = {"nodeName": node} if node else {}
+    return {"metadata": {"name": name, **metadata}, "spec": spec, "status": {"phase": phase}}
+
+
+@pytest.mark.parametrize(
+    ("second", "other_node", "is_moved"),
+    [
+        (dns_pod("2", "a"), NodeState("b", is_labelled=True), True),
+        (dns_pod("2", "a"), NodeState("b"), False),
+        (dns_pod("2", "a"), NodeState("b", is_labelled=True, is_ready=False), False),
+        (dns_pod("2", "a"), NodeState("b", is_labelled=True, is_cordoned=True), False),
+        (dns_pod("2", "c"), NodeState("b", is_labelled=True), False),
+        (dns_pod("2", "", "Pending"), NodeState("b", is_labelled=True), False),
+        (dns_pod("2", "a", "Failed"), NodeState("b", is_labelled=True), False),
+        (dns_pod("2", "a", deletionTimestamp="now"), NodeState("b", is_labelled=True), False),
+    ],
+)
+def test_dns_leaves_a_single_node_only_for_a_free_control_plane(second, other_node, is_moved):
+    planes = decide.open_control_planes([NodeState("a", is_labelled=True), other_node])
+    moved = decide.dns_pod_to_move([dns_pod("1", "a"), second], planes)
+    assert moved == (second if is_moved else None)
+
+
 def test_an_upgrade_stops_at_a_node_that_does_not_become_ready():
     done, *others = nodes(b="1.35", c="1.34", a="1.34")
     assert decide.next_to_upgrade([done, *others], PLANES, "1.35") == "c"
