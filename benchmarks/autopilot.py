@@ -25,7 +25,8 @@ def measure(say: Callable[[str], None]) -> dict[str, dict[str, float]]:
 
 
 def _release(stage: tour.Tour, machine: str, say: Callable[[str], None]) -> dict[str, float]:
-    builder, figures = autopilot.builder_of(stage), {}
+    builder = autopilot.builder_of(stage)
+    figures = {}
     settings = builder.site.home / f"{machine}.toml"
     text = builder.settings.read_text()
     settings.write_text(text.replace("[test]", f'[test]\nmachine = "{machine}"'))

@@ -39,7 +39,8 @@ from proa.lab.machines.shell import Shell
 from proa.lab.site import Site, server_port
 from proa.wire.errors import UserError
 
-OLD, NEW = "1.0.0", "1.1.0"
+OLD = "1.0.0"
+NEW = "1.1.0"
 NAME = "booted"
 MEMORY_MIB = 512
 UPDATE_SECONDS = 4 * 3600

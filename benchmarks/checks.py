@@ -22,7 +22,8 @@ from proa.lab.tours.tour import Tour
 from proa.server.fleet import machines
 from proa.wire.errors import UserError
 
-RUNS, CONTAINERS = 9, 10
+RUNS = 9
+CONTAINERS = 10
 
 
 def main() -> int:

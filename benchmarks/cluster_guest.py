@@ -19,8 +19,10 @@ FAULTS = ("killed", "silent", "cut off")
 FIGURES = {"put": "requests/s", "get": "requests/s", "memory": "MB", **dict.fromkeys(FAULTS, "s")}
 
 SECONDS = 8.0
-FAULT_AFTER, FAULT_SECONDS = 3.0, 25.0
-MACHINES, CHANGES = 100, 10
+FAULT_AFTER = 3.0
+FAULT_SECONDS = 25.0
+MACHINES = 100
+CHANGES = 10
 PORTS = (2379, 3379, 4379)
 URLS = [f"http://127.0.0.1:{port}" for port in PORTS]
 USERS = (1001, 1002, 1003)
@@ -167,7 +169,8 @@ def proa(urls: list[str]) -> tuple[Operation, Operation]:
     sys.path.insert(0, "/src")
     from proa.machine.cluster.etcd import Etcd
 
-    runner, etcd = asyncio.Runner(), Etcd(urls)
+    runner = asyncio.Runner()
+    etcd = Etcd(urls)
     return (
         lambda value: runner.run(etcd.put("key", value)),
         lambda _: runner.run(etcd.get("key")),
@@ -212,7 +215,8 @@ def be_client(name: str, action: str, urls: list[str]) -> None:
 def rate(operation: Operation) -> float:
     """Return how many requests per second succeed, one after another."""
     operation("first")
-    started, count = time.monotonic(), 0
+    started = time.monotonic()
+    count = 0
     while time.monotonic() < started + SECONDS:
         operation(str(count))
         count += 1
@@ -222,14 +226,16 @@ def rate(operation: Operation) -> float:
 def longest_gap(put: Operation) -> float | None:
     """Return the longest time between two stored values, or None if the last gap did not end."""
     end = time.monotonic() + FAULT_AFTER + FAULT_SECONDS
-    stored, longest = time.monotonic(), 0.0
+    stored = time.monotonic()
+    longest = 0.0
     while time.monotonic() < end:
         try:
             put("value")
         except Exception:
             time.sleep(0.01)
             continue
-        longest, stored = max(longest, time.monotonic() - stored), time.monotonic()
+        longest = max(longest, time.monotonic() - stored)
+        stored = time.monotonic()
     return longest if time.monotonic() - stored < 2 else None
 
 

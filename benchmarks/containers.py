@@ -25,7 +25,8 @@ from proa.lab.tours.actions import PAGE
 from proa.lab.tours.tour import Tour
 from proa.wire.errors import UserError
 
-RUNS, CONTAINERS = 15, 100
+RUNS = 15
+CONTAINERS = 100
 HTTPD = "busybox httpd -f -h /www"
 CHECK = "/bin/busybox true"
 
@@ -44,7 +45,8 @@ def main() -> int:
     print(f"\n{CONTAINERS} containers            all healthy after    memory")
     for name, (seconds, memory) in many.items():
         print(f"{name:<32}{seconds:8.1f} s{memory / 1e6:9.0f} MB")
-    docker, nspawn = starts["docker run"], starts["systemd-nspawn"]
+    docker = starts["docker run"]
+    nspawn = starts["systemd-nspawn"]
     (plain, plain_memory), (declared, memory) = many["docker run"], many["declared"]
     print(
         f"\ndeclared / plain: docker {starts['declared, docker'] / docker:.2f},"

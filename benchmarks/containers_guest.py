@@ -17,7 +17,8 @@ NSPAWN = (
 
 
 def main() -> None:
-    kind, count = sys.argv[1], int(sys.argv[2])
+    kind = sys.argv[1]
+    count = int(sys.argv[2])
     print(json.dumps(starts(count) if kind == "starts" else running(count)))
 
 

@@ -47,7 +47,8 @@ PARTITIONS = {
 def builds(work: Path, packages: Sequence[str], added: str, report: Report) -> list[float]:
     """Return the seconds of a first build, and of one with the package ``added``."""
     _, _, tools = build.prepare(("ca-certificates", "mkosi"), paths.cache_dir(), report)
-    root, project = work / "mkosi-tools", work / "mkosi/project"
+    root = work / "mkosi-tools"
+    project = work / "mkosi/project"
     root.mkdir()
     tree.unpack(tools, root)
     files = {

@@ -125,7 +125,8 @@ class Maker:
 
     def __init__(self, place: Path, report: Report) -> None:
         privileges.require_root()
-        self.place, self.report = place, report
+        self.place = place
+        self.report = report
         # A separate cache, so that other builds do not delete the SDK of a running benchmark.
         self.cache = place / "cache"
         self.mirrors = archive.find_mirrors()

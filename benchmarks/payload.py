@@ -263,7 +263,9 @@ def proa(pair: Pair, work: Path, tools: Sdk, limit: int) -> Outcome:
     if subprocess.run([*command, "--help"], capture_output=True).returncode != 0:
         raise Failed("this version of Proa has no payload command")
     host = Host(tools, work, limit)
-    payload, store, out = work / "payload", work / "store", work / "out"
+    payload = work / "payload"
+    store = work / "store"
+    out = work / "out"
     make = host.run(
         *(*command, "make", str(pair.old), str(pair.new)),
         *("--out", str(payload), "--store", str(store)),

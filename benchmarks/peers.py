@@ -79,7 +79,8 @@ class Runner:
     """Runs programs and measures them. ``limit`` is the CPU time of each, in seconds."""
 
     def __init__(self, work: Path, limit: int) -> None:
-        self.work, self.limit = work, limit
+        self.work = work
+        self.limit = limit
 
     def run(self, *command: str, memory: int | None = None) -> Usage:
         """Run a program, with at most ``memory`` bytes. Raises :class:`Failed` if it fails."""
@@ -121,7 +122,9 @@ class Bench(Runner):
 
     def __init__(self, tools: Sdk, old: Path, new: Path, work: Path, limit: int) -> None:
         super().__init__(work, limit)
-        self.tools, self.old, self.new = tools, old, new
+        self.tools = tools
+        self.old = old
+        self.new = new
 
     def _start(self, before: str, command: Sequence[str]) -> None:
         self.tools.run(
@@ -478,7 +481,8 @@ def matched(old: Path, new: Path) -> tuple[list[tuple[str, str]], list[str]]:
     Paths that differ only in their digits belong to the same file: the paths of kernel modules and
     libraries contain versions.
     """
-    before, after = regular(old), regular(new)
+    before = regular(old)
+    after = regular(new)
     by_pattern: dict[str, str] = {}
     for name in before:
         by_pattern.setdefault(re.sub(r"\d+", "0", name), name)
@@ -506,8 +510,10 @@ def differs(first: Path, second: Path) -> str:
     if odd := sorted(names[0] ^ names[1]):
         return odd[0]
     for name in sorted(names[0]):
-        a, b = first / name, second / name
-        x, y = a.lstat(), b.lstat()
+        a = first / name
+        b = second / name
+        x = a.lstat()
+        y = b.lstat()
         if (x.st_mode, x.st_uid, x.st_gid) != (y.st_mode, y.st_uid, y.st_gid):
             return name
         if stat.S_ISLNK(x.st_mode) and a.readlink() != b.readlink():

@@ -22,11 +22,13 @@ from proa.machine.reboot import turns
 from proa.machine.reboot.gates import Reboot
 from proa.machine.reboot.lock import EtcdLock
 
-SIZES, LIMITS = (100, 1000), (1, 10)
+SIZES = (100, 1000)
+LIMITS = (1, 10)
 REBOOT_SECONDS = 0.02
 LOCKSMITH_KEY = "/locksmith"
 # A hundredth of locksmith's.
-FIRST_PAUSE, LONGEST_PAUSE = 0.05, 3.0
+FIRST_PAUSE = 0.05
+LONGEST_PAUSE = 3.0
 
 
 def main() -> None:
@@ -63,7 +65,8 @@ async def measure(lock: Any, size: int, limit: int) -> dict[str, float]:
     document = {"semaphore": limit, "max": limit, "holders": []}
     await setup.put(LOCKSMITH_KEY, json.dumps(document))
     setup.close()
-    down, started = Down(limit), time.monotonic()
+    down = Down(limit)
+    started = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
         for number in range(size):
             tasks.create_task(start(lock(f"web-{number}", down)))
@@ -85,7 +88,8 @@ class Down:
     """The machines that are down. There must never be too many."""
 
     def __init__(self, limit: int) -> None:
-        self._limit, self._count = limit, 0
+        self._limit = limit
+        self._count = 0
 
     async def reboot(self) -> None:
         self._count += 1

@@ -31,14 +31,21 @@ from benchmarks import autopilot, first_run, mkosi
 from proa import paths
 from proa.factory import build, cache, progress, recipe
 
-RELEASED, PACKAGE, VERSION = "d5325f6", "strace", "1.1.0"
+RELEASED = "d5325f6"
+PACKAGE = "strace"
+VERSION = "1.1.0"
 CHECKOUT = Path(__file__).resolve().parents[1]
 RECIPE = f'[os]\nextends = "proa"\n\n[packages]\ninclude = ["{PACKAGE}"]\n'
 
 # Seconds, except for the sizes.
-FIRST, BUILD, PUBLISH = "first build", "build after the edit", "publish"
-UPDATE, VERDICT, LOOP = "proactl update", "from staged to committed", "from the edit to committed"
-DELTA, FULL = "delta, kB", "full payload, MB"
+FIRST = "first build"
+BUILD = "build after the edit"
+PUBLISH = "publish"
+UPDATE = "proactl update"
+VERDICT = "from staged to committed"
+LOOP = "from the edit to committed"
+DELTA = "delta, kB"
+FULL = "full payload, MB"
 
 Figures = dict[str, float]
 
@@ -92,7 +99,8 @@ class Owner:
 
     def wait_for(self, version: str) -> float:
         """Wait until the console shows that a version is committed. SSH would slow it down."""
-        started, log = time.monotonic(), self.home / "machines/proa/serial.log"
+        started = time.monotonic()
+        log = self.home / "machines/proa/serial.log"
         while not re.search(f"{version} is .*committed", log.read_text(errors="replace")):
             if time.monotonic() > started + 1800:
                 sys.exit(f"{version} was not committed")
@@ -175,7 +183,8 @@ def main() -> None:
     parser.add_argument(
         "--only", choices=("qemu", "nspawn", "mkosi", RELEASED, "autopilot", "first-run", "tests")
     )
-    only, packages = parser.parse_args().only, recipe.load(recipe.DEFAULT).packages
+    only = parser.parse_args().only
+    packages = recipe.load(recipe.DEFAULT).packages
     progress.pace()
     if only == "autopilot":
         show_autopilot(autopilot.measure(say))

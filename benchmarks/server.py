@@ -52,10 +52,12 @@ from proa.wire import manifest, omaha, report, version
 from proa.wire.errors import UserError
 
 HERE = Path(__file__).resolve().parent
-OLD, NEW = "1.0.0", "1.1.0"
+OLD = "1.0.0"
+NEW = "1.1.0"
 _SIGNED = simulated.Behaviour(group="stable", version=OLD)
 _UNSIGNED = replace(_SIGNED, legacy=True)
-_NO_UPDATE, _OFFER = 'status="noupdate"', f'<manifest version="{NEW}"'
+_NO_UPDATE = 'status="noupdate"'
+_OFFER = f'<manifest version="{NEW}"'
 _RESPONSE = omaha.Response(
     "proa", (omaha.AppResponse("app", update_check=omaha.UpdateCheck("noupdate")),)
 )
@@ -156,13 +158,16 @@ def _compare(bench: Bench, name: str, expected: str) -> None:
     for signed in (False, True):
         title = f"{name}, signed" if signed else name
         _say(f"measuring: {title}")
-        requests, ours, theirs = _requests(bench, signed), [], []
+        requests = _requests(bench, signed)
+        ours = []
+        theirs = []
         for _ in range(bench.options.rounds):
             theirs.append(_wrk(bench, bench.constant, [next(requests)], _NO_UPDATE))
             enough = int(theirs[-1].rate * bench.options.seconds * 1.2)
             ours.append(_wrk(bench, bench.proa, list(itertools.islice(requests, enough)), expected))
         ratio = statistics.median(a.rate / b.rate for a, b in zip(ours, theirs, strict=True))
-        a, b = _median(ours), _median(theirs)
+        a = _median(ours)
+        b = _median(theirs)
         figures = f"{a.rate:10.0f}{b.rate:10.0f}{a.processor:10.2f}{b.processor:10.2f}{a.p99:9.0f}"
         print(f"{title:<22}{ratio:8.2f}{figures}", flush=True)
 
@@ -199,7 +204,8 @@ def _median(rounds: Sequence[Round]) -> Round:
 
 def _listings(bench: Bench) -> dict[str, str]:
     """Return the paths to measure by name."""
-    page, middle = "/api/v1/machines", _simulated(bench.options.machines // 2)
+    page = "/api/v1/machines"
+    middle = _simulated(bench.options.machines // 2)
     deep = bench.api.get(page, params={"query": "sim-9", "limit": 1}).json()["next"]
     return {
         "machines, first page": page,
@@ -228,7 +234,8 @@ def _pages(bench: Bench) -> list[str]:
             for age in (*hours, *(timedelta(minutes=n) for n in range(1440, 0, -1))):
                 now = local.now.replace(minute=0) if age.days else local.now
                 history.record(db, now - age)
-    form, same_site = {"code": link.path.partition("=")[2]}, {"Sec-Fetch-Site": "same-origin"}
+    form = {"code": link.path.partition("=")[2]}
+    same_site = {"Sec-Fetch-Site": "same-origin"}
     bench.api.post("/welcome", data=form, headers=same_site)
     return [
         *("/", "/?hours=720", "/rollouts", "/rollout?channel=stable", "/machines"),
@@ -349,7 +356,9 @@ def _populate(site: Site, size: int) -> None:
 
 def _first_check(number: int, variant: str, now: datetime) -> health.HealthUpdate:
     machine = _simulated(number)
-    app, signs, failed = machine.request(), not machine.behaviour.legacy, _has_failed(number)
+    app = machine.request()
+    signs = not machine.behaviour.legacy
+    failed = _has_failed(number)
     stamp = model.stamp(now)
     row = model.Machine(
         group_name=app.track,

@@ -21,7 +21,9 @@ if TYPE_CHECKING:
     from rich.live import Live
     from rich.table import Table
 
-RUNNING, DONE, FAILED = "▸", "✓", "✗"
+RUNNING = "▸"
+DONE = "✓"
+FAILED = "✗"
 
 # See proa.factory.progress.
 _LEFT = re.compile(r" \((\d+) s left\)$")

@@ -123,7 +123,9 @@ def replacement(path: Path, mode: int) -> Iterator[int]:
 
 
 def _digest(read: Callable[[int], bytes], take: Callable[[bytes], object]) -> Digest:
-    sha256, sha1, size = hashlib.sha256(), hashlib.sha1(usedforsecurity=False), 0
+    sha256 = hashlib.sha256()
+    sha1 = hashlib.sha1(usedforsecurity=False)
+    size = 0
     while chunk := read(_CHUNK):
         sha256.update(chunk)
         sha1.update(chunk)

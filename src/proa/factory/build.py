@@ -130,7 +130,8 @@ def build(options: BuildOptions, report: Report) -> Path:
     flavours = [plan.kernel, *plan.other_flavours(options.flavours)]
     default, *others = itertools.product(targets, flavours)
     timed = with_time_left(report, stages(options.cache))
-    caches, kept = options.cache, options.store or sdk.cached_store(options.cache)
+    caches = options.cache
+    kept = options.store or sdk.cached_store(options.cache)
     locker = Locker(caches, kept, report if others else timed)
     file_locker = FileLocker(plan.source_files(options.extensions), targets, kept, report)
     locked = _lock(plan, options, locker, file_locker, given_lock, report)
@@ -257,13 +258,15 @@ def build_from(
     compression = options.compression or plan.compression
     own = system.directory()
     with cache.scratch(options.cache) as work:
-        root, out = work / "tree", work / "release"
+        root = work / "tree"
+        out = work / "release"
         root.mkdir()
         out.mkdir()
 
         report("unpacking the packages")
         tree.unpack(packages, root)
-        installed, owners = dpkg.packages(root), dpkg.owners(root)
+        installed = dpkg.packages(root)
+        owners = dpkg.owners(root)
         kernel_release = rootfs.kernel_version(root)
         modules = root / "usr/lib/modules" / kernel_release
 

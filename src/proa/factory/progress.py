@@ -15,7 +15,8 @@ Report = Callable[[str], None]
 WARNING = "warning: "
 
 # How long the sample of pace() takes at a pace of 1, and for how many seconds of a job it counts.
-_SAMPLE_SECONDS, _SAMPLE_WEIGHT = 0.05, 10.0
+_SAMPLE_SECONDS = 0.05
+_SAMPLE_WEIGHT = 10.0
 
 _COUNT = re.compile(r"\b(\d+) of (\d+)\b")
 
@@ -25,14 +26,16 @@ def seconds_left(detail: str, elapsed: float) -> float | None:
     count = _COUNT.search(detail)
     if count is None or count[1] == "0":
         return None
-    done, total = int(count[1]), int(count[2])
+    done = int(count[1])
+    total = int(count[2])
     return elapsed * (total - done) / done
 
 
 @functools.cache
 def pace() -> float:
     """Return how many times longer this host needs than the one that the estimates come from."""
-    data, started = repr([n * n for n in range(20_000)]).encode(), time.perf_counter()
+    data = repr([n * n for n in range(20_000)]).encode()
+    started = time.perf_counter()
     for _ in range(3):
         lzma.compress(data, preset=2)
     return (time.perf_counter() - started) / _SAMPLE_SECONDS
@@ -51,7 +54,8 @@ def with_time_left(report: Report, seconds: Mapping[str, float]) -> Report:
     pace. Those with 0 seconds do not: they depend on the network.
     """
     stages = list(seconds)
-    current, started = "", 0.0
+    current = ""
+    started = 0.0
     expected, spent = _SAMPLE_WEIGHT, _SAMPLE_WEIGHT * pace()
 
     def report_stage(detail: str) -> None:
@@ -64,7 +68,8 @@ def with_time_left(report: Report, seconds: Mapping[str, float]) -> Report:
         if stage != current:
             if seconds.get(current):
                 expected, spent = expected + seconds[current], spent + now - started
-            current, started = stage, now
+            current = stage
+            started = now
         left = sum(seconds[later] for later in stages[stages.index(stage) :]) * spent / expected
         left += seconds_left(detail, now - started) or 0
         report(f"{detail} ({left:.0f} s left)")

@@ -47,7 +47,8 @@ BOOT_TIMEOUT = 900.0
 
 # Seconds until the health check has ended, after a shutdown and up to three failed boots: of a
 # machine in systemd-nspawn, and of an emulated one.
-_NSPAWN_HEALTH_TIMEOUT, _HEALTH_TIMEOUT = 600.0, 3000.0
+_NSPAWN_HEALTH_TIMEOUT = 600.0
+_HEALTH_TIMEOUT = 3000.0
 
 
 class Progress(Protocol):
@@ -308,9 +309,11 @@ def wait_for_health_check(
     """
 
     # A command that runs when the machine reboots never ends.
-    patience, timeout = 60, _HEALTH_TIMEOUT
+    patience = 60
+    timeout = _HEALTH_TIMEOUT
     if guest.record.accelerator is Accelerator.NSPAWN:
-        patience, timeout = 5, _NSPAWN_HEALTH_TIMEOUT
+        patience = 5
+        timeout = _NSPAWN_HEALTH_TIMEOUT
 
     def passed(shell: Shell) -> bool | None:
         boot, running_version, health, *_ = shell.run(
@@ -410,7 +413,8 @@ def _server_runs(guest: Machine) -> bool:
 
 def _stop_old_server(guest: Machine) -> None:
     """Stop a server of an older checkout: the login link upgrades the database that it uses."""
-    server, port = guest.record.server, guest.record.server_port
+    server = guest.record.server
+    port = guest.record.server_port
     if server is not None and process.is_running(server) and site.lacks_dashboard(port):
         process.stop(server)
 

@@ -32,7 +32,8 @@ class WayBack:
 
 def load(fields: Mapping[str, Any]) -> dict[str, WayBack]:
     """Return the permissions in the fields of the targets metadata. Invalid ones are ignored."""
-    found, entries = {}, fields.get(FIELD)
+    found = {}
+    entries = fields.get(FIELD)
     for version, entry in entries.items() if isinstance(entries, dict) else ():
         with contextlib.suppress(KeyError, TypeError, ValueError):
             until = datetime.fromisoformat(entry["until"])

@@ -18,7 +18,10 @@ INTERVAL_SECONDS = 120
 """The time between two reports if nothing changes."""
 
 MAX_BYTES = 256 << 10
-MAX_MACHINES, MAX_SERVICES, MAX_GROUPS, MAX_ALARMS = 100, 50, 50, 9
+MAX_MACHINES = 100
+MAX_SERVICES = 50
+MAX_GROUPS = 50
+MAX_ALARMS = 9
 MAX_INSTANCES = 20
 """For each service."""
 MAX_REBOOTS = 20

@@ -15,7 +15,8 @@ from proa.wire.text import printable
 
 MAX_LENGTH = 8 << 10
 _MAX_PARTS = 40
-_MAX_NAME, _MAX_PROBLEM = 120, 200
+_MAX_NAME = 120
+_MAX_PROBLEM = 200
 
 
 @dataclass(frozen=True)
@@ -53,17 +54,21 @@ def _compare(before: Condition, after: Condition) -> list[Part]:
     after = health.follow(before, after)
     unknown = (name for name in before if health.is_unknown(name, before, after))
     after = {**after, **dict.fromkeys(unknown, Finding(State.UNKNOWN))}
-    worse, either = health.judge(before, after).worse, {**after, **before}
+    worse = health.judge(before, after).worse
+    either = {**after, **before}
 
     def part(name: str) -> Part:
-        was, now = before.get(name), after.get(name)
+        was = before.get(name)
+        now = after.get(name)
         problem = worse.get(name) or (describe(name, now) if now else "")
         states = (was.state if was else None, now.state if now else None)
         return Part(name[:_MAX_NAME], *states, problem[:_MAX_PROBLEM], name in worse)
 
     def rank(name: str) -> tuple[object, ...]:
-        one, role = parts[name], either[name].role
-        is_same, is_workload = one.before == one.after, role is Role.PERMANENT
+        one = parts[name]
+        role = either[name].role
+        is_same = one.before == one.after
+        is_workload = role is Role.PERMANENT
         return not one.worse, role is Role.TEMPORARY, not one.problem, is_same, not is_workload
 
     parts = {name: part(name) for name in sorted(either)}
@@ -78,6 +83,7 @@ def _json(parts: Sequence[Part], omitted: int) -> str:
 def _part(row: object) -> Part:
     match row:
         case [str(name), str() | None as was, str() | None as now, str(problem), bool(worse), *_]:
-            before, after = was and printable(was), now and printable(now)
+            before = was and printable(was)
+            after = now and printable(now)
             return Part(printable(name), before, after, printable(problem), worse)
     raise ValueError("invalid part")

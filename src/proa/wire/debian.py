@@ -15,9 +15,11 @@ _Part = tuple[tuple[tuple[int, ...], int], ...]
 @functools.lru_cache(maxsize=8192)
 def order(version: str) -> tuple[int, _Part, _Part]:
     """Return a key that sorts versions as dpkg does. See deb-version(7)."""
-    epoch, rest = 0, version
+    epoch = 0
+    rest = version
     if match := re.fullmatch(r"([0-9]{1,9}):(.*)", version):
-        epoch, rest = int(match[1]), match[2]
+        epoch = int(match[1])
+        rest = match[2]
     upstream, _, revision = rest.rpartition("-") if "-" in rest else (rest, "", "")
     return epoch, _part(upstream), _part(revision)
 

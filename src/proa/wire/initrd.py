@@ -98,11 +98,13 @@ def read(image: Path) -> Initrd:
 
 def _texts(pieces: Iterator[bytes], names: Sequence[str]) -> Mapping[str, str]:
     """Return some files of a cpio archive (newc). Only one file is in memory at a time."""
-    found, data = {}, bytearray()
+    found = {}
+    data = bytearray()
     for piece in pieces:
         data += piece
         while len(data) >= _CPIO_HEADER and data.startswith(b"070701"):
-            size, name_end = int(data[54:62], 16), _CPIO_HEADER + int(data[94:102], 16)
+            size = int(data[54:62], 16)
+            name_end = _CPIO_HEADER + int(data[94:102], 16)
             start = name_end + -name_end % 4
             end = start + size + -size % 4
             if len(data) < end:

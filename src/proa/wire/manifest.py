@@ -40,7 +40,8 @@ VARIANTS = "variants"
 SHORT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 
 # How the names of those inputs begin that are the hash of one key or one file of the recipe.
-RECIPE_KEY, RECIPE_FILE = "recipe key ", "recipe file "
+RECIPE_KEY = "recipe key "
+RECIPE_FILE = "recipe file "
 
 # A manifest with 300 packages has about 60 kB.
 MAX_BYTES = 4 << 20
@@ -174,7 +175,8 @@ def load(data: bytes) -> Manifest:
         raise ManifestError(f"version: {error}") from None
     root_hash = _sha256(top.object("usr").text("root_hash"), "usr.root_hash")
     files = top.object("files")
-    packages, used = top.list("packages"), _built_using(top)
+    packages = top.list("packages")
+    used = _built_using(top)
     return Manifest(
         version=version,
         architecture=top.text("architecture"),

@@ -396,7 +396,8 @@ def _load_app_request(app: _Element) -> AppRequest:
 
 
 def _load_event(event: _Element) -> Event:
-    reason, compared = event.attributes.get("reason"), event.attributes.get("compared")
+    reason = event.attributes.get("reason")
+    compared = event.attributes.get("compared")
     return Event(
         type=event.number("eventtype"),
         result=event.number("eventresult"),
@@ -522,7 +523,8 @@ def _load_update_check(check: _Element) -> UpdateCheck:
 
 
 def _load_package(package: _Element) -> Package:
-    name, size = package.required("name"), package.number("size")
+    name = package.required("name")
+    size = package.number("size")
     # Clients append the name to a URL, and some to a directory.
     if "/" in name or "\\" in name or name in (".", ".."):
         raise _invalid(f"the package name {name!r} is not a plain file name")
@@ -651,7 +653,8 @@ _ESCAPES = str.maketrans(
 
 def end_of_log(log: str) -> str:
     """Return the last lines of a log that take at most :data:`MAX_LOG` bytes in a message."""
-    lines, size = log.splitlines(), 0
+    lines = log.splitlines()
+    size = 0
     for number, line in enumerate(reversed(lines)):
         size += len(f"{line}\n".translate(_ESCAPES).encode(errors="replace"))
         if size > MAX_LOG:

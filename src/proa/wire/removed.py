@@ -15,7 +15,8 @@ from typing import Any
 
 from proa.wire.version import parse
 
-FIELD, FORGOTTEN = "x-proa-removed", "x-proa-forgotten"
+FIELD = "x-proa-removed"
+FORGOTTEN = "x-proa-forgotten"
 
 
 def load(fields: Mapping[str, Any]) -> dict[str, str]:

@@ -119,7 +119,8 @@ def owners(tree: Path) -> dict[str, str]:
 def _paragraphs(text: str) -> Iterator[dict[str, str]]:
     """Yield the stanzas of a control file, with only the first line of most long fields."""
     for block in text.split("\n\n"):
-        fields, key = {}, ""
+        fields = {}
+        key = ""
         for line in block.splitlines():
             if line and not line[0].isspace():
                 key, _, value = line.partition(":")

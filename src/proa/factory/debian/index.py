@@ -40,7 +40,8 @@ class Index:
             self._add(dpkg.control(stanza).name, archive.BACKPORTS, stanza)
 
     def _add(self, name: str, suite: str, stanza: str) -> None:
-        source, entry = _SOURCE.search(stanza), (suite, stanza)
+        source = _SOURCE.search(stanza)
+        entry = (suite, stanza)
         self._names[name].append(entry)
         self._sources[source[1] if source else name].append(entry)
         is_required = "\nEssential: yes" in stanza or "\nPriority: required" in stanza

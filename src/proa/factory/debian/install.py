@@ -43,7 +43,8 @@ def mmdebstrap(
     source: str | Path, packages: Sequence[Locked], target: str | Path, *options: str
 ) -> list[str]:
     """Return the command that installs from :func:`make_source`. It needs a mount namespace."""
-    quoted, inside = shlex.quote(str(source)), '"$1"/var/cache/apt/archives'
+    quoted = shlex.quote(str(source))
+    inside = '"$1"/var/cache/apt/archives'
     return [
         *("mmdebstrap", "--variant=minbase", "--mode=root"),
         f"--architectures={HOST.name}",

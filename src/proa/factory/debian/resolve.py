@@ -98,7 +98,10 @@ class Resolver:
     def __init__(
         self, request: Request, index: Index, kept: Sequence[Locked], solver: Solver
     ) -> None:
-        self._request, self._index, self._kept, self._solver = request, index, kept, solver
+        self._request = request
+        self._index = index
+        self._kept = kept
+        self._solver = solver
         self._attempt = functools.cache(self._try)
 
     def resolve(self) -> tuple[Lock, list[str]]:
@@ -259,7 +262,8 @@ class Resolver:
         problem = "neither the Debian mirror nor the kept packages have this version"
         hint = _version_hint(known)
         if not known:
-            problem, hint = "there is no such source package", _source_hint(self._named(source))
+            problem = "there is no such source package"
+            hint = _source_hint(self._named(source))
         raise UserError(
             f"cannot hold {source} at {version}: {problem}", hint=hint, kind=ErrorKind.HOLD
         )

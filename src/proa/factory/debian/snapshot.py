@@ -200,7 +200,8 @@ def _adopt(state: Snapshot, mirrors: archive.Mirrors, caches: Path) -> None:
 
 def _pointer(mirrors: archive.Mirrors, caches: Path) -> Path:
     """Return the file that names the current snapshot. The first mirror has ``snapshot``."""
-    first, own = caches / "snapshot", caches / f"snapshot-{_short(mirrors.sources_list())}"
+    first = caches / "snapshot"
+    own = caches / f"snapshot-{_short(mirrors.sources_list())}"
     try:
         sources = (caches / "snapshots" / first.read_text().strip() / "sources.list").read_text()
     except OSError:

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from pathlib import PurePosixPath
 
-DIRECTORY, FILE = 0o040700, 0o100400
+DIRECTORY = 0o040700
+FILE = 0o100400
 
 
 def head(name: str, mode: int, size: int = 0) -> bytes:

@@ -44,7 +44,8 @@ class Added:
 def add(tree: Path, debs: Iterable[Path], modules: Path, drivers: Sequence[str]) -> Added:
     """Copy the microcode from ``debs``, and the firmware that ``drivers`` in ``modules`` name."""
     unpacked = tree.with_name("firmware")
-    packages, microcode = [], {}
+    packages = []
+    microcode = {}
     owners: dict[str, str] = {}
     for deb in debs:
         details = unpack(deb, unpacked)
@@ -115,7 +116,8 @@ def _copy_firmware(unpacked: Path, tree: Path, names: Iterable[str]) -> Iterator
     """Copy those of the files that a package has. Yield their new paths and their sources."""
     directory = unpacked / _FIRMWARE
     for name in sorted(names):
-        source, target = (directory / name).resolve(), tree / _FIRMWARE / name
+        source = (directory / name).resolve()
+        target = tree / _FIRMWARE / name
         if source.is_file() and source.is_relative_to(directory.resolve()):
             target.parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source, target)

@@ -88,7 +88,8 @@ def make_usr(
     source = "/work/tree" if extension else "/work/tree/usr"
     name = f"{extension or 'usr'} {version}"
     run = functools.partial(tools.run, work=work, epoch=epoch, binds={"/out": out})
-    image, verity = out / "usr.erofs", out / "usr.verity"
+    image = out / "usr.erofs"
+    verity = out / "usr.verity"
     mkfs = ["mkfs.erofs", *erofs_options(compression)]
     command = [*mkfs, f"-T{epoch}", f"-U{stable_uuid(name)}", "-Lusr", "/out/usr.erofs", source]
     if caches and compression == "zstd":

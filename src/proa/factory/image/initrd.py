@@ -146,7 +146,8 @@ def read_modules(directory: Path) -> Modules:
 
 def read_dependencies(text: str) -> tuple[dict[str, str], dict[str, list[str]]]:
     """Return the paths and the dependencies of modules from the text of ``modules.dep``."""
-    paths, needs = {}, {}
+    paths = {}
+    needs = {}
     for line in text.splitlines():
         path, _, rest = line.partition(":")
         paths[module_name(path)] = path

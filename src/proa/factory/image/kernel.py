@@ -210,7 +210,8 @@ def _start_code(head: bytearray, payload: Payload, pe: _Pe, shift: int) -> None:
 
     ``head`` already has the new headers, so the image's old size is the new one minus ``shift``.
     """
-    start, low = payload.setup_size, payload.end - payload.setup_size
+    start = payload.setup_size
+    low = payload.end - payload.setup_size
     high = _image_size(head, payload, pe) - shift
     (preferred,) = struct.unpack_from("<Q", head, 0x258)
     if not 4 << 20 < low < high < preferred:
@@ -240,12 +241,15 @@ def _operands(code: bytes, address: int, mode: int, low: int, high: int) -> Iter
             continue
         for operand in instruction.operands:
             if operand.type == x86.X86_OP_IMM:
-                value, size, at = operand.imm, instruction.imm_size, instruction.imm_offset
+                value = operand.imm
+                size = instruction.imm_size
+                at = instruction.imm_offset
             elif operand.type == x86.X86_OP_MEM:
                 relative = operand.mem.base == x86.X86_REG_RIP
                 next_address = instruction.address + instruction.size
                 value = operand.mem.disp + (next_address if relative else 0)
-                size, at = instruction.disp_size, instruction.disp_offset
+                size = instruction.disp_size
+                at = instruction.disp_offset
             else:
                 continue
             if low <= value <= high:

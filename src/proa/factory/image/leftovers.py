@@ -56,7 +56,8 @@ def _creates_dead_link(tree: Path, line: str) -> bool:
 
 def _is_missing(tree: Path, path: str) -> bool:
     """Return whether a path leads to nothing in /usr. Anywhere else, a machine may create it."""
-    found, rest = tree, path.split("/")
+    found = tree
+    rest = path.split("/")
     for _ in range(_MAX_STEPS):
         if not rest:
             break

@@ -106,12 +106,14 @@ def _add_initrd(
     old_contents: Contents | None,
 ) -> None:
     """Append the uncompressed initrd to its lane."""
-    source, before = None, b""
+    source = None
+    before = b""
     known_files: dict[bytes, int] = {}
     known_literals: dict[tuple[int, bytes], int] = {}
     if old is not None and old_contents is not None and old.cpio:
         raw = Extent(0, len(old.data), 0, len(old.data), "raw")
-        source, before = Source(Image.OLD_UKI, (raw,), old.frame), old.cpio
+        source = Source(Image.OLD_UKI, (raw,), old.frame)
+        before = old.cpio
         known_files, known_literals = _index_archive(before, old_contents)
     run: list[tuple[int | None, bytes]] = []
     for segment in boot_recipe.segments_of_initrd(cpio, contents):
@@ -155,7 +157,10 @@ def _add_run(
     A piece is copied from its offset in the old archive, or is new if it has none.
     """
     new = bytearray()
-    lengths, places, targets, extras = [0], [0], [0], [0]
+    lengths = [0]
+    places = [0]
+    targets = [0]
+    extras = [0]
     for place, data in run:
         if place is None:
             extras[-1] += len(data)

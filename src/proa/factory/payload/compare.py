@@ -109,7 +109,8 @@ class Usr:
             for extent in file.extents:
                 if not extent.stored:
                     continue
-                start, end = extent.physical, extent.physical + extent.stored
+                start = extent.physical
+                end = extent.physical + extent.stored
                 before = start % BLOCK
                 if end % BLOCK == 0 and not any(self.read(start - before, before)):
                     # The cluster is at the end of its first block, after zeros.
@@ -172,7 +173,9 @@ class DataIndex:
 
 def index_data(old: Usr) -> DataIndex:
     """Return the offsets of the data in the old image."""
-    regions, extents, inline = {}, {}, set()
+    regions = {}
+    extents = {}
+    inline = set()
     for region in old.regions():
         if region.extent is None:
             continue

@@ -144,7 +144,8 @@ def find_origin(payload: PayloadFile, source: Path | None, uki: Path | None) -> 
         if not path.exists():
             raise _source_error(f"{path} is missing", "use a release directory, or its images")
     tree = source.with_name(manifest.USR_VERITY)
-    size, problem = source.stat().st_size, ""
+    size = source.stat().st_size
+    problem = ""
     if source.is_file() and size != payload.head.source_size:
         problem = f"it has {size} bytes instead of {payload.head.source_size}"
     elif tree.is_file() and (root_hash := _root_hash(source, tree)) != payload.source:

@@ -114,7 +114,8 @@ def _changed_parts(
     reproducible: dict[bytes, bool],
 ) -> list[Part]:
     """Return a cluster of a changed file, or a literal to patch from the old metadata."""
-    file, extent = region.file, region.extent
+    file = region.file
+    extent = region.extent
     literal = Literal(region.start, region.end)
     if file is None or extent is None:
         return [literal]

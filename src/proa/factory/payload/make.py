@@ -139,7 +139,8 @@ def make(old: Release | None, new: Release, out: Path, tools: Tools, report: Rep
                 usr.append(_write_blob(body, form.written(group.steps), blob))
                 usr_room = max(usr_room, group.scratch)
                 report(f"compressing: {sum(entry.length for entry in usr) >> 20} of {total} MiB")
-            uki, room = [], 0
+            uki = []
+            room = 0
             if new.uki.stat().st_size:  # extensions have no boot image
                 report("comparing the boot images")
                 try:
@@ -177,7 +178,10 @@ class _Patches:
     def __init__(
         self, old: Usr | None, new: Usr, tools: Tools, pool: Workers, report: Report
     ) -> None:
-        self.old, self.new, self._tools, self._pool = old, new, tools, pool
+        self.old = old
+        self.new = new
+        self._tools = tools
+        self._pool = pool
         self._report = report
         self._counterparts = dict(compare.counterparts(old, new)) if old else {}
         self._unused: dict[bytes, dict[range, patches.SizedPatch | None]] = {}
@@ -249,7 +253,8 @@ class _Patches:
         before = self._counterparts.get(file.sha256)
         if before is None:
             return None
-        old, new = self._before(file), self.new.plain(file.extents)
+        old = self._before(file)
+        new = self.new.plain(file.extents)
         try:
             old_payload, new_payload = bzimage.locate(old), bzimage.locate(new)
             old_inner = self._unpack(old[old_payload.offset : old_payload.frame_end])
@@ -265,7 +270,8 @@ class _Patches:
             before.extents,
             Inner(old_payload.offset, old_payload.frame_size, len(old_inner)),
         )
-        head, tail = new[: new_payload.offset], new[new_payload.frame_end :]
+        head = new[: new_payload.offset]
+        tail = new[new_payload.frame_end :]
         # After the frame come about 200 kB of code that rarely changes.
         tail_patch = patches.wrap(
             patch.make_from_part(old, old_payload.frame_end, tail), 1, len(tail)

@@ -75,9 +75,13 @@ def make_from_part(old: bytes, start: int, new: bytes) -> Patch:
 
 def cut(copies: wire.Copies, start: int, end: int) -> wire.Copies:
     """Return the copies for the bytes from ``start`` to ``end`` of the new file."""
-    length, place, to, extra = [0], [0], [0], [0]
+    length = [0]
+    place = [0]
+    to = [0]
+    extra = [0]
     for count, at, position, more in copies:
-        low, high = max(position, start), min(position + count, end)
+        low = max(position, start)
+        high = min(position + count, end)
         if low < high:
             length.append(high - low)
             place.append(at + low - position)
@@ -101,7 +105,8 @@ def _verified(patch: Patch, old: bytes, new: bytes) -> Patch:
 
 def apply(patch: Patch, old: bytes, new_size: int) -> bytes:
     """Apply a patch and return the new file."""
-    diff, extra = io.BytesIO(patch.diff).read, io.BytesIO(patch.extra).read
+    diff = io.BytesIO(patch.diff).read
+    extra = io.BytesIO(patch.extra).read
     return b"".join(wire.apply(patch.control, diff, extra, reader(old), new_size))
 
 
@@ -131,8 +136,12 @@ def _prune(
 
     New bytes are cheaper, and short copies are often coincidences, which damage the address map.
     """
-    old_bytes, new_bytes = np.frombuffer(old, np.uint8), np.frombuffer(new, np.uint8)
-    length, place, to, extra = [0], [0], [0], [0]
+    old_bytes = np.frombuffer(old, np.uint8)
+    new_bytes = np.frombuffer(new, np.uint8)
+    length = [0]
+    place = [0]
+    to = [0]
+    extra = [0]
     for count, start, position, more in copies:
         if count >= floor and (
             count >= 4 * floor
@@ -151,7 +160,8 @@ def _prune(
 
 
 def _make_elf(old: bytes, new: bytes, kernel: Steps | None) -> Patch:
-    old_btf, new_btf = _module_btf(old), _module_btf(new)
+    old_btf = _module_btf(old)
+    new_btf = _module_btf(new)
     if old_btf is None or new_btf is None:
         old_btf = new_btf = None
     elif kernel is None:
@@ -195,7 +205,8 @@ def _predict(
     out = []
     for length, start, to, _ in copies:
         for done in range(0, length, wire.PIECE):
-            at, place = start + done, to + done
+            at = start + done
+            place = to + done
             piece = old[at : at + min(wire.PIECE, length - done)]
             shift = place + new_layout.segments.bias(place) - at - layout.segments.bias(at)
             out.append(bytes(wire.predict(layout, addresses, at, piece, shift)))
@@ -298,7 +309,8 @@ def _vote(old: _ModuleBtf, new: _ModuleBtf, votes: dict[int, Counter[int]]) -> N
     copies = match(old_shadow, new_shadow)
     new_at = _new_offsets(copies, len(old.data))[old_fields.at]
     index = np.minimum(np.searchsorted(new_fields.at, new_at), len(new_fields.at) - 1)
-    target, new_target = old_fields.target, new_fields.target[index]
+    target = old_fields.target
+    new_target = new_fields.target[index]
     valid = (new_fields.at[index] == new_at) & (target >= wire.BTF_TYPES)
     valid &= (target >= wire.BTF_STRINGS) == (new_target >= wire.BTF_STRINGS)
     valid &= (new_target >= wire.BTF_TYPES) & (target < wire.BTF_STRINGS + old.kernel_strings)
@@ -364,7 +376,8 @@ def _fields(data: bytes, layout: wire.Layout) -> _Fields:
 def _write(shadow: Bytes, fields: _Fields, labels: Ints) -> None:
     for form, width in enumerate(wire.WIDTHS):
         chosen = fields.form == form
-        at, value = fields.at[chosen], labels[chosen].astype(np.uint64)
+        at = fields.at[chosen]
+        value = labels[chosen].astype(np.uint64)
         for byte in range(width):
             shadow[at + byte] = (
                 (value >> np.uint64(8 * byte)).astype(np.uint8) if byte < 4 else np.uint8(0)
@@ -440,7 +453,8 @@ def _relocated_labels(fields: _Fields, labels: Ints) -> Ints:
     if not len(place):
         return labels
     order = np.argsort(fields.target[place], kind="stable")
-    word, meant = fields.target[place][order], labels[value][order]
+    word = fields.target[place][order]
+    meant = labels[value][order]
     found = np.minimum(np.searchsorted(word, fields.target), len(word) - 1)
     return np.where(word[found] == fields.target, meant[found] ^ 0x5BD1E995, labels)
 

@@ -143,10 +143,15 @@ def wrap(file_patch: patch.Patch, extents: int, size: int) -> SizedPatch:
 
 def _cuts(extents: Sequence[int], size: int) -> list[tuple[int, int, int]]:
     """Split extents into parts of about ``size`` bytes: (number of extents, start, end)."""
-    cuts, count, start, end = [], 0, 0, 0
+    cuts = []
+    count = 0
+    start = 0
+    end = 0
     for plain in extents:
         if count and end + plain - start > size:
             cuts.append((count, start, end))
-            count, start = 0, end
-        count, end = count + 1, end + plain
+            count = 0
+            start = end
+        count = count + 1
+        end = end + plain
     return [*cuts, (count, start, end)]

@@ -51,7 +51,9 @@ INSIDE = "patch inside a compressed file"
 METADATA = "file system metadata"
 PLAN = "plan"
 
-HEAD, BOOT, UNKNOWN = "(head and tables)", "(boot image)", "(unknown file)"
+HEAD = "(head and tables)"
+BOOT = "(boot image)"
+UNKNOWN = "(unknown file)"
 
 
 @dataclass(frozen=True)
@@ -92,7 +94,8 @@ def explain(
     """
     names = _Names(new)
     parts: list[Share] = [Share(HEAD, HEAD, PLAN, 0, payload.head_length)]
-    copied, offset = 0, 0
+    copied = 0
+    offset = 0
     for output, group, data in payload_file.blobs(payload):
         try:
             blob, plan, controls = read_plan(data, codec)

@@ -48,8 +48,10 @@ class Box:
         )
 
 
-WIDTH, HEIGHT = 1200.0, 800.0
-_HEAD, _LEGEND = 64.0, 36.0
+WIDTH = 1200.0
+HEIGHT = 800.0
+_HEAD = 64.0
+_LEGEND = 36.0
 # The width of an average letter, relative to the font size.
 _LETTER = 0.56
 _HEADING = 'font-weight="bold" fill="#1a1a1a"'
@@ -87,12 +89,14 @@ def _worst(row: Sequence[float], short: float, scale: float) -> float:
     area = sum(row) * scale
     if not area or not short:
         return float("inf")
-    most, least = max(row) * scale, min(row) * scale
+    most = max(row) * scale
+    least = min(row) * scale
     return max(short**2 * most / area**2, area**2 / (short**2 * least) if least else float("inf"))
 
 
 def _row(row: Sequence[float], box: Box, part: float) -> Iterator[Box]:
-    at, total = 0.0, sum(row)
+    at = 0.0
+    total = sum(row)
     for size in row:
         share = size / total if total else 0
         if box.width >= box.height:

@@ -180,7 +180,8 @@ def _open(release: Path, work: Path, tools: Sdk) -> Source:
     contents = _manifest(release)
     microcode = contents.files.keys() & {manifest.MICROCODE}
     for name in ("disk.raw", "initrd", "vmlinuz", manifest.UKI, manifest.USR, *microcode):
-        path, expected = release / name, contents.files.get(name)
+        path = release / name
+        expected = contents.files.get(name)
         if not expected or not path.exists() or digest.of_file(path) != expected.sha256:
             raise UserError(f"{path} is missing or damaged", hint="build the release again")
     source = Source(release, contents, work, tools)

@@ -9,7 +9,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from xml.sax.saxutils import quoteattr
 
-MEMORY_MIB, CPUS = 1024, 2
+MEMORY_MIB = 1024
+CPUS = 2
 
 
 @dataclass(frozen=True)
@@ -112,5 +113,6 @@ def write(target: Path, description: str, disk: Path) -> None:
 
 def _entry(name: str, size: int) -> tarfile.TarInfo:
     entry = tarfile.TarInfo(name)
-    entry.size, entry.mode = size, 0o644
+    entry.size = size
+    entry.mode = 0o644
     return entry

@@ -13,7 +13,9 @@ _VMDK_HEAD = 64 * 1024
 # Microsoft's Virtual Hard Disk Image Format Specification. A dynamic disk has its footer twice.
 _FOOTER = 512
 _COOKIE = b"conectix"
-_TIME, _CHECKSUM, _ID = 24, 64, 68
+_TIME = 24
+_CHECKSUM = 64
+_ID = 68
 
 
 def vmdk(path: Path, uuid: UUID) -> None:

@@ -105,7 +105,8 @@ def _find(source: Source, extension: str, version: str, cache_dir: Path) -> _Par
 
 
 def _other(source: Source, system: _Part, name: str) -> _Part:
-    version, file = str(system.manifest.version), variant.file_name(name, MANIFEST)
+    version = str(system.manifest.version)
+    file = variant.file_name(name, MANIFEST)
     if (
         data := read(source.link, "", version, system.manifest.variants[name].sha256, file)
     ) is None:
@@ -135,11 +136,13 @@ def _names(contents: Manifest) -> Iterable[str]:
 def _download(source: Source, part: _Part, directory: Path, report: Report) -> None:
     directory.mkdir(parents=True, exist_ok=True)
     (directory / MANIFEST).write_bytes(part.data)
-    version, files = str(part.manifest.version), part.manifest.files
+    version = str(part.manifest.version)
+    files = part.manifest.files
     total = sum(files[name].size for name in _names(part.manifest))
     counter = Counter(f"downloading {part.extension or part.other or version}", total, report)
     for name in _names(part.manifest):
-        size, sha256 = files[name].size, files[name].sha256
+        size = files[name].size
+        sha256 = files[name].sha256
         if not matches(directory / name, size, sha256):
             published = variant.file_name(part.other, name)
             path = _path(part.extension, version, sha256, published)

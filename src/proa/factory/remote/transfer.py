@@ -15,7 +15,8 @@ from proa.factory import atomic
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.publication import MAX_CHUNK
 
-_MIN_CHUNK, _FIRST_CHUNK = 4 << 10, 32 << 10
+_MIN_CHUNK = 4 << 10
+_FIRST_CHUNK = 32 << 10
 # The server closes connections whose request takes 20 seconds.
 _CHUNK_SECONDS = 4
 PAUSES = (0.0, 0.5, 1.0, 2.0, 4.0, 8.0, 15.0)
@@ -53,7 +54,9 @@ class Link:
     """The connection to a server. ``http`` sends the token."""
 
     def __init__(self, url: str, http: httpx.Client, check: Check) -> None:
-        self._url, self._http, self._check = url, http, check
+        self._url = url
+        self._http = http
+        self._check = check
         self._chunk = _FIRST_CHUNK
 
     def upload(self, source: Path, sha256: str, progress: Progress = lambda _: None) -> None:
@@ -69,7 +72,8 @@ class Link:
 
     def _put(self, sha256: str, size: int, offset: int, file: BinaryIO | None) -> int:
         data = os.pread(file.fileno(), self._chunk, offset) if file else b""
-        started, chunk = time.monotonic(), self._chunk
+        started = time.monotonic()
+        chunk = self._chunk
         self._chunk = max(_MIN_CHUNK, chunk // 4)  # in case this one takes too long
         response = self._http.put(
             f"{self._url}/api/v1/uploads/{sha256}",

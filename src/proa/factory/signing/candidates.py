@@ -38,7 +38,8 @@ def describe(
 ) -> dict[CandidateFile, Path]:
     """Verify a release or an extension, and return the files to upload."""
     contents, files = verify_release(release)
-    name, targets = str(contents.version), next_metadata(Targets, load_state(repository, None))
+    name = str(contents.version)
+    targets = next_metadata(Targets, load_state(repository, None))
     verified = verify_payloads(payloads, name, files, report)
     found = {file_in(release, file): target for file, target in files.items()}
     found |= unpublished_payloads(verified, name, targets.targets, repository)
@@ -57,7 +58,8 @@ def sign(
     dry_run: bool = False,
 ) -> bool:
     """Write a draft that publishes a part of a candidate. Return False if none is needed."""
-    roots, files = keys.roots(keys_dir), candidate.part(extension)
+    roots = keys.roots(keys_dir)
+    files = candidate.part(extension)
     state = load_state(repository, roots)
     targets = next_metadata(Targets, state)
     if _is_new(targets, candidate.version, files[MANIFEST].sha256):
@@ -90,11 +92,14 @@ def _is_new(targets: Targets, name: str, manifest_sha256: str) -> bool:
 
 
 def _file(extension: str, target: TargetFile) -> CandidateFile:
-    custom, payload = target.unrecognized_fields["custom"], None
+    custom = target.unrecognized_fields["custom"]
+    payload = None
     if details := custom.get("proa"):
-        head, rest = details["head"], ("encoder", "source", "from", "scratch")
+        head = details["head"]
+        rest = ("encoder", "source", "from", "scratch")
         payload = PayloadDetails(head["length"], head["sha256"], *(details[key] for key in rest))
-    name, sha256 = target.path.partition("/")[2], target.hashes["sha256"]
+    name = target.path.partition("/")[2]
+    sha256 = target.hashes["sha256"]
     return CandidateFile(extension, name, target.length, sha256, custom.get("sha1", ""), payload)
 
 

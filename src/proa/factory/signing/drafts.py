@@ -122,7 +122,8 @@ def check_unchanged(old: Targets, new: Targets) -> None:
     """Raise :class:`PublishError` if ``new`` has other content for a version of ``old``."""
     for name in retention.published(new):
         retention.check_not_forgotten(old, name)
-    before, after = _fixed_digests(old), _fixed_digests(new)
+    before = _fixed_digests(old)
+    after = _fixed_digests(new)
     for path in sorted(before.keys() & after.keys()):
         if before[path] != after[path]:
             raise PublishError(
@@ -163,7 +164,8 @@ def describe(old: Targets, new: Targets) -> list[str]:
 
 def changes(old: Targets, new: Targets) -> list[str]:
     """Return what the metadata ``new`` changes, as phrases."""
-    before, after = retention.published(old), retention.published(new)
+    before = retention.published(old)
+    after = retention.published(new)
     withdrawn = withdrawn_versions(new).keys() - withdrawn_versions(old).keys()
     gone = [name for name in before if name not in after and name not in withdrawn]
     forgotten = [one.unrecognized_fields.get(removed.FORGOTTEN) for one in (old, new)]
@@ -183,7 +185,8 @@ def changes(old: Targets, new: Targets) -> list[str]:
 
 
 def _changed_files(old: Targets, new: Targets, names: Collection[str]) -> Iterator[str]:
-    had, has = old.targets, new.targets
+    had = old.targets
+    has = new.targets
     for phrase, paths in (
         ("added {} to {}", has.keys() - had.keys()),
         ("replaced {} of {}", {path for path in has.keys() & had.keys() if has[path] != had[path]}),

@@ -44,7 +44,8 @@ OFFLINE = ("root", "targets")
 ONLINE = ("snapshot", "timestamp")
 ROLES = OFFLINE + ONLINE
 ROOT_LIFETIME = timedelta(days=365)
-BUILDER_FILE, BUILDER_FIELD = "builder.pem", "x-proa-builder"
+BUILDER_FILE = "builder.pem"
+BUILDER_FIELD = "x-proa-builder"
 
 
 _Signed = TypeVar("_Signed", Root, Snapshot, Targets, Timestamp)
@@ -196,7 +197,8 @@ def load_root(path: Path, before: Root | None) -> Metadata[Root]:
                 signer.verify_delegate("root", metadata.signed_bytes, metadata.signatures)
     except (TufError, OSError) as error:
         raise KeysError(f"{path} is not a valid root: {error}") from None
-    version, expected = metadata.signed.version, before.version + 1 if before else 1
+    version = metadata.signed.version
+    expected = before.version + 1 if before else 1
     if version != expected:
         raise KeysError(f"{path} is not a valid root: it has version {version}, not {expected}")
     return metadata
@@ -205,7 +207,8 @@ def load_root(path: Path, before: Root | None) -> Metadata[Root]:
 def describe(directory: Path) -> list[KeyInfo]:
     """Return the current key of each role."""
     root = roots(directory)[-1].signed
-    builder, own = builder_id(root), directory / BUILDER_FILE
+    builder = builder_id(root)
+    own = directory / BUILDER_FILE
     found = [
         KeyInfo(role, key_id, file if file.exists() else None)
         for role in ROLES
@@ -297,7 +300,8 @@ def _complete_rotation(directory: Path, passphrase: bytes | None) -> Root:
     """
     newest = roots(directory)[-1]
     for role in ROLES:
-        new_file, current = _next_key_file(directory, role), _key_file(directory, role)
+        new_file = _next_key_file(directory, role)
+        current = _key_file(directory, role)
         if not new_file.exists():
             continue
         key_id = CryptoSigner(_load(new_file, passphrase)).public_key.keyid

@@ -277,7 +277,8 @@ def _extensions(repository: Path) -> list[Path]:
 def list_versions(repository: Path) -> list[Listed]:
     """Return all versions in the repository, including withdrawn ones, the oldest first."""
     targets = current_state(repository).targets
-    sizes, payloads = Counter[str](), defaultdict[str, list[Payload]](list)
+    sizes = Counter[str]()
+    payloads = defaultdict[str, list[Payload]](list)
     for path, target in targets.targets.items():
         if path.endswith(".payload"):
             payloads[version_of(path)].append(payload_of(target))

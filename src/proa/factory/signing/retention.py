@@ -77,7 +77,8 @@ def surplus_of_extension(extension: Targets, system: Targets) -> list[str]:
 
     A version that the system never had stays at first: extensions are published before it.
     """
-    kept, gone = published(system), retired(system)
+    kept = published(system)
+    gone = retired(system)
     oldest = min(map(parse, kept), default=None)
     return [
         name for name in published(extension) if name in gone or (oldest and parse(name) < oldest)
@@ -105,7 +106,8 @@ def drop_files(targets: Targets, names: Collection[str]) -> None:
 
 
 def _forget(targets: Targets, in_use: Collection[str]) -> None:
-    records, fields = retired(targets), targets.unrecognized_fields
+    records = retired(targets)
+    fields = targets.unrecognized_fields
     # An old series that is still published must be able to get new versions.
     oldest = min(map(parse, published(targets)), default=None)
     surplus = sorted(records, key=parse)[:-RECORDS]

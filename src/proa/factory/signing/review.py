@@ -47,7 +47,8 @@ def changes_by(suspects: Collection[str], history: Iterable[Signed]) -> list[Cha
 
     Further signatures do not matter: a thief may also have a key that was replaced earlier.
     """
-    changes, old = [], Targets()
+    changes = []
+    old = Targets()
     for one in history:
         if not one.signers.isdisjoint(suspects):
             changes.append(Change(old, one.targets, one.written))
@@ -77,7 +78,8 @@ def undo(targets: Targets, changes: Sequence[Change], withdraw: Collection[str] 
 def drop_unknown(targets: Targets) -> None:
     """Remove everything that Proa does not write itself, because no review shows it."""
     known = (back.FIELD, offers.FIELD, removed.FIELD, removed.FORGOTTEN)
-    withdrawn, fields = withdrawn_versions(targets), targets.unrecognized_fields
+    withdrawn = withdrawn_versions(targets)
+    fields = targets.unrecognized_fields
     targets.unrecognized_fields = {name: fields[name] for name in known if name in fields}
     set_withdrawn(targets, withdrawn)
     targets.delegations = None
@@ -96,7 +98,8 @@ def _restore_records(targets: Targets, changes: Sequence[Change]) -> None:
     """List the versions again that the changes have forgotten, or no longer call withdrawn."""
     fields = targets.unrecognized_fields
     for change in reversed(changes):
-        before, after = change.old.unrecognized_fields, change.new.unrecognized_fields
+        before = change.old.unrecognized_fields
+        after = change.new.unrecognized_fields
         if before.get(removed.FORGOTTEN) != after.get(removed.FORGOTTEN):
             fields.pop(removed.FORGOTTEN, None)
             fields |= {name: before[name] for name in before.keys() & {removed.FORGOTTEN}}

@@ -30,7 +30,8 @@ from proa.factory.debian.sdk import Sdk
 from proa.factory.signing import keys
 from proa.factory.signing.keys import KeysError
 
-KEY, CERTIFICATE = "secure-boot.pem", "secure-boot.crt"
+KEY = "secure-boot.pem"
+CERTIFICATE = "secure-boot.crt"
 
 _LIFETIME = timedelta(days=30 * 365)  # firmware ignores it
 _GLOBAL = UUID("8be4df61-93ca-11d2-aa0d-00e098032b8c")

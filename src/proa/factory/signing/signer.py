@@ -66,7 +66,8 @@ class Signer:
         passphrase: bytes | None = None,
     ) -> None:
         self.files: list[tuple[str, bytes]] = []
-        self._now, self._lifetimes = now, lifetimes
+        self._now = now
+        self._lifetimes = lifetimes
         self._keys = {
             role: keys.signers(keys_dir, role, accepted_roots, passphrase=passphrase)
             for role in roles
@@ -83,7 +84,8 @@ class Signer:
 
     def sign_online(self, targets: MetaFile, state: State | None, at_least: int = 0) -> None:
         """Sign the snapshot and the timestamp that make the metadata ``targets`` current."""
-        snapshot, timestamp = next_metadata(Snapshot, state), next_metadata(Timestamp, state)
+        snapshot = next_metadata(Snapshot, state)
+        timestamp = next_metadata(Timestamp, state)
         # They follow the targets metadata when it skips version numbers.
         for signed in (snapshot, timestamp):
             signed.version = max(signed.version, targets.version, at_least)

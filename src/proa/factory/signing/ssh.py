@@ -11,7 +11,8 @@ from securesystemslib.signer import CryptoSigner
 
 from proa.factory.signing import keys
 
-_KIND, _HASH = b"ssh-ed25519", b"sha512"
+_KIND = b"ssh-ed25519"
+_HASH = b"sha512"
 
 
 def signer(directory: Path, passphrase: bytes | None) -> CryptoSigner:

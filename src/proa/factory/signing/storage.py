@@ -91,7 +91,8 @@ def load_state(repository: Path, trusted: Sequence[Metadata[Root]] | None) -> St
 
 def signers_of(metadata: Metadata[Targets], roots: Sequence[Root]) -> frozenset[str]:
     """Return the IDs of the targets keys in ``roots`` whose signatures are valid."""
-    data, signatures = metadata.signed_bytes, metadata.signatures
+    data = metadata.signed_bytes
+    signatures = metadata.signatures
     results = (root.get_verification_result("targets", data, signatures) for root in roots)
     return frozenset(key_id for result in results for key_id in result.signed)
 

@@ -92,11 +92,13 @@ def _outdated(part: Path, state: State, now: datetime) -> Iterator[Path]:
 
 def _unlisted(part: Path, state: State, in_use: Collection[str], now: datetime) -> Iterator[Path]:
     listed = {target_path(part, target) for target in state.targets.targets.values()}
-    published, retired = retention.published(state.targets), retention.retired(state.targets)
+    published = retention.published(state.targets)
+    retired = retention.retired(state.targets)
     unwanted = removed.load(state.targets.unrecognized_fields)
     downloading = _listed_recently(part, state, now)
     for file in part.glob("targets/*/*"):
-        name, match = file.parent.name, _TARGET.fullmatch(file.name)
+        name = file.parent.name
+        match = _TARGET.fullmatch(file.name)
         if match is None or file in listed:
             continue
         is_record = name in retired and not _is_large(match[1])

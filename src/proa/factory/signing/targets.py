@@ -256,7 +256,9 @@ def unpublished_payloads(
     versions = _root_hashes(repository, targets) if offered else {}
     new_targets = {}
     for one in offered:
-        path, payload, digest = f"{name}/{one.name}", one.payload, one.digest
+        path = f"{name}/{one.name}"
+        payload = one.payload
+        digest = one.digest
         existing = targets.get(path)
         if existing and existing.hashes["sha256"] == digest.sha256:
             continue

@@ -58,7 +58,8 @@ MIB_PER_GB = 875
 
 _MIB = 1 << 20
 # A machine has a little less than 512 MiB or 1 GiB, because its firmware and kernel need some.
-_MINIMUM_MEMORY, _ENOUGH_MEMORY = 440 * _MIB, 900 * _MIB
+_MINIMUM_MEMORY = 440 * _MIB
+_ENOUGH_MEMORY = 900 * _MIB
 
 # kexec is reported to fail or to hang on these platforms (use docs/guides/platforms.md).
 _NO_KEXEC = {"xen": "Xen", "microsoft": "Hyper-V or Azure", "google": "Google Cloud"}

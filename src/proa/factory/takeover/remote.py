@@ -25,7 +25,9 @@ class Remote:
     """
 
     def __init__(self, target: str, options: Sequence[str], socket: Path) -> None:
-        self.target, self.options, self._socket = target, options, socket
+        self.target = target
+        self.options = options
+        self._socket = socket
         self._prefix = ""
 
     def connect(self) -> None:

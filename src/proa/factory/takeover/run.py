@@ -302,7 +302,8 @@ def install(
     with tarfile.open(fileobj=archive, mode="w") as tar:
         for file, data in seed.items():
             entry = tarfile.TarInfo(file)
-            entry.size, entry.mode = len(data), 0o600
+            entry.size = len(data)
+            entry.mode = 0o600
             tar.addfile(entry, io.BytesIO(data))
     new.run("mkdir -m 700 /run/seed && tar -C /run/seed -x", stdin=archive.getvalue())
     targets = " --mirror ".join(f"/dev/{name}" for name in names)

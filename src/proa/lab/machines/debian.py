@@ -105,7 +105,9 @@ def ensure(
 
 
 def _make(work: Path, tools: Sdk, packages: Path, loader: Loader, target: Architecture) -> None:
-    tree, esp, output = work / "tree", work / "esp", work / "made"
+    tree = work / "tree"
+    esp = work / "esp"
+    output = work / "made"
     tree.mkdir()
     output.mkdir()
     subprocess.run(["tar", "-C", tree, "--numeric-owner", "--xattrs", "-xpf", packages], check=True)

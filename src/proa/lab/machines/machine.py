@@ -46,7 +46,8 @@ DISK_SIZE = "8G"
 RECORD = "machine.json"
 
 # Guest ports that are forwarded from the host: SSH, and one for an application.
-SSH, APPLICATION = 22, 8080
+SSH = 22
+APPLICATION = 8080
 
 # os/init.c prints this when it cannot start systemd.
 FAILED_BOOT = "cannot start this system"

@@ -31,7 +31,8 @@ from proa.lab.machines.shell import Shell
 from proa.wire import manifest
 from proa.wire.errors import UserError
 
-_INITRD, _MEDIUM = "initrd", "medium.raw"
+_INITRD = "initrd"
+_MEDIUM = "medium.raw"
 
 
 def create(
@@ -77,7 +78,9 @@ class Metal(Machine):
         self, directory: Path, record: Record, emulator: Emulator, key: Path, *, has_tpm: bool
     ) -> None:
         super().__init__(directory, record)
-        self.emulator, self.key, self.has_tpm = emulator, key, has_tpm
+        self.emulator = emulator
+        self.key = key
+        self.has_tpm = has_tpm
         self.attached: list[str] = []
         self.options: list[str] = []
         self._bays: dict[str, int] = {}

@@ -20,7 +20,9 @@ from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.qemu import Tap
 from proa.wire.errors import UserError
 
-_NAMESPACE, _CONTROL, _READY = "net", "slirp.sock", "ready"
+_NAMESPACE = "net"
+_CONTROL = "slirp.sock"
+_READY = "ready"
 
 # $1 is the directory, $2 is `ip`, and the rest is slirp4netns.
 _START = r"""
@@ -52,7 +54,8 @@ class Network:
         self._numbers = itertools.count(11)
         self._emulator = emulator
         ip = " ".join(emulator.program("ip"))
-        namespace, control = directory / _NAMESPACE, directory / _CONTROL
+        namespace = directory / _NAMESPACE
+        control = directory / _CONTROL
         script = ["sh", "-ec", _START, "network", str(directory), ip]
         namespaces = ("--pid", "--mount-proc", "--mount", "--propagation=private", "--fork")
         command = ["unshare", *namespaces, "--kill-child", *script]

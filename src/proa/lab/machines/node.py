@@ -24,8 +24,11 @@ from proa.lab.machines import machine, network
 from proa.lab.machines.emulator import Emulator
 from proa.machine.boot import gpt, grub
 
-DISK, BOOT, ROOT = "disk.raw", "root/boot", "root"
-CLOUD_CONFIG, METADATA = "user-data", "meta-data"
+DISK = "disk.raw"
+BOOT = "root/boot"
+ROOT = "root"
+CLOUD_CONFIG = "user-data"
+METADATA = "meta-data"
 
 # The address that libslirp's DHCP server gives to the first machine.
 _ADDRESS = "10.0.2.15"
@@ -107,12 +110,16 @@ exec "$lib"/ld-linux-*.so.? --library-path "$lib:$lib/systemd" \
 
 
 # Linux's ioctls for loop devices (linux/loop.h).
-_LOOP_CONFIGURE, _LOOP_CTL_GET_FREE, _AUTOCLEAR = 0x4C0A, 0x4C82, 4
+_LOOP_CONFIGURE = 0x4C0A
+_LOOP_CTL_GET_FREE = 0x4C82
+_AUTOCLEAR = 4
 
 
 def main(arguments: Sequence[str]) -> int:
     """Boot the machine, and reboot it until it powers off."""
-    base, name, sdk = Path(arguments[0]), arguments[1], Path(arguments[2])
+    base = Path(arguments[0])
+    name = arguments[1]
+    sdk = Path(arguments[2])
     os.umask(0o022)
     namespace = base / "net"
     namespace.touch()
@@ -152,7 +159,8 @@ def _attach(disk: Path, stack: contextlib.ExitStack) -> dict[str, Path]:
     file = stack.enter_context(disk.open("r+b", buffering=0))
     loops = {"vda": _loop(file, 0, disk.stat().st_size, stack)}
     for entry in _partitions(disk):
-        first, end = entry.first_lba * 512, (entry.last_lba + 1) * 512
+        first = entry.first_lba * 512
+        end = (entry.last_lba + 1) * 512
         loops[f"vda{entry.index}"] = _loop(file, first, end - first, stack)
     return loops
 
@@ -193,7 +201,8 @@ def _choose_slot(boot: Path) -> str:
 
 def _describe_disk(base: Path, loops: Mapping[str, Path], slot: str) -> Path:
     """Write the files of /proc and /sys that describe the disk; return the device of /usr."""
-    lab, usr = base / "root/var/lab", loops["vda"]
+    lab = base / "root/var/lab"
+    usr = loops["vda"]
     shutil.rmtree(lab, ignore_errors=True)
     for entry in _partitions(base / DISK):
         name = f"vda{entry.index}"

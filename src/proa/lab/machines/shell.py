@@ -77,7 +77,8 @@ class Shell:
         prefix: Sequence[str] = (),
         user: str = USER,
     ) -> None:
-        self._prefix, self._user = prefix, user
+        self._prefix = prefix
+        self._user = user
         self._directory = directory
         self.key = key
         self._options = options(directory, key)

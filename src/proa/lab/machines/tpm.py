@@ -21,8 +21,14 @@ _PROCESS = "tpm.json"
 _LOG = "tpm.log"
 
 # From the TPM 2.0 specification, part 2.
-_SHA1, _SHA256, _SHA384, _SHA512 = 0x04, 0x0B, 0x0C, 0x0D
-_WITH_SESSIONS, _PCR_ALLOCATE, _PLATFORM, _PASSWORD = 0x8002, 0x12B, 0x4000000C, 0x40000009
+_SHA1 = 0x04
+_SHA256 = 0x0B
+_SHA384 = 0x0C
+_SHA512 = 0x0D
+_WITH_SESSIONS = 0x8002
+_PCR_ALLOCATE = 0x12B
+_PLATFORM = 0x4000000C
+_PASSWORD = 0x40000009
 
 
 def start(emulator: Emulator, directory: Path, *, die_with_parent: bool) -> None:

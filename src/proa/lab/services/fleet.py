@@ -88,7 +88,8 @@ class Fleet:
 
     def __init__(self, url: str, size: int, behaviour: Behaviour, token: str = "") -> None:
         self.machines = [Machine(behaviour, number) for number in range(1, size + 1)]
-        self._address, self._token = address(url), token
+        self._address = address(url)
+        self._token = token
         self._queue = [(0.0, index) for index in range(size)]
         self._enrolled: set[int] = set()
         self._number = self._answers = self._errors = 0

@@ -12,7 +12,8 @@ from proa.factory.debian import install, sdk
 from proa.factory.debian.lock import Lock
 from proa.factory.progress import Report
 
-ROOTFS, METADATA = "rootfs.tar.xz", "meta.tar.xz"
+ROOTFS = "rootfs.tar.xz"
+METADATA = "meta.tar.xz"
 PORT = 8080
 
 _PACKAGES = ("busybox-static", "dbus", "systemd-sysv")
@@ -70,6 +71,7 @@ def _tar(files: dict[str, str], compression: str = "") -> bytes:
     with tarfile.open(fileobj=content, mode=f"w:{compression}") as archive:  # type: ignore[call-overload]
         for name, text in files.items():
             entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(text), 0o644
+            entry.size = len(text)
+            entry.mode = 0o644
             archive.addfile(entry, io.BytesIO(text.encode()))
     return content.getvalue()

@@ -58,7 +58,8 @@ class Mirror:
     """
 
     def __init__(self, directory: Path, caches: Path) -> None:
-        self._directory, self._caches = directory.absolute(), caches
+        self._directory = directory.absolute()
+        self._caches = caches
         self.tracker = self._directory / "tracker.json"
         self._key = Ed25519PrivateKey.generate()
         self._changelogs: dict[str, list[str]] = {}
@@ -135,7 +136,8 @@ class Mirror:
 
     def answer(self, path: str) -> bytes | str | None:
         """Return the content at a URL's path, the URL to redirect to, or None if it is missing."""
-        suite, name = self._suite, unquote(path).lstrip("/")
+        suite = self._suite
+        name = unquote(path).lstrip("/")
         if name == f"dists/{SECURITY}/InRelease":
             return suite.signed
         if name == f"dists/{SECURITY}/{INDEX}":

@@ -16,14 +16,22 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 _CREATED = struct.pack(">I", 1_700_000_000)
 _USER = b"Proa lab <lab@example.invalid>"
 
-_VERSION, _EDDSA, _SHA256 = 4, 22, 8
+_VERSION = 4
+_EDDSA = 22
+_SHA256 = 8
 _ED25519 = bytes.fromhex("092b06010401da470f01")
 # Packets
-_SIGNATURE, _PUBLIC_KEY, _USER_ID = 2, 6, 13
+_SIGNATURE = 2
+_PUBLIC_KEY = 6
+_USER_ID = 13
 # Kinds of signatures
-_OF_TEXT, _OF_USER_ID = 0x01, 0x13
+_OF_TEXT = 0x01
+_OF_USER_ID = 0x13
 # Subpackets
-_CREATION_TIME, _ISSUER, _KEY_FLAGS, _ISSUER_FINGERPRINT = 2, 16, 27, 33
+_CREATION_TIME = 2
+_ISSUER = 16
+_KEY_FLAGS = 27
+_ISSUER_FINGERPRINT = 33
 _CERTIFIES_AND_SIGNS = b"\x03"
 
 

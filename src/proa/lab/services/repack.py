@@ -47,7 +47,8 @@ def repack(real: Path, upload: Upload, files: Mapping[str, bytes], pool: Path) -
 
     ``files`` are added or replaced.
     """
-    control, data = _read(real, "--ctrl-tarfile"), _read(real, "--fsys-tarfile")
+    control = _read(real, "--ctrl-tarfile")
+    data = _read(real, "--fsys-tarfile")
     stanza = _next_control(control["control"][1].decode(), upload)
     name = field(stanza, "Package")
     _add_changelog(data, name, upload.changelog)
@@ -94,7 +95,8 @@ def _put(entries: _Entries, path: str, content: bytes) -> None:
     for parent in map(str, reversed(PurePosixPath(path).parents)):
         if parent not in entries:
             directory = tarfile.TarInfo(f"./{parent}")
-            directory.type, directory.mode = tarfile.DIRTYPE, 0o755
+            directory.type = tarfile.DIRTYPE
+            directory.mode = 0o755
             entries[parent] = directory, b""
     entry = tarfile.TarInfo(f"./{path}")
     if path in entries and entries[path][0].isfile():

@@ -34,7 +34,8 @@ _BEFORE = {
     "check disk-space": Finding(State.HEALTHY),
 }
 _BROKEN = {**_BEFORE, "container shop": Finding(State.BROKEN, WORSE, Role.PERMANENT)}
-_GOOD, _BAD = comparison.dump(_BEFORE, _BEFORE), comparison.dump(_BEFORE, _BROKEN)
+_GOOD = comparison.dump(_BEFORE, _BEFORE)
+_BAD = comparison.dump(_BEFORE, _BROKEN)
 _RETRY_SECONDS = 10.0
 
 
@@ -161,7 +162,8 @@ class Machine:
         if not self._pending:
             self._pending = True
             self._finish()
-        check, on_trial = not self._events, self.phase is Phase.ON_TRIAL
+        check = not self._events
+        on_trial = self.phase is Phase.ON_TRIAL
         app = AppRequest(
             app_id=omaha.DEFAULT_APP_ID,
             version=self.target if on_trial else self.version,
@@ -196,7 +198,9 @@ class Machine:
 
     def receive(self, answer: AppResponse, now: float) -> None:
         """Act on the answer to the last request, and set ``due``."""
-        was_check, self._events, self._pending = not self._events, (), False
+        was_check = not self._events
+        self._events = ()
+        self._pending = False
         if not self.behaviour.legacy:
             self._known_digest = "" if answer.send_health else self._sent_digest
             if answer.update_check:
@@ -227,17 +231,21 @@ class Machine:
 
     def _judge(self) -> None:
         """Commit the version on trial, or roll it back."""
-        old, new = self.version, self.target
+        old = self.version
+        new = self.target
         if self.fate(new) is Fate.FAILS:
             self.failed, self._boots = (*self.failed, new), self._boots + 3
-            result, code = EventResult.ERROR, ErrorCode.ROLLBACK.value
+            result = EventResult.ERROR
+            code = ErrorCode.ROLLBACK.value
             event = Event(EventType.UPDATE_COMPLETE, result, code, old, REASON, new, _LOG)
         else:
             self.version = new
             event = Event(EventType.UPDATE_COMPLETE, EventResult.SUCCESS_REBOOT, None, old)
         if not self.behaviour.legacy:
             event = replace(event, compared=_GOOD if self.version == new else _BAD)
-        self.phase, self.target, self._events = Phase.IDLE, "", (event,)
+        self.phase = Phase.IDLE
+        self.target = ""
+        self._events = (event,)
 
     def _follow(self, answer: AppResponse) -> None:
         """Start, continue or cancel an update after a check."""
@@ -249,9 +257,11 @@ class Machine:
         elif self.phase is Phase.STAGED:
             reason = answer.blocked or "the update server does not offer it any more"
             self._events = (Event(EventType.UPDATE_COMPLETE, EventResult.CANCELLED, reason=reason),)
-            self.phase, self.target = Phase.IDLE, ""
+            self.phase = Phase.IDLE
+            self.target = ""
         if self.phase is Phase.IDLE and offered and self._accepts(offered):
-            self.phase, self.target = Phase.OFFERED, offered
+            self.phase = Phase.OFFERED
+            self.target = offered
 
     def _accepts(self, offered: str) -> bool:
         if offered == self.version or offered in self.failed:

@@ -69,7 +69,8 @@ class Upstream:
 
     def download(self, binary: Binary) -> Path:
         """Return the file of a package. Download it unless a cache has it."""
-        path, sha256 = field(binary.stanza, "Filename"), field(binary.stanza, "SHA256")
+        path = field(binary.stanza, "Filename")
+        sha256 = field(binary.stanza, "SHA256")
         target = self._caches / "downloads/apt" / Path(path).name
         for file in (self._shared / target.name, target):
             if file.exists() and atomic.digest(file).sha256 == sha256:

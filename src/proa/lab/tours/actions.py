@@ -175,7 +175,8 @@ def boot_new(
     settings = up.update_conf(tour.server_port, REBOOT_STRATEGY="off")
     settings += "" if tour.emulated else f"HEALTH_TIMEOUT={HEALTH_TIMEOUT}\n"
     user_data = cloud_config(hostname=name, ssh_keys=[key], update_conf=settings)
-    directory, disk = tour.site.machines / name, release / "disk.raw"
+    directory = tour.site.machines / name
+    disk = release / "disk.raw"
     create = machine.create if tour.emulated else nspawn.create
     tour.machine = create(
         directory, record, emulator, disk=disk, ssh_keys=[key], user_data=user_data
@@ -206,7 +207,8 @@ def container_image(tour: Tour) -> bytes:
             ("www/index.html", f"{PAGE}\n".encode(), 0o644),
         ):
             entry = tarfile.TarInfo(name)
-            entry.size, entry.mode = len(data), mode
+            entry.size = len(data)
+            entry.mode = mode
             archive.addfile(entry, io.BytesIO(data))
     return content.getvalue()
 

@@ -17,7 +17,8 @@ from proa.lab.tours.rollout import NAMES, SHOPS, shown
 from proa.lab.tours.tour import Builder, Step, StepFailed, Tour, expect
 
 # These vulnerabilities are made up.
-FIX, KERNEL_FIX = "CVE-2099-0001", "CVE-2099-0002"
+FIX = "CVE-2099-0001"
+KERNEL_FIX = "CVE-2099-0002"
 FIXED = "1.0.1"
 _SETTINGS = """\
 channel = "alpha"
@@ -42,10 +43,8 @@ def create(tour: Tour) -> list[str]:
     mirror = tour.services.enter_context(Mirror(tour.site.home / "mirror", tour.site.cache))
     tour.site = replace(tour.site, variables={"PROA_TRACKER": str(mirror.tracker)})
     evidence = rollout.create(tour)
-    inbox, site = (
-        tour.services.enter_context(Inbox()),
-        Site(tour.site.home / "builder", tour.site.cache),
-    )
+    inbox = tour.services.enter_context(Inbox())
+    site = Site(tour.site.home / "builder", tour.site.cache)
     tour.builder = Builder(site, mirror, inbox)
     return [*evidence, "a local mirror serves Debian's security updates, signed with its own key"]
 
@@ -93,7 +92,8 @@ def upload(tour: Tour) -> list[str]:
 
 
 def ship(tour: Tour) -> list[str]:
-    builder, started = builder_of(tour), time.monotonic()
+    builder = builder_of(tour)
+    started = time.monotonic()
     log = builder.site.home / "autopilot.log"
     service = tour.helper = builder.site.start("autopilot", "run", "--every", "10s", log=log)
     first_wave = 0.0

@@ -201,7 +201,8 @@ def wait_for(
     seconds: float = 180,
 ) -> str:
     """Wait until the output of a command contains ``state`` on a machine, and return the output."""
-    end, pause = time.monotonic() + seconds, 0.2
+    end = time.monotonic() + seconds
+    pause = 0.2
     while True:
         try:
             output = machines.run(name, command, check=False)

@@ -13,7 +13,10 @@ from proa.lab.tours.actions import PAGE, container_image
 from proa.lab.tours.tour import Step, StepFailed, Tour
 
 # The four ways, and the ports of their web servers.
-UNIT, DECLARED, MACHINE, IMPORTED = "unit", "declared", "machine", "imported"
+UNIT = "unit"
+DECLARED = "declared"
+MACHINE = "machine"
+IMPORTED = "imported"
 PORTS: Mapping[str, int] = {UNIT: 8081, DECLARED: 8082, MACHINE: 8083, IMPORTED: 8084}
 
 _HTTPD = f"busybox httpd -f -p {lxc.PORT} -h /srv"

@@ -48,7 +48,8 @@ def create(tour: Tour) -> list[str]:
 
 def start_shop(tour: Tour, names: Sequence[str]) -> None:
     """Run a web shop that needs a time zone from the system."""
-    machines, image = tour.machines(), container_image(tour)
+    machines = tour.machines()
+    image = container_image(tour)
     tour.report("starting the shop")
     for name in names:
         remote = machines.shells[name]

@@ -50,7 +50,8 @@ def publish(tour: Tour) -> list[str]:
     config = tour.site.home / "user-data"
     settings = up.update_conf(tour.server_port, REBOOT_STRATEGY="off")
     config.write_text(cloud_config(hostname=NAME, ssh_keys=[key], update_conf=settings))
-    release, images = tour.site.release("1.0.0"), tour.site.home / "images"
+    release = tour.site.release("1.0.0")
+    images = tour.site.home / "images"
     tour.report("making an image for network boot")
     tour.site.proa("image", "pxe", "--release", release, "--out", images, "--config", config)
     return [*evidence, "$ proa image pxe --release release-1.0.0 --config user-data"]

@@ -18,7 +18,8 @@ VERSIONS = ("1.0.0", "1.1.0", "1.3.0")
 DISK_SIZE = "6400M"  # little more than the minimum, so that a rebuild is short
 RECOVERY_KEY = "recovery-key"  # a file of the tour's site
 
-_FILE, _TEXT = "/home/core/letter", "Written before any disk was lost."
+_FILE = "/home/core/letter"
+_TEXT = "Written before any disk was lost."
 _REBUILD_TIMEOUT = 1800
 
 

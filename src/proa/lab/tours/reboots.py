@@ -48,7 +48,8 @@ def create(tour: Tour) -> list[str]:
 
 
 def serve(tour: Tour) -> list[str]:
-    machines, image = tour.machines(), container_image(tour)
+    machines = tour.machines()
+    image = container_image(tour)
     tour.report("starting a container on each machine")
 
     def run(name: str) -> None:
@@ -148,7 +149,8 @@ CLUSTER_STEPS: Sequence[Step] = (
 def quiet(tour: Tour) -> list[str]:
     """Update a machine in QEMU, because containers have no device mapper."""
     tour.machines().stop()
-    tour.cluster, tour.emulated = None, True
+    tour.cluster = None
+    tour.emulated = True
     return [*boot_new(tour, "db-1", Firmware.UEFI), *container(tour), *update_quietly(tour)]
 
 

@@ -16,9 +16,11 @@ from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, StepFailed, Tour, expect
 
 SIMULATED = 1000
-SHOPS, DATABASE = ("web-1", "web-2"), "db-1"
+SHOPS = ("web-1", "web-2")
+DATABASE = "db-1"
 NAMES = (*SHOPS, DATABASE)
-GOOD, BAD = "1.1.0", "1.1.1"
+GOOD = "1.1.0"
+BAD = "1.1.1"
 _ALL = SIMULATED + len(NAMES)
 _CONFIG = """\
 #cloud-config
@@ -35,7 +37,8 @@ def create(tour: Tour) -> list[str]:
     releases.make_keys(tour.site)
     evidence = build(tour, "1.0.0")
     up.publish(tour.site, "1.0.0")
-    port, log = site.server_port(), tour.site.home / "server.log"
+    port = site.server_port()
+    log = tour.site.home / "server.log"
     tour.server = tour.site.serve(
         "--check-interval", "5s", port=port, log=log, die_with_parent=True
     )

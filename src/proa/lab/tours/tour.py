@@ -143,7 +143,8 @@ def perform(tour: Tour, step: Step) -> Result:
     started = time.monotonic()
     cycles = tour.machine.power_cycles if tour.machine else 0
     try:
-        evidence, error = step.act(tour), ""
+        evidence = step.act(tour)
+        error = ""
     except (UserError, ShellError) as failure:
         evidence, error = [], getattr(failure, "message", str(failure))
         tour.failed = step.name

@@ -40,7 +40,9 @@ from proa.lab.tours.tour import (
 IDLE_MEMORY_MIB = 160
 
 # Exit codes of `proactl update` (docs/reference/proactl.md).
-NOT_OURS, PAYLOAD_DIFFERS, ON_HOLD = 13, 14, 20
+NOT_OURS = 13
+PAYLOAD_DIFFERS = 14
+ON_HOLD = 20
 
 # Waits for the end of the boot. Prints the uptime in seconds, the memory, and the Python processes
 # on one line, or "none".
@@ -103,7 +105,8 @@ def update_to_second(tour: Tour) -> list[str]:
     with poller.Poller(page_url(tour), PAGE) as page:
         tour.site.proa("channel", "set", "alpha", "1.1.0")
         journal = run_update(tour)
-        answers, seconds = page.summary(), time.monotonic() - started
+        answers = page.summary()
+        seconds = time.monotonic() - started
     status = tour.run("sudo proactl status")
     saved = _saved(tour, "1.1.0")
     expect(answers.missed == 0, f"the container did not answer during the update: {answers}")
@@ -310,7 +313,8 @@ def _saved(tour: Tour, version: str) -> str:
 
 def _reject(tour: Tour, code: int) -> list[str]:
     """Run an update that must exit with ``code`` and leave the bootable versions as they are."""
-    before, entries = tour.status(), _bootable(tour)
+    before = tour.status()
+    entries = _bootable(tour)
     journal = run_update(tour, expected=code)
     tour.run("sudo systemctl reset-failed proa-update.service", check=False)
     after = tour.status()

@@ -37,7 +37,8 @@ class Loaders:
         from proa.machine.boot.systemd_boot import SystemdBoot
 
         self._system = system
-        self._systemd_boot, grub = SystemdBoot(system), Grub(system)
+        self._systemd_boot = SystemdBoot(system)
+        grub = Grub(system)
         self._booted: SystemdBoot | Grub = self._systemd_boot if system.uefi else grub
         self._all: list[SystemdBoot | Grub] = [self._systemd_boot]
         if grub.present:

@@ -10,7 +10,8 @@ from collections.abc import Sequence
 
 from proa.wire.architecture import HOST
 
-_PAGE, _SECTOR = 4096, 512
+_PAGE = 4096
+_SECTOR = 512
 _CODE, _DATA = 0x60000020, 0x40000040  # both are read-only
 
 

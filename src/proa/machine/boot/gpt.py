@@ -118,7 +118,10 @@ class Table:
     def _writes(self, header_lba: int, array_lba: int, other_lba: int) -> list[tuple[int, bytes]]:
         fields = list(_HEADER.unpack_from(self.header))
         size = fields[2]
-        fields[3], fields[5], fields[6], fields[10] = 0, header_lba, other_lba, array_lba
+        fields[3] = 0
+        fields[5] = header_lba
+        fields[6] = other_lba
+        fields[10] = array_lba
         fields[13] = zlib.crc32(self.array)
         fields[3] = zlib.crc32(_HEADER.pack(*fields) + self.header[_HEADER.size : size])
         block = _HEADER.pack(*fields) + self.header[_HEADER.size : size]

@@ -141,7 +141,8 @@ class Grub:
     def _read_arguments(self, slot: str) -> None:
         """Let the slot's cmdline.cfg run the other scripts, if the slot has one."""
         text = self._text(slot, "cmdline.cfg")
-        first, lines = text.partition("\n")[0], _READ_ARGUMENTS.format(directory=_ESP + slot)
+        first = text.partition("\n")[0]
+        lines = _READ_ARGUMENTS.format(directory=_ESP + slot)
         if text not in ("", first + lines):
             # In place, because a power cut during a rename could leave no slot that boots.
             with self._files.target(self._directory / slot / "cmdline.cfg") as target:
@@ -165,7 +166,8 @@ class Grub:
 
     def _extract(self, uki: Path, names: Sequence[str], path: Path) -> None:
         """Write these sections of a boot image to one file."""
-        sections, end = pe.sections(uki), 0
+        sections = pe.sections(uki)
+        end = 0
         if missing := [name for name in names if name not in sections]:
             raise pe.PeError(f"{uki.name} has no section {missing[0]}")
         with uki.open("rb") as source, self._files.replacing(path) as target:

@@ -112,7 +112,8 @@ def find(system: System) -> Disk:
     running = next((slot for slot in SLOTS if f"usr-{slot}" in names), None)
     if running is None:
         raise _broken("/usr is on no partition with the name usr-a or usr-b")
-    disk, source = names[f"usr-{running}"].parent, mirror.source(system)
+    disk = names[f"usr-{running}"].parent
+    source = mirror.source(system)
     if source and system.path(f"/sys/block/{source}").exists():
         disk = system.path(f"/sys/block/{source}")
     try:
@@ -126,7 +127,9 @@ def partitions(system: System, disk: Path) -> dict[str, Partition]:
     ids = {entry.index: entry.uuid for entry in table(system.path("/dev") / disk.name).entries()}
     found = {}
     for number in disk.glob("*/partition"):
-        directory, values, index = number.parent, uevent(number.parent), int(number.read_text())
+        directory = number.parent
+        values = uevent(number.parent)
+        index = int(number.read_text())
         found[values.get("PARTNAME", "")] = Partition(
             index=index,
             node=system.path("/dev") / values["DEVNAME"],
@@ -143,7 +146,8 @@ def slots_in(named: Mapping[str, Partition]) -> dict[str, Slot]:
 
 def partitions_below(system: System, number: str) -> list[Path]:
     """Return the directories in /sys of the attached partitions that a device reads from."""
-    found, waiting = [], [system.path(f"/sys/dev/block/{number}")]
+    found = []
+    waiting = [system.path(f"/sys/dev/block/{number}")]
     while waiting:
         device = waiting.pop().resolve()
         found += [device] if (device / "partition").exists() else []

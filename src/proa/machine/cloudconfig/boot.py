@@ -51,7 +51,11 @@ LATER = "/run/proa/cloudinit/{}.json"
 
 STAGES: tuple[Stage, ...] = ("local", "network", "final")
 
-OK, UNEXPECTED, USAGE, REFUSED, FAILED = 0, 1, 2, 3, 4
+OK = 0
+UNEXPECTED = 1
+USAGE = 2
+REFUSED = 3
+FAILED = 4
 _CODES: Mapping[State, int] = {"refused": REFUSED, "failed": FAILED, "unexpected": UNEXPECTED}
 
 
@@ -74,7 +78,9 @@ class Boot:
     """What a new plan depends on, if the next boot may repeat it."""
 
     def __init__(self, machine: Machine, stage: Stage | Literal["manual"]) -> None:
-        self.machine, self.stage, self.status = machine, stage, StageStatus()
+        self.machine = machine
+        self.stage = stage
+        self.status = StageStatus()
         self.later_stages = () if stage == "manual" else STAGES[STAGES.index(stage) + 1 :]
 
     def use_source(self, source: Source) -> None:
@@ -91,7 +97,8 @@ class Boot:
 
     def run(self) -> int:
         """Take the steps, report the result, and return the exit status. Never raises."""
-        started, status = time.monotonic(), self.status
+        started = time.monotonic()
+        status = self.status
         for name, step, stages, states in STEPS:
             if (stages and self.stage not in stages) or (states and status.state not in states):
                 continue
@@ -154,7 +161,9 @@ def _load_plan(boot: Boot) -> None:
     # Only a new plan revokes the access that earlier documents granted.
     if not history.copied and not any(map(grants_access, dropped)):
         boot.use_source(source)
-        boot.changes, boot.inputs, boot.status.state = changes, None, "planned"
+        boot.changes = changes
+        boot.inputs = None
+        boot.status.state = "planned"
 
 
 def _load_changes(boot: Boot) -> None:
@@ -175,7 +184,8 @@ def _read_source(boot: Boot) -> None:
     if source := find(boot.machine, boot.candidates):
         _use_unless_empty(boot, source)
     elif wants_network(boot.machine):
-        boot.status.state, boot.status.then = "waiting", ["network"]
+        boot.status.state = "waiting"
+        boot.status.then = ["network"]
 
 
 def _download_source(boot: Boot) -> None:
@@ -200,12 +210,14 @@ def _plan(boot: Boot) -> None:
     plan = plan_for(plan_input(boot.machine, boot.source, boot.history, online=online))
     boot.use_plan(plan)
     if plan.needs_network and not online:  # that stage makes a complete plan
-        boot.inputs, boot.status.then = None, ["network"]
+        boot.inputs = None
+        boot.status.then = ["network"]
 
 
 def _notice_update(boot: Boot) -> None:
     """Keep a release that reads the document differently from harming a machine in use."""
-    status, history = boot.status, boot.history
+    status = boot.status
+    history = boot.history
     if status.source is None or status.then:  # this is only a part of the plan
         return
     release = version(boot.machine)
@@ -299,7 +311,8 @@ def _start_next(boot: Boot) -> None:
 
 def _notice_copy(boot: Boot) -> None:
     """Compare where this disk runs with the record. Without a record, it is no copy."""
-    machine, source = boot.machine, boot.status.source
+    machine = boot.machine
+    source = boot.status.source
     if boot.stage == "local" and files.exists(machine.root, STATUS):
         return  # the owner runs the stage again
     try:

@@ -151,7 +151,8 @@ def _document(root: Value) -> Config:
     from proa.machine.cloudconfig.keys.system import SystemKeys, read_system
 
     entries = look_up(root, TopKeys, SystemKeys)
-    config, keys = _config(TopKeys(root, entries)), SystemKeys(root, entries)
+    config = _config(TopKeys(root, entries))
+    keys = SystemKeys(root, entries)
     if config.proa.storage:
         check_with(config.proa.storage, keys)
     system = read_system(keys) if any(name in keys for name in keys.rows) else None

@@ -226,12 +226,14 @@ def owner_ids(machine: Machine, owner: str) -> tuple[int, int]:
         return root_ids()
     user, _, group = owner.partition(":")
     if user.isdigit():
-        uid, gid = int(user), 0
+        uid = int(user)
+        gid = 0
     else:
         account = find_account(machine, user)
         if account is None:
             raise FileProblem(f"there is no user {user}")
-        uid, gid = account.uid, account.gid
+        uid = account.uid
+        gid = account.gid
     if group:
         entry = database(machine, "/etc/group").get(group, ["", "", group])
         if len(entry) < 3 or not entry[2].isdigit():

@@ -147,7 +147,8 @@ def _differences(machine: Path, copy: Path, secrets: bool) -> tuple[Difference, 
 
 
 def _difference(machine: Path, copy: Path, path: str, secrets: bool) -> Difference | None:
-    before_link, after_link = files.target_of(machine, path), files.target_of(copy, path)
+    before_link = files.target_of(machine, path)
+    after_link = files.target_of(copy, path)
     if after_link is not None:
         if before_link == after_link:
             return None

@@ -337,7 +337,8 @@ def _try(machine: Machine, failed: list[str], command: Sequence[str]) -> None:
 
 
 def _restore(machine: Machine, entry: dict[str, Any]) -> None:
-    path, root = str(entry["path"]), machine.root
+    path = str(entry["path"])
+    root = machine.root
     if entry["kind"] == "absent":
         files.remove(root, path)
     elif entry["kind"] == "link":

@@ -249,7 +249,8 @@ def _working_members(system: System) -> list[str]:
     answer = joining.joined(system)
     if answer is None:
         return []
-    own, others = [etcd_settings.client_url(answer.address)], members.client_urls(answer)
+    own = [etcd_settings.client_url(answer.address)]
+    others = members.client_urls(answer)
     choices = (own, others) if answer.name in answer.members else (others,)
     return next((urls for urls in choices if _answers(system, urls)), [])
 

@@ -12,7 +12,8 @@ _BRANCH = struct.Struct("<8xQ")  # page
 _LEAF = struct.Struct("<4xIII")  # distance to the key, its size, size of the value
 _BUCKET = struct.Struct("<Q8x")  # root page; 0 if the page follows at once
 _FORMAT = (0xED0CDAED, 2)
-_IS_BRANCH, _IS_LEAF = 1, 2
+_IS_BRANCH = 1
+_IS_LEAF = 2
 
 
 def values(data: bytes | mmap, bucket: bytes) -> list[slice]:

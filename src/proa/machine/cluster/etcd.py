@@ -179,7 +179,8 @@ class Etcd:
                 await one.call("/v3/kv/range", body, leader=leader, seconds=seconds)
             return url
 
-        tasks, errors = [asyncio.create_task(ask(url)) for url in self.urls], []
+        tasks = [asyncio.create_task(ask(url)) for url in self.urls]
+        errors = []
         try:
             for task in asyncio.as_completed(tasks):
                 try:
@@ -389,7 +390,8 @@ class Lease:
     """Keys that disappear ``seconds`` after their owner has last called :meth:`hold`."""
 
     def __init__(self, etcd: Etcd, seconds: int) -> None:
-        self._etcd, self._seconds = etcd, seconds
+        self._etcd = etcd
+        self._seconds = seconds
         self._id = 0
         self._keys: set[str] = set()
 

@@ -287,13 +287,15 @@ async def start(etcd: Etcd, group: Group, machine: str) -> bool:
 
     The key has no lease, or a version that kills machines would reach one after another unnoticed.
     """
-    key, value = f"applying/{machine}", json.dumps({"started": group.target})
+    key = f"applying/{machine}"
+    value = json.dumps({"started": group.target})
     return await etcd.replace(group.key(key), value, group.revisions[key])
 
 
 async def finish(etcd: Etcd, group: Group, machine: str, outcome: Outcome) -> None:
     """End the turn that a machine has begun in the state ``group``. This can be repeated."""
-    number, reason = group.target, outcome.reason[:_MAX_REASON]
+    number = group.target
+    reason = outcome.reason[:_MAX_REASON]
     retries = group.key(f"retries/{number}/{machine}")
     if outcome.verdict is Verdict.GOOD:
         await etcd.put(group.key(f"passed/{number}"), "{}")
@@ -317,7 +319,8 @@ async def to_retry(
     etcd: Etcd, group: Group, key: str, number: int, machine: str, reason: str
 ) -> None:
     """Replace a key of the group with the record that a machine must try a version again."""
-    new, value = f"retries/{number}/{machine}", _next_retry(group, machine, number, reason)
+    new = f"retries/{number}/{machine}"
+    value = _next_retry(group, machine, number, reason)
     await etcd.move(group.key(key), group.revisions[key], group.key(new), value)
 
 

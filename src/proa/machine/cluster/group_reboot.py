@@ -43,7 +43,8 @@ async def request(system: System, etcd: Etcd, name: str, by: str) -> None:
 
 def accept(system: System, name: str, signed: str) -> str:
     """Return who wants this machine to reboot, once for each request, or ""."""
-    found, by = _opened(system, name, signed) if signed else None, ""
+    found = _opened(system, name, signed) if signed else None
+    by = ""
     if found is not None and found.time > last(system):
         system.files.replace(system.path(_LAST), str(found.time))
         by = found.by if system.text(_FOLLOWING) == name else ""

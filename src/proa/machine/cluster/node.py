@@ -50,13 +50,15 @@ class Client(Etcd):
 
     def __init__(self, system: System, answer: Answer) -> None:
         super().__init__(members.client_urls(answer), joining.tls(system))
-        self._system, self._answer = system, answer
+        self._system = system
+        self._answer = answer
 
     def refresh(self) -> None:
         answer = joining.joined(self._system)
         if answer is not None and answer != self._answer:
             self.use(members.client_urls(answer))
-            self.context, self._answer = joining.tls(self._system), answer
+            self.context = joining.tls(self._system)
+            self._answer = answer
 
 
 def tls(node: Node, protocol: str) -> ssl.SSLContext:

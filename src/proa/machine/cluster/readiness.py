@@ -19,7 +19,8 @@ def main() -> None:
     """Check the data of this machine."""
     system = system_from_environment()
     directory = etcd_settings.data_directory(system)
-    database, voters = system.path(directory) / upgrade.DATABASE, system.text(upgrade.VOTERS)
+    database = system.path(directory) / upgrade.DATABASE
+    voters = system.text(upgrade.VOTERS)
     try:
         found = access.find(system)
         with_etcd = obstacles(Etcd(found.urls, found.context), database, voters.split())

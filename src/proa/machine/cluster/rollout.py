@@ -38,9 +38,11 @@ def of_group(name: str, up: Mapping[str, KeyValue]) -> list[str]:
 def progress(group: Group, up: Mapping[str, KeyValue]) -> Progress:
     """Return the progress. ``up`` describes the machines of the whole cluster that are up."""
     names = of_group(group.name, up)
-    newest, versions = group.newest, {name: group.applied.get(name, 0) for name in names}
+    newest = group.newest
+    versions = {name: group.applied.get(name, 0) for name in names}
     behind = [name for name in names if versions[name] != newest]
-    failed, retries = group.failed.get(newest), group.retries[newest]
+    failed = group.failed.get(newest)
+    retries = group.retries[newest]
     exhausted = any(group.tries(name, newest) >= MAX_TRIES for name in behind)
     stopped = failed is not None or exhausted or (group.paused and bool(behind))
     is_encrypted = encryption.is_encrypted(group.versions[newest])

@@ -103,7 +103,8 @@ def _instances(entries: Mapping[str, KeyValue]) -> Iterator[tuple[str, Instance]
     """Yield the valid instances with the names of their services. Any user can write these keys."""
     for key in sorted(entries):
         name, _, rest = key.removeprefix(services.SERVICES).partition("/")
-        machine, document = rest.partition(":")[0], entries[key].document
+        machine = rest.partition(":")[0]
+        document = entries[key].document
         try:
             address, port = ip_address(str(document.get("address"))), document.get("port")
         except ValueError:

@@ -33,7 +33,8 @@ exit status: 0 success; 1 failure, or this machine is in no cluster; 3 a member 
 nothing can be stored, because most members do not answer
 """
 
-DEGRADED, NO_QUORUM = 3, 4
+DEGRADED = 3
+NO_QUORUM = 4
 _ANSWER_SECONDS = 5.0
 """Longer than the election of a leader."""
 _NO_QUORUM_HINT = (

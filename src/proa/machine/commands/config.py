@@ -42,7 +42,9 @@ exit status: 0 success; 1 failure, or nothing is on trial; 2 usage; 3 the docume
 nothing was changed; 4 some changes failed
 """
 
-OK, REFUSED, FAILED = 0, 3, 4
+OK = 0
+REFUSED = 3
+FAILED = 4
 _VERBS = {"done": "done", "kept": "kept", "failed": "failed"}
 
 APPLIED = "/var/lib/proa/config-applied.json"

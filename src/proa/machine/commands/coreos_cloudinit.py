@@ -44,7 +44,9 @@ VERSION = "1.14.0+proa"
 FIRST_PAUSE, LONGEST_PAUSE, PATIENCE = 0.1, 30.0, 300.0
 """Seconds: the first and longest pause between attempts to read a source, and the time limit."""
 
-OK, FAILED, USAGE = 0, 1, 2
+OK = 0
+FAILED = 1
+USAGE = 2
 KEY_NAME = "coreos-cloudinit"
 
 
@@ -297,7 +299,8 @@ def main(
         return FAILED
     kind, source = selected
     _log(f'Fetching meta-data from datasource of type "{kind}"')
-    network, netconf = source.metadata.network, flags.get("convert-netconf", "")
+    network = source.metadata.network
+    netconf = flags.get("convert-netconf", "")
     if netconf and (network is None or network[0] != _FORMATS[netconf]):
         _log(f"Failed to setup network units: the datasource has no network config for {netconf}")
         return FAILED
@@ -325,13 +328,15 @@ def _complaint(flags: Mapping[str, str]) -> str:
 
 
 def _run(flags: Mapping[str, str], machine: Machine, source: Source) -> int:
-    data, failure = source.user_data or b"", False
+    data = source.user_data or b""
+    failure = False
     if data.startswith(b"\x1f\x8b"):
         try:
             data = gunzip(data, MAX_BYTES)
         except Refused as refused:
             _log(f"Failed decompressing user-data from datasource: {refused}. Continuing...")
-            failure, data = True, b""
+            failure = True
+            data = b""
     kind = _kind(data)
     if "validate" in flags:
         problems = () if kind == "ignition" else examine("user-data", data).problems

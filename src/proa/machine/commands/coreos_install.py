@@ -33,7 +33,8 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
     options = ["--yes", given.device]
     # "current", and names of channels, are CoreOS's ways to say "the version on offer".
     if given.version in ("alpha", "beta", "stable"):
-        given.group, given.version = given.version, None
+        given.group = given.version
+        given.version = None
     if given.version == "current":
         given.version = None
     for name in ("version", "group", "config"):

@@ -95,9 +95,11 @@ def run(system: System, options: argparse.Namespace) -> int:
 def _views(system: System, known: Mapping[str, list[str]]) -> list[View]:
     from proa.machine.update import extensions
 
-    enabled, version = extensions.enabled(system), str(running(system).version)
+    enabled = extensions.enabled(system)
+    version = str(running(system).version)
     names = sorted({*enabled, *known})
-    published, built_in = extensions.published(system, names), extensions.built_in(system)
+    published = extensions.published(system, names)
+    built_in = extensions.built_in(system)
     return [
         View(
             name=name,

@@ -40,7 +40,8 @@ exit status: 0 success; 1 failure; 2 usage; 3 the document was rejected; 4 the n
 failed on a machine
 """
 
-REFUSED, FAILED = 3, 4
+REFUSED = 3
+FAILED = 4
 
 
 def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
@@ -172,7 +173,8 @@ async def _push(
         message=message,
         time=int(time.time()),
     )
-    up, (known, _) = await machines.up(etcd), await encryption.readers(etcd)
+    up = await machines.up(etcd)
+    (known, _) = await encryption.readers(etcd)
     warnings = list(pushing.warnings(version, up))
     if older := encryption.not_ready(known, [*up, *found.applied]):
         allowed = options.unencrypted
@@ -269,7 +271,9 @@ def _lines(old: Version, new: Version, *, secrets: bool) -> Iterator[str]:
 
     documents = (old.document, new.document)
     before, after = (text.splitlines() if secrets else hiding.hidden(text) for text in documents)
-    names, at_old, at_new = (f"version {old.number}", f"version {new.number}"), 0, 0
+    names = (f"version {old.number}", f"version {new.number}")
+    at_old = 0
+    at_new = 0
     lines = difflib.unified_diff(
         old.document.splitlines(), new.document.splitlines(), *names, lineterm=""
     )

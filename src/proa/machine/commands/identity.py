@@ -80,7 +80,8 @@ def run(system: System, options: argparse.Namespace) -> int:
 def _show(system: System, *, as_json: bool, reboots: bool) -> None:
     from proa.machine.identity import change, doubt, signs
 
-    record, machine_id = signs.load(system.root), system.text(change.MACHINE_ID)
+    record = signs.load(system.root)
+    machine_id = system.text(change.MACHINE_ID)
     previous = record.previous if record else ""
     aside = [f"/{path.relative_to(system.root)}" for path in change.set_aside(system, previous)]
     if as_json:

@@ -110,12 +110,16 @@ class Status:
 
 def gather(system: System, overview: Overview | None = None) -> Status:
     """Read the status of this machine. This needs root, for the disk and the ESP."""
-    version, disk, config = str(running(system).version), slot.find(system), settings.read(system)
-    state, entries = Store(system).load(), Loaders(system).entries()
+    version = str(running(system).version)
+    disk = slot.find(system)
+    config = settings.read(system)
+    state = Store(system).load()
+    entries = Loaders(system).entries()
     phase = trial.Trial(system).phase
     slots = _slots(disk, version, state, entries, phase)
     (running_view,) = (view for view in slots if view.running)
-    on_trial, staged = phase is Phase.ON_TRIAL, phase is Phase.STAGED
+    on_trial = phase is Phase.ON_TRIAL
+    staged = phase is Phase.STAGED
     kernel = arguments.Arguments(system)
     added = kernel.view()
     reboots = staged or kernel.are_due or manager.is_active(system)
@@ -257,17 +261,20 @@ def _slots(
         return (SlotView("", True, version, Phase.COMMITTED.value, None),)
     views = []
     for name in slot.SLOTS:
-        is_running, entry = name == disk.running, entries.get(name)
+        is_running = name == disk.running
+        entry = entries.get(name)
         known = version if is_running else (entry.version if entry else "")
         if is_running:
             condition = (phase if phase.uncommitted else Phase.COMMITTED).value
         elif phase is Phase.STAGED and state.candidate:
-            condition, known = "staged", state.candidate.version
+            condition = "staged"
+            known = state.candidate.version
             entry = entry or BootEntry(TRIES, 0)
         elif disk.slots[name].empty or entry is None:
             download = state.download
             being_written = download is not None and download.slot == name
-            condition, known = ("being written" if being_written else "empty"), ""
+            condition = "being written" if being_written else "empty"
+            known = ""
         elif phase is Phase.RETURNED:
             condition = "rolled back"
         elif known in state.inconclusive:
@@ -297,7 +304,8 @@ def as_json(status: Status) -> dict[str, object]:
 
 def as_text(status: Status) -> str:
     """Return what `proactl status` prints."""
-    now, running_text = status.time, f"{status.version} in memory"
+    now = status.time
+    running_text = f"{status.version} in memory"
     if status.slot:
         running_text = f"{status.version} in slot {status.slot}, {status.condition}"
     if status.trial_until is not None:
@@ -387,7 +395,8 @@ def _trust(status: Status) -> str:
 
 
 def _transfer(last: Transfer) -> str:
-    fetched, written = size_words(last.fetched), size_words(last.written)
+    fetched = size_words(last.fetched)
+    written = size_words(last.written)
     text = f"{last.version} as a {fetched} {last.way}, {written} written in {last.seconds:.0f} s"
     return "; ".join([text, *(f"not using the {payload}" for payload in last.instead)])
 

@@ -8,7 +8,8 @@ from pathlib import Path
 
 from proa.machine.system.machine import System
 
-NEEDS_ROOT, HINT = "this command needs root", "run it with sudo"
+NEEDS_ROOT = "this command needs root"
+HINT = "run it with sudo"
 
 
 def is_needed(root: Path) -> bool:
@@ -21,6 +22,7 @@ def restart(system: System, program: str, arguments: Sequence[str]) -> None:
 
     Members of the group sudo need no password on Proa.
     """
-    sudo, command = ("/usr/bin/sudo", "--non-interactive"), (f"/usr/bin/{program}", *arguments)
+    sudo = ("/usr/bin/sudo", "--non-interactive")
+    command = (f"/usr/bin/{program}", *arguments)
     if is_needed(system.root) and system.run([*sudo, "--list", *command], 60).code == 0:
         os.execv(sudo[0], [*sudo, *command])  # noqa: S606 (no shell is wanted)

@@ -70,15 +70,18 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
 
 def status(system: System) -> str:
     """Return the five lines of ``-status``."""
-    state, now = Store(system).load(), progress.read(system)
+    state = Store(system).load()
+    now = progress.read(system)
     operation = _OPERATIONS.get(now.operation, "UPDATE_STATUS_IDLE")
-    version, size = now.version or "0.0.0", now.size
+    version = now.version or "0.0.0"
+    size = now.size
     done = now.done / now.size if now.size else 0.0
     waiting = state.candidate
     staged = waiting and waiting.armed and waiting.version != str(running(system).version)
     if waiting and staged and now.operation == "idle":
         operation = "UPDATE_STATUS_UPDATED_NEED_REBOOT"
-        version, size = waiting.version, waiting.size
+        version = waiting.version
+        size = waiting.size
     checked = int(state.check.time) if state.check is not None else 0
     return (
         f"LAST_CHECKED_TIME={checked}\nPROGRESS={done:f}\nCURRENT_OP={operation}\n"

@@ -147,7 +147,8 @@ def _docker_unit(container: Container) -> str:
 
     Each value of the document is one quoted word of the command line.
     """
-    name, image = container.name, container.image_name
+    name = container.name
+    image = container.image_name
     words = (name, *docker_options(container), image, *container.command)
     # "-": without a network, the image from an earlier boot is used.
     pull = f"ExecStartPre=-/usr/bin/docker pull --quiet {command_word(image)}"

@@ -248,7 +248,8 @@ def _start(
     if container.cloud_metadata:
         _create_network(system)
     changed = write_unit(system, container, is_changed=instead_of is not None)
-    directory, tree = f"{images.MACHINES}/{container.name}", images.tree(container)
+    directory = f"{images.MACHINES}/{container.name}"
+    tree = images.tree(container)
     if container.has_init and files.target_of(system.root, directory) != tree:
         system.run(["systemctl", "stop", container.unit], 120)
         files.link(system.root, directory, tree)
@@ -264,7 +265,8 @@ def _start(
 
 def write_unit(system: System, container: Container, *, is_changed: bool = False) -> bool:
     """Write the files with which systemd runs a container. Return whether any has changed."""
-    units, secrets = unit_files(container), secret_files(container)
+    units = unit_files(container)
+    secrets = secret_files(container)
     keep_edits = False
     if first_release.applies(system, container):
         units = dict.fromkeys(units, first_release.unit(container))

@@ -12,9 +12,11 @@ from proa.machine.system.machine import Completed, System
 DOWNLOAD_SECONDS = 3600.0
 
 # In percent of the disk: images are removed above the first limit, until it is below the second.
-_FULL, _ENOUGH = 85, 75
+_FULL = 85
+_ENOUGH = 75
 # In percent of the disk: unused images that take less are not the reason why it is full.
-_WORTH_DOWNLOADING, _WORTH_LOSING = 1, 10
+_WORTH_DOWNLOADING = 1
+_WORTH_LOSING = 10
 
 # The exit statuses of `systemctl is-active` for an inactive and for a missing unit.
 _NOT_ACTIVE = (3, 4)

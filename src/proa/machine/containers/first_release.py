@@ -29,7 +29,8 @@ def env_file(container: Container) -> str:
 
 def unit(container: Container) -> str:
     """Return the text of the container's unit."""
-    name, image = command_word(container.name), command_word(container.image_name)
+    name = command_word(container.name)
+    image = command_word(container.image_name)
     run = ["--pull=never"] if container.pull == "never" else []
     run += ["--rm", "--name", name]
     for option, values in (

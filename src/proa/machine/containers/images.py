@@ -297,7 +297,8 @@ def _real(root: Path, path: str) -> bool:
 
 def _real_path(root: Path, path: str) -> Path:
     """Follow the links of a path as if ``root`` were the root directory."""
-    found, rest = root, path.strip("/").split("/")
+    found = root
+    rest = path.strip("/").split("/")
     for _ in range(100):
         if not rest:
             return found

@@ -13,7 +13,8 @@ from typing import Any
 
 from proa.machine.system import files
 
-_MAX_JSON, _MAX_DEPTH = 4 << 20, 3
+_MAX_JSON = 4 << 20
+_MAX_DEPTH = 3
 
 
 def docker_manifest(layout: Path, architecture: str) -> str:

@@ -34,7 +34,8 @@ def clone(system: System, source: Member, target: Member, running: str, report: 
     The ESP comes first: a kernel finds its /usr on any disk, so the target boots at every step.
     """
     disks = [system.path(str(disk)) for disk in (source, target)]
-    different, passive = _different(source, target), slot.other(running)
+    different = _different(source, target)
+    passive = slot.other(running)
     with (
         # While a partition is in use, udev does not make the kernel remove and add all of them.
         esp.mounted(system, source.node("ESP")) as old,

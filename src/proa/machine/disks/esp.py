@@ -97,7 +97,8 @@ def _list(esp: Path) -> Listing:
     waiting = disk.listing(esp)  # rglob would take a directory that it cannot read for empty
     while waiting:
         path = waiting.pop()
-        name, facts = path.relative_to(esp).as_posix(), path.stat()
+        name = path.relative_to(esp).as_posix()
+        facts = path.stat()
         if path.is_dir():
             waiting += path.iterdir()
         elif not _OWN.fullmatch(name):

@@ -14,7 +14,8 @@ from proa.machine.disks.member import Member
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
-_TIMERS, _TIMER = "/run/systemd/system/timers.target.wants", "proa-mirror.timer"
+_TIMERS = "/run/systemd/system/timers.target.wants"
+_TIMER = "proa-mirror.timer"
 _VARIABLES = "/sys/firmware/efi/efivars"
 _BOOTED_FROM = f"{_VARIABLES}/LoaderDevicePartUUID-4a67b082-0a4c-41cf-b6c7-440b29bb8c4f"
 
@@ -64,9 +65,11 @@ def _open_mirror(system: System, mirror: UUID, report: Report) -> None:
 
 def _wait(system: System, mirror: UUID, report: Report) -> list[Member]:
     """Return the disks when all are there, or when it is time to start without one."""
-    started, has_reported = system.monotonic(), False
+    started = system.monotonic()
+    has_reported = False
     while True:
-        disks, waited = member.find(system, mirror), system.monotonic() - started
+        disks = member.find(system, mirror)
+        waited = system.monotonic() - started
         if waited >= choose.seconds_to_wait(disks):
             break
         if waited > 2 and not has_reported:

@@ -49,11 +49,13 @@ class Disks:
 
 
 def gather(system: System) -> Disks:
-    is_mirrored, problems = mirror.is_mirrored(system), [system.text(ENCRYPTED)]
+    is_mirrored = mirror.is_mirrored(system)
+    problems = [system.text(ENCRYPTED)]
     states: dict[str, str] = {}
     has_lost_disk = False
     if is_mirrored:
-        used, noted = raid.states(system), notes(system)
+        used = raid.states(system)
+        noted = notes(system)
         has_lost_disk = len(_working(used)) < 2
         problems.insert(0, mirror_problem(used, noted))
         states |= used

@@ -30,7 +30,8 @@ def locked(system: System) -> Iterator[None]:
 
 def disks(system: System) -> tuple[Member, list[Member]]:
     """Return the source, and the other disks. If the source has failed, choose another one."""
-    found, states = member.find(system, UUID(system.text(_ID))), raid.states(system)
+    found = member.find(system, UUID(system.text(_ID)))
+    states = raid.states(system)
     active = [disk for disk in found if states.get(disk.name) is raid.State.ACTIVE]
     if not active:
         raise MachineError(Code.SLOT_FAILED, "no disk of the mirror can be read")

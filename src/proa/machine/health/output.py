@@ -11,7 +11,9 @@ from proa.machine.system import lingering
 from proa.machine.system.machine import Completed, System
 from proa.wire.findings import Condition, Kind
 
-_PARTS, _LINES, _LINE_LENGTH = 3, 10, 240
+_PARTS = 3
+_LINES = 10
+_LINE_LENGTH = 240
 _SECRET = re.compile(
     r"(?i)(://[^/\s:@]*:)[^\s@]+(?=@)"
     r"""|((?:passw|secret|token|api.?key|private.?key|authorization)\w*["']?\s*[:=]\s*)"""

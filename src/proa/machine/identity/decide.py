@@ -6,7 +6,9 @@ from typing import Literal
 
 from proa.machine.identity.signs import Record, Signs
 
-INSTANCE, HOSTNAME, HARDWARE = "instance ID", "hostname", "hardware"
+INSTANCE = "instance ID"
+HOSTNAME = "hostname"
+HARDWARE = "hardware"
 
 Finding = Literal["same", "copy", "unclear"]
 Action = Literal["renew", "continue", "hold"]

@@ -13,7 +13,8 @@ from proa.wire.record import replace
 
 _GREETING = "/run/motd.d/proa-identity"
 
-_CHECK, _RENEW = "proa-identity.service", "proa-identity-renew.service"
+_CHECK = "proa-identity.service"
+_RENEW = "proa-identity-renew.service"
 _TIMER = "proa-identity.timer"
 
 # These use the identity with other machines. Docker does so only in a swarm.

@@ -22,8 +22,10 @@ _OUTSIDE = ("e", "bond", "vlan", "br0", "br1")
 
 _ARP = 0x0806
 # Ethernet and IPv4, the lengths of their addresses, and the operation (RFC 826).
-_REQUEST, _REPLY = bytes.fromhex("0001080006040001"), bytes.fromhex("0001080006040002")
-_PROBES, _PROBE_SECONDS = 3, 1.0
+_REQUEST = bytes.fromhex("0001080006040001")
+_REPLY = bytes.fromhex("0001080006040002")
+_PROBES = 3
+_PROBE_SECONDS = 1.0
 
 
 @dataclass(frozen=True)
@@ -81,7 +83,8 @@ def answers(old: Collection[str], cards: Collection[str], current: Collection[Li
             end = time.monotonic() + _PROBE_SECONDS
             while (left := end - time.monotonic()) > 0 and select.select([arp], [], [], left)[0]:
                 packet = arp.recv(64)
-                card, address = packet[8:14].hex(":"), packet[14:18]
+                card = packet[8:14].hex(":")
+                address = packet[14:18]
                 if packet.startswith(_REPLY) and card in others and address in targets:
                     return True
     return False

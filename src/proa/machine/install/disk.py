@@ -19,7 +19,8 @@ MINIMUM = 6_500_000_000
 RULES = ("smallest", "largest")
 
 # The volume identifier in ISO 9660's primary volume descriptor (factory/platforms/iso.py).
-_VOLUME_ID, _MEDIUM = 16 * 2048 + 40, b"PROA "
+_VOLUME_ID = 16 * 2048 + 40
+_MEDIUM = b"PROA "
 
 
 @dataclass(frozen=True)
@@ -98,9 +99,11 @@ def others_with_proa(system: System, chosen: Sequence[Disk]) -> list[Disk]:
 def check(system: System, disk: Disk, least: int = MINIMUM) -> None:
     """Raise :class:`MachineError` unless the disk is large enough and unused."""
     if disk.size < least:
-        has, needs = size_words(disk.size), size_words(least)
+        has = size_words(disk.size)
+        needs = size_words(least)
         if has == needs:
-            has, needs = f"{disk.size} bytes", f"{least}"
+            has = f"{disk.size} bytes"
+            needs = f"{least}"
         raise _unusable(disk.node, f"has {has}; Proa needs {needs}")
     if system.text(f"/sys/class/block/{disk.node.name}/queue/logical_block_size", "512") != "512":
         raise _unusable(disk.node, "has sectors of 4096 bytes, which Proa does not support")

@@ -43,7 +43,10 @@ class _Region:
     """A part of a disk while a download fills it."""
 
     def __init__(self, target: Target, offset: int, end: int, progress: Progress) -> None:
-        self._target, self._offset, self._end, self._progress = target, offset, end, progress
+        self._target = target
+        self._offset = offset
+        self._end = end
+        self._progress = progress
         self.empty()
 
     def empty(self) -> None:
@@ -102,7 +105,8 @@ def install(
         message = f"this machine's firmware does not trust {release.manifest.version}"
         hint = "turn Secure Boot off, or build the release with the key of `proa keys secure-boot`"
         raise MachineError(Code.PAYLOAD_MISMATCH, f"{message}; {disk.node} was not changed", hint)
-    starts, pieces = _starts(pieces), _with_table(disk, pieces, keep)
+    starts = _starts(pieces)
+    pieces = _with_table(disk, pieces, keep)
     disks = [disk, *filter(None, [layout.mirror])]
     for chosen in disks:
         check_unused(system, chosen)  # again: the download and a question have taken time
@@ -127,7 +131,8 @@ def install(
                 target.write(_BOOT_START, pieces[_BOOT_START])
                 target.sync()
     except (http.FetchError, Unusable) as error:
-        message, hint = f"{error}; {disk.node} does not boot now", "run proa-install again"
+        message = f"{error}; {disk.node} does not boot now"
+        hint = "run proa-install again"
         raise MachineError(Code.DOWNLOAD_FAILED, message, hint) from None
     except OSError as error:
         nodes = " or ".join(str(chosen.node) for chosen in disks)
@@ -155,7 +160,8 @@ def _download_pieces(
 
 
 def _download(system: System, release: Release, name: str, mirrors: Mirrors) -> bytes:
-    file, path = release.manifest.files[name], system.state_dir / name
+    file = release.manifest.files[name]
+    path = system.state_dir / name
     with contextlib.closing(PartialBlob(path, file.size)) as blob:
         mirrors.complete(blob, release.urls[name], 0, file.size, file.size, file.sha256)
         data = blob.read(0, file.size)

@@ -20,7 +20,8 @@ _URL = r"""((?:[^\s"'#]*://|[\w.-]+(?=\\\S*@))(?:[^\s"'\\]|\\\w)*)(\s+#.*)?"""
 def parse(content: bytes, known: Collection[str]) -> tuple[dict[str, str], list[str]]:
     """Return the values of the ``known`` keys, and a warning for each line that is ignored."""
     keys = {key.upper(): key for key in known}
-    values, warnings = {}, []
+    values = {}
+    warnings = []
     for number, line in enumerate(map(str.strip, plain(decode(content)).splitlines()), 1):
         if not line or line.startswith(("#", ";")):
             continue

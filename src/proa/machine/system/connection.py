@@ -22,7 +22,8 @@ CUT_SHORT = "the connection was closed before the answer was complete"
 PROXY_HINT = "check the proxy and no_proxy in /etc/proa/proxy.conf, or in the environment"
 _NO_NETWORK = frozenset({errno.ENETUNREACH, errno.EHOSTUNREACH, errno.EADDRNOTAVAIL})
 # OpenSSL's X509_V_ERR_ codes.
-_WRONG_TIME, _UNKNOWN_AUTHORITY = (9, 10), (2, 18, 19, 20, 21)
+_WRONG_TIME = (9, 10)
+_UNKNOWN_AUTHORITY = (2, 18, 19, 20, 21)
 
 
 class Connection(io.RawIOBase):
@@ -32,12 +33,15 @@ class Connection(io.RawIOBase):
     """
 
     def __init__(self, sock: socket.socket, idle: float, end: float) -> None:
-        self._socket, self._idle, self._end = sock, idle, end
+        self._socket = sock
+        self._idle = idle
+        self._end = end
         self._inner: ssl.SSLObject | None = None
 
     def start_tls(self, host: str) -> None:
         """Verify the server and encrypt what follows."""
-        context, name = tls.client_context(), host.partition("%")[0].rstrip(".")
+        context = tls.client_context()
+        name = host.partition("%")[0].rstrip(".")
         if not isinstance(self._socket, ssl.SSLSocket):
             self._socket = context.wrap_socket(self._limited(), server_hostname=name)
             return
@@ -150,7 +154,8 @@ def failure(error: Exception, place: str, proxy: str = "") -> FetchError:
     elif isinstance(error, http.client.IncompleteRead | http.client.RemoteDisconnected):
         message = CUT_SHORT
     elif isinstance(error, http.client.InvalidURL) or not temporary:
-        message, temporary = "invalid URL", False
+        message = "invalid URL"
+        temporary = False
     else:
         message = f"invalid answer ({type(error).__name__})"
     message = printable(f"the proxy {proxy}: {message}" if proxy else message)

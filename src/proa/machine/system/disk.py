@@ -33,7 +33,8 @@ class Files:
         view = memoryview(data)
         while view:
             count = os.pwrite(fd, view, offset)
-            view, offset = view[count:], offset + count
+            view = view[count:]
+            offset = offset + count
 
     def fsync(self, fd: int) -> None:
         os.fsync(fd)

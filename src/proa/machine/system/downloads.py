@@ -161,7 +161,8 @@ def _read_file(url: str, start: int, end: int, size: int | None = None) -> Itera
 
 def _paced(response: Response, patience: Patience, limit: float = math.inf) -> Iterator[bytes]:
     """Yield a body no faster than the rate limit, or raise FetchError if it is too slow."""
-    since, received = time.monotonic(), 0
+    since = time.monotonic()
+    received = 0
     # Unread data fills the socket's buffer, and TCP then slows the server down.
     most = min(CHUNK, max(1024, patience.rate // 10)) if patience.rate else CHUNK
     for chunk in response.chunks(limit, most):
@@ -174,4 +175,5 @@ def _paced(response: Response, patience: Patience, limit: float = math.inf) -> I
             if received < patience.slow_bytes * (now - since):
                 message = f"stalled: {received} bytes in {now - since:.0f} s"
                 raise FetchError(message, place=response.place)
-            since, received = now, 0
+            since = now
+            received = 0

@@ -61,7 +61,8 @@ def own_etcd(system: System) -> OwnEtcd | None:
     """Return the etcd that the owner runs on this machine, or has named for locksmith."""
     etcd = unitfile.environment(system.root, "etcd.service")
     locksmith = unitfile.environment(system.root, "locksmithd.service")
-    endpoint, member = locksmith.get("LOCKSMITHD_ENDPOINT"), etcd.get("ETCD_NAME", "")
+    endpoint = locksmith.get("LOCKSMITHD_ENDPOINT")
+    member = etcd.get("ETCD_NAME", "")
     if not (endpoint or member):
         return None
     host = system.text("/proc/sys/kernel/hostname")
@@ -107,7 +108,8 @@ def activate_member(system: System, *, alone: bool, local: bool) -> bool:
 
     It can continue ``alone`` as the only member, and serve ``local`` programs without certificates.
     """
-    active, text = system.path(_ACTIVE), system.path(_SAVED).read_text()
+    active = system.path(_ACTIVE)
+    text = system.path(_SAVED).read_text()
     if alone:
         text += "ETCD_FORCE_NEW_CLUSTER=true\n"
     if local:

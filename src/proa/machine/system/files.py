@@ -165,7 +165,8 @@ def is_directory(root: Path, path: str) -> bool:
 
 def is_same(root: Path, path: str, other: str) -> bool:
     """Return whether two paths are hard links to the same file."""
-    first, second = _status(root, path), _status(root, other)
+    first = _status(root, path)
+    second = _status(root, other)
     return first is not None and second is not None and os.path.samestat(first, second)
 
 

@@ -61,9 +61,11 @@ def request(
     parts = _parse(url)
     sent = {"User-Agent": USER_AGENT, "Accept-Encoding": "identity", "Connection": "close"}
     extra = {**_login(parts, "Authorization"), **{n.title(): v for n, v in (headers or {}).items()}}
-    followed, public = {301, 302, 303, 307, 308}, {"Range"}
+    followed = {301, 302, 303, 307, 308}
+    public = {"Range"}
     if method != "GET":
-        followed, public = {307, 308}, extra.keys() - {"Authorization"}
+        followed = {307, 308}
+        public = extra.keys() - {"Authorization"}
         redirects = "secure" if redirects == "anywhere" else redirects
     for _ in range(MAX_REDIRECTS + 1):
         try:
@@ -93,7 +95,8 @@ class Response:
     def __init__(self, response: http.client.HTTPResponse, place: str, proxy: str) -> None:
         self.status = response.status
         self.headers = {name.lower(): value for name, value in response.getheaders()}
-        self.place, self.proxy = place, proxy
+        self.place = place
+        self.proxy = proxy
         self._response = response
 
     def __enter__(self) -> Response:
@@ -194,7 +197,8 @@ def _redirect(parts: SplitResult, location: str, redirects: Redirects) -> SplitR
 def _refusal(response: Response) -> FetchError:
     status = response.status
     retry_after = response.headers.get("retry-after", "")
-    sender, hint = "the server", ""
+    sender = "the server"
+    hint = ""
     if response.proxy:
         sender = f"the server or the proxy {response.proxy}"
     if status in (301, 302, 303):

@@ -64,7 +64,8 @@ def _settings(variables: Mapping[str, str]) -> dict[str, str]:
 
 def choose(settings: Mapping[str, str], scheme: str, host: str, port: int) -> str:
     """Return the proxy for a server as the owner wrote it, or "" for a direct connection."""
-    proxy, host = settings.get(f"{scheme}_proxy", ""), host.partition("%")[0].rstrip(".")
+    proxy = settings.get(f"{scheme}_proxy", "")
+    host = host.partition("%")[0].rstrip(".")
     if not proxy or any(_matches(entry, host, port) for entry in exceptions(settings)):
         return ""
     return proxy

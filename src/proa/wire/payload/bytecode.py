@@ -29,7 +29,8 @@ class Reader:
 
     def number(self, name: str, most: int) -> int:
         """Return a number from 0 to ``most``."""
-        value, shift = 0, 0
+        value = 0
+        shift = 0
         while True:
             if self._position >= len(self._data):
                 raise PayloadError(f"{self._what}: ends in the middle of {name}")

@@ -71,14 +71,18 @@ def _frame_size(image: bytes | memoryview, offset: int, end: int) -> int:
     if end - position < 5 or struct.unpack_from("<I", image, position)[0] != _ZSTD_MAGIC:
         raise BzImageError("the payload is not a zstd frame")
     descriptor = image[position + 4]
-    single, checksum, dictionary = descriptor >> 5 & 1, descriptor >> 2 & 1, descriptor & 3
+    single = descriptor >> 5 & 1
+    checksum = descriptor >> 2 & 1
+    dictionary = descriptor & 3
     content = (single, 2, 4, 8)[descriptor >> 6]
     position += 5 + (1 - single) + (0, 1, 2, 4)[dictionary] + content
     for _ in range(_MAX_BLOCKS):
         if position + 3 > end:
             break
         header = int.from_bytes(image[position : position + 3], "little")
-        last, kind, size = header & 1, header >> 1 & 3, header >> 3
+        last = header & 1
+        kind = header >> 1 & 3
+        size = header >> 3
         if kind == 3:
             raise BzImageError("the payload's frame has a block of no known kind")
         position += 3 + (1 if kind == 1 else size)

@@ -38,9 +38,11 @@ _ZSTD_SLACK = 32
 _PIECE = 128 << 10
 
 # enum ZSTD_cParameter, ZSTD_dParameter and ZSTD_EndDirective of zstd.h.
-_C_LEVEL, _C_WINDOW_LOG = 100, 101
+_C_LEVEL = 100
+_C_WINDOW_LOG = 101
 _D_WINDOW_LOG_MAX = 100
-_E_CONTINUE, _E_END = 0, 2
+_E_CONTINUE = 0
+_E_END = 2
 
 
 class CodecError(PayloadError):
@@ -155,7 +157,8 @@ class Compressor(_Context):
 
     def stream(self, chunks: Iterable[bytes], size: int) -> Iterator[bytes]:
         """Compress ``chunks`` to one frame; see :meth:`Zstd.encode_frame`."""
-        library, context = self._library, self._context
+        library = self._library
+        context = self._context
         self._check(library.ZSTD_CCtx_setPledgedSrcSize(context, size))
         target = ctypes.create_string_buffer(_PIECE)
         # The result depends on the size of the pieces, so it is always the same.
@@ -256,7 +259,8 @@ class Codec:
     """
 
     def __init__(self, zstd: str | Path | None = None, lz4: str | Path | None = None) -> None:
-        self._zstd_path, self._lz4_path = zstd, lz4
+        self._zstd_path = zstd
+        self._lz4_path = lz4
         self._compressor: tuple[Encoding, Compressor] | None = None
 
     @cached_property
@@ -326,7 +330,8 @@ def _load(name: str | Path, signatures: dict[str, tuple[Any, list[Any]]]) -> Any
             foreign_function: Any = getattr(library, function)
         except AttributeError:
             raise CodecError(f"the library has no {function}") from None
-        foreign_function.restype, foreign_function.argtypes = result, arguments
+        foreign_function.restype = result
+        foreign_function.argtypes = arguments
     return library
 
 

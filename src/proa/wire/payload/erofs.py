@@ -53,12 +53,15 @@ _UNSUPPORTED = {
 }
 
 # Data layouts of an inode.
-_FLAT_PLAIN, _FLAT_INLINE, _COMPACT = 0, 2, 3
+_FLAT_PLAIN = 0
+_FLAT_INLINE = 2
+_COMPACT = 3
 _LAYOUTS = {1: "long indexes", 4: "chunks"}
 
 # z_erofs_map_header.h_advise
 _COMPACTED_2B = 0x01
-_BIG_1, _BIG_2 = 0x02, 0x04
+_BIG_1 = 0x02
+_BIG_2 = 0x04
 _INLINE = 0x08
 _KNOWN_ADVICE = _COMPACTED_2B | _BIG_1 | _BIG_2 | _INLINE
 
@@ -296,9 +299,11 @@ class Image:
             if after is None and advice & _INLINE:
                 if not inlined or end % BLOCK + inlined > BLOCK:
                     raise ErofsError(f"inode {inode.nid}: the inlined tail crosses a block")
-                physical, stored = end, inlined
+                physical = end
+                stored = inlined
             else:
-                physical, stored = head.block * BLOCK, head.blocks * BLOCK
+                physical = head.block * BLOCK
+                stored = head.blocks * BLOCK
                 if not 0 < stored <= MAX_STORED:
                     raise ErofsError(f"inode {inode.nid}: a cluster of {stored} stored bytes")
             self._inside(inode, physical, stored)
@@ -308,7 +313,8 @@ class Image:
                 stored = plain
             elif stored % BLOCK == 0 and not (after is None and advice & _INLINE):
                 padding = self._padding(inode, physical)
-                physical, stored = physical + padding, stored - padding
+                physical = physical + padding
+                stored = stored - padding
             extents.append(Extent(head.logical, plain, physical, stored, algorithm))
         return tuple(extents)
 
@@ -573,7 +579,8 @@ def _unpack(pack: bytes, count: int, big: bool) -> list[_Index]:
         # Then the number is that of the previous block.
         block += 1
     for _ in range(count):
-        value, kind = bits & 0xFFF, bits >> 12 & 3
+        value = bits & 0xFFF
+        kind = bits >> 12 & 3
         bits >>= width
         if kind == _NONHEAD:
             if big and value & _BLOCK_COUNT:

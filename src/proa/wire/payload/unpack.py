@@ -43,7 +43,8 @@ from proa.wire.payload.format import (
 PIECE = 1 << 18  # bytes of long runs that are in memory at once
 
 # mallopt(3), malloc.h
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _LARGE = 128 << 10  # bytes; glibc's initial value for both
 
 # Old content: (offset, size) → bytes.
@@ -208,7 +209,8 @@ def _lane_content(
                 continue
             if item.source != open_source:
                 # Close the last source first: decompressed clusters need most of the memory.
-                open_source, old = item.source, _nothing
+                open_source = item.source
+                old = _nothing
                 files.close()
                 if item.source:
                     old = _open(plan.sources[item.source - 1], workshop, files)

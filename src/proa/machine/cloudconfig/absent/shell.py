@@ -9,7 +9,8 @@ SHELLS = ("sh", "bash", "dash")
 WRITES = ">"
 """Stands for the program in a redirection: ``[WRITES, path]``."""
 
-_MAX_LENGTH, _MAX_DEPTH = 64 * 1024, 4
+_MAX_LENGTH = 64 * 1024
+_MAX_DEPTH = 4
 _QUOTED = r"""'[^']*'?|"(?:\\.|[^"\\])*"?|\\."""
 _PIECE = (
     rf"""(?s)#[^\n]*|\(\([^\n)]*\)\)|[<>]+[-&]?|;;|[\n;&|()`]|(?:{_QUOTED}|[^\s;&|()`<>'"\\])+"""
@@ -85,9 +86,13 @@ def _split(script: str) -> Iterator[list[str]]:
     pieces = re.compile(_PIECE)
     words: list[str] = []
     outer: list[tuple[str, list[str]]] = []  # what ends each subshell, and the words before it
-    position, previous, here_document, in_pattern = 0, "", "", False
+    position = 0
+    previous = ""
+    here_document = ""
+    in_pattern = False
     while match := pieces.search(script, position):
-        piece, position = match[0], match.end()
+        piece = match[0]
+        position = match.end()
         if piece.startswith(("#", "((", "<", ">")):
             pass
         elif previous in ("<<", "<<-"):
@@ -101,7 +106,8 @@ def _split(script: str) -> Iterator[list[str]]:
             in_pattern = piece not in (")", "esac")
         elif piece == ";;" or (piece == "in" and "case" in words[-2:-1]):
             yield words
-            words, in_pattern = [], True
+            words = []
+            in_pattern = True
         elif outer and piece == outer[-1][0]:
             yield words
             words = outer.pop()[1]
@@ -117,7 +123,8 @@ def _split(script: str) -> Iterator[list[str]]:
             yield words
             words = []
             if piece == "\n" and here_document:
-                position, here_document = _after_line(script, position, here_document), ""
+                position = _after_line(script, position, here_document)
+                here_document = ""
         else:
             words.append(piece)
         previous = piece
@@ -139,5 +146,6 @@ def _unquote(word: str) -> str:
 
 
 def _content(quoted: re.Match[str]) -> str:
-    quote, text = quoted[0][0], quoted[0][1:]
+    quote = quoted[0][0]
+    text = quoted[0][1:]
     return text.removesuffix(quote).replace('\\"', '"') if quote == '"' else text.rstrip(quote)

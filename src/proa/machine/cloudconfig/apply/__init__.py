@@ -45,7 +45,8 @@ class Context:
 
     def wrote(self, path: str) -> None:
         self.written.add(path)
-        folder, name = "/".join(path.split("/")[:3]), "".join(path.split("/")[3:4])
+        folder = "/".join(path.split("/")[:3])
+        name = "".join(path.split("/")[3:4])
         if path == PROXY_CONF:
             self.stale.add("proxy")
         if path.startswith(f"{FIREWALL_LISTS}/"):

@@ -78,7 +78,8 @@ def ensure_user(machine: Machine, change: EnsureUser, context: Context) -> tuple
     user = change.user
     exists = find_account(machine, user.name) is not None
     known = database(machine, "/etc/group")
-    notes, errors = [], []
+    notes = []
+    errors = []
     if user.create_groups and not (exists and context.same):
         wanted = dict.fromkeys((*user.groups, user.primary_group))
         new = [group for group in wanted if group and group not in known]
@@ -178,7 +179,8 @@ def set_password(machine: Machine, password: Password, context: Context) -> tupl
 
 
 def revoke_password(machine: Machine, password: Password, context: Context) -> tuple[Status, str]:
-    user, old = password.user, context.record.get(password.identity, "")
+    user = password.user
+    old = context.record.get(password.identity, "")
     current = _password_field(machine, user)
     if not current.startswith("$") or old != fingerprint(password, like=old):
         return "unchanged", ""

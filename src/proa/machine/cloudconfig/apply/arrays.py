@@ -27,7 +27,8 @@ def set_up(devices: Devices, array: Array, first_time: bool) -> str:
     devices.aliases |= dict.fromkeys(array.aliases, array.path)
     if not first_time and devices.exists(array.path):
         return f"kept the array {array.name} as it is; change it with mdadm"
-    listed, missing = [], []
+    listed = []
+    missing = []
     for path in array.devices:
         try:
             listed.append(devices.look(path))

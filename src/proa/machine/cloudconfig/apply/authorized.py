@@ -98,7 +98,8 @@ def published_keys(data: bytes) -> tuple[str, ...]:
 def _write_keys(
     machine: Machine, change: AuthorizeKeys, part: Part, same: bool
 ) -> tuple[Status, str]:
-    user, keys = change.user, change.keys
+    user = change.user
+    keys = change.keys
     account = find_account(machine, user)
     if account is None:
         if not keys:
@@ -148,5 +149,7 @@ def _copy_skeleton(machine: Machine, home: str, account: Account) -> None:
     skeleton = machine.root / "etc/skel"
     for name in sorted(p.name for p in skeleton.iterdir()) if skeleton.is_dir() else ():
         if file := files.read(machine.root, f"/etc/skel/{name}", MAX_FILE):
-            mode, uid, gid = file.mode, account.uid, account.gid
+            mode = file.mode
+            uid = account.uid
+            gid = account.gid
             files.write(machine.root, f"{home}/{name}", file.content, mode, uid, gid)

@@ -34,7 +34,8 @@ def trust(machine: Machine, change: Trust, context: Context) -> tuple[Status, st
     own = file and (sections.without(file.content) if context.same else file.content)
     if own == "".join((head, *change.trusted)).encode() and not context.document:
         return ("done" if refresh(machine) else "unchanged"), ""
-    valid, errors = [], []
+    valid = []
+    errors = []
     for index, certificate in enumerate(change.trusted):
         try:
             _subject_hash(machine, certificate, index)

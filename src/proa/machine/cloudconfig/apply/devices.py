@@ -48,7 +48,8 @@ class Devices:
     """One pass over a document's disks. While it is ``checking``, no disk is changed."""
 
     def __init__(self, machine: Machine, *, checking: bool) -> None:
-        self.machine, self.checking = machine, checking
+        self.machine = machine
+        self.checking = checking
         self.aliases: dict[str, str] = {}
         self.repartitioned: set[str] = set()
         """The disks whose present partitions will be gone."""

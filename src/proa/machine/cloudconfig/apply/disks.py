@@ -172,7 +172,8 @@ def is_complete(tags: Mapping[str, str]) -> bool:
 
 
 def _create(machine: Machine, change: FileSystem, target: Block) -> None:
-    path, options = str(target.path), change.options
+    path = str(target.path)
+    options = change.options
     if change.kind == "swap":
         machine.run(("mkswap", "--force", *options, "--label", UNFINISHED, "--", path), b"")
         machine.run(("swaplabel", "--label", change.label, "--", path), b"")

@@ -84,7 +84,8 @@ def _earlier_forms(change: Change, plan: Iterable[Change]) -> Iterator[tuple[str
 
 
 def _earlier_files(file: WriteFile) -> Iterator[tuple[str, Any]]:
-    path, content = file.path, file.content
+    path = file.path
+    content = file.content
     given = {"mode": file.mode, "owner": file.owner}
     unusual = {name: None if v in (0o644, "root:root") else v for name, v in given.items()}
     if file.source:

@@ -103,7 +103,8 @@ CONDITION_TIMEOUT = 600.0
 def change_power(machine: Machine, change: ChangePower, _context: Context) -> tuple[Status, str]:
     power = change.power
     if power.condition is not None:
-        name, content = "power-condition", power.condition
+        name = "power-condition"
+        content = power.condition
         code = scripts.execute(machine, name, content, change.instance_id, CONDITION_TIMEOUT)
         if code:
             detail = "" if code == 1 else f": exit status {code}, which is neither 0 nor 1"

@@ -203,12 +203,14 @@ def mount(machine: Machine, line: MountLine, _context: Context) -> tuple[Status,
         active = {os.path.realpath(machine.root / other.lstrip("/")) for other in swaps(machine)}
         if os.path.realpath(machine.root / path.lstrip("/")) in active:
             return "unchanged", ""
-        unit, used = f"{escaped_path(path)}.swap", "activated"
+        unit = f"{escaped_path(path)}.swap"
+        used = "activated"
     else:
         if line.where in (where for where, _ in mounted(machine)):
             return "unchanged", ""
         files.make_directory(machine.root, line.where, 0o755, *root_ids())
-        unit, used = f"{escaped_path(line.where)}.mount", "mounted"
+        unit = f"{escaped_path(line.where)}.mount"
+        used = "mounted"
     # systemd may be about to mount it too. Then both are the same job.
     wait = exists and not any(option.startswith(_WAITS) for option in options)
     no_block = () if wait else ("--no-block",)

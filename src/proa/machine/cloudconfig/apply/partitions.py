@@ -99,7 +99,8 @@ def set_up(devices: Devices, table: PartitionTable, first_time: bool) -> str:
     disk = devices.look(table.device)
     if disk.block is None or disk.block.number is not None:
         raise FileProblem("it is a partition, not a disk")
-    machine, block = devices.machine, disk.block
+    machine = devices.machine
+    block = disk.block
     blocks.reject_if_system(machine, block)
     is_gpt = disk.has_table and disk.tags["PTTYPE"] == "gpt"
     old = _read(devices, disk) if is_gpt else []
@@ -151,7 +152,8 @@ def _read(devices: Devices, disk: Device) -> list[TableEntry]:
 
 
 def _write(devices: Devices, disk: Device, table: Sequence[TableEntry], table_id: str) -> None:
-    machine, node = devices.machine, devices.node(disk.path)
+    machine = devices.machine
+    node = devices.node(disk.path)
     if not table_id:
         devices.erase(disk)
     if table:

@@ -86,7 +86,8 @@ def write_file(machine: Machine, change: WriteFile, context: Context) -> tuple[S
 
 
 def _write(machine: Machine, change: WriteFile, context: Context) -> tuple[Status, str]:
-    path, content = change.path, change.content
+    path = change.path
+    content = change.content
     mode = 0o644 if change.mode is None else change.mode
     uid, gid = owner_ids(machine, change.owner or "root:root")
     link = files.is_link(machine.root, path)
@@ -144,7 +145,8 @@ def _digest_of(machine: Machine, path: str) -> str:
 
 def _is_shipped(machine: Machine, path: str) -> bool:
     """Return whether the file or link is the default that the image ships for /etc."""
-    root, default = machine.root, f"/usr/share/proa{path}"
+    root = machine.root
+    default = f"/usr/share/proa{path}"
     if not path.startswith("/etc/") or not files.exists(root, default):
         return False
     if (target := files.target_of(root, default)) is not None:
@@ -157,11 +159,14 @@ def _is_shipped(machine: Machine, path: str) -> bool:
 
 def _append(machine: Machine, change: WriteFile, context: Context) -> tuple[Status, str]:
     """Append to a file once. Content that is there already, after a power cut, is not repeated."""
-    path, mode, content = change.path, change.mode, change.content
+    path = change.path
+    mode = change.mode
+    content = change.content
     file = files.read(machine.root, path, MAX_APPENDED_TO)
     if file is None:
         uid, gid = owner_ids(machine, change.owner or "root:root")
-        old, mode = b"", 0o644 if mode is None else mode
+        old = b""
+        mode = 0o644 if mode is None else mode
     elif context.same:
         return "unchanged", ""
     elif file.links > 1:
@@ -169,7 +174,8 @@ def _append(machine: Machine, change: WriteFile, context: Context) -> tuple[Stat
         raise FileProblem(f"{path} {message}")
     else:
         uid, gid = owner_ids(machine, change.owner) if change.owner else (file.uid, file.gid)
-        old, mode = file.content, file.mode if mode is None else mode
+        old = file.content
+        mode = file.mode if mode is None else mode
         if old.startswith(content) or old.endswith(content) or b"\n" + content in old:
             content = b""
         if not content and (mode, uid, gid) == (file.mode, file.uid, file.gid):
@@ -182,7 +188,8 @@ def _append(machine: Machine, change: WriteFile, context: Context) -> tuple[Stat
 
 def _download(machine: Machine, change: WriteFile, context: Context) -> tuple[Status, str]:
     """Download a file once. If that fails, the document's content is used until the next boot."""
-    source, path = change.source, change.path
+    source = change.source
+    path = change.path
     if source is None or (context.same and files.exists(machine.root, path)):
         return "unchanged", ""
     if files.exists(machine.root, path) and not change.append:
@@ -252,7 +259,8 @@ _ZONES = "/usr/share/zoneinfo/"
 
 
 def make_link(machine: Machine, change: Link, context: Context) -> tuple[Status, str]:
-    root, target = machine.root, _absolute(change.path, change.target)
+    root = machine.root
+    target = _absolute(change.path, change.target)
     if files.exists(root, change.path):
         current = files.target_of(root, change.path)
         if change.hard:

@@ -70,7 +70,10 @@ class _Run:
         document: str,
     ) -> None:
         self.document = document
-        self.plan, self.machine, self.earlier, self.remember = plan, machine, earlier, remember
+        self.plan = plan
+        self.machine = machine
+        self.earlier = earlier
+        self.remember = remember
         self.record = dict(earlier)
         self.saved = earlier
         self.outcome = Outcome(remembered=self.record)
@@ -79,7 +82,8 @@ class _Run:
 
     def step(self, change: Change) -> Result:
         what = change.describe()
-        name, context = change.identity or "", self.context
+        name = change.identity or ""
+        context = self.context
         if self.document:
             from proa.machine.cloudconfig.apply import added  # not at boot
 
@@ -155,7 +159,8 @@ class _Run:
         try:
             code, state = self.machine.ask(("systemctl", "is-system-running"), b"")
         except CommandFailed:
-            code, state = 1, ""
+            code = 1
+            state = ""
         self.stopping = state.strip() == "stopping" or (code != 0 and state.strip() not in _UP)
         return self.stopping
 

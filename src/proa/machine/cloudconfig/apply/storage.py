@@ -33,7 +33,8 @@ _SMALLEST_XFS = 300 * MIB
 
 
 def set_up(machine: Machine, storage: Storage, context: Context) -> tuple[Status, str]:
-    record, check = context.record, Devices(machine, checking=True)
+    record = context.record
+    check = Devices(machine, checking=True)
     missing = list(_wait(check, storage, record))
     due = [
         (part, not _is_known(part, record))
@@ -46,7 +47,8 @@ def set_up(machine: Machine, storage: Storage, context: Context) -> tuple[Status
             _make(check, part, first_time)
     except FileProblem as problem:
         raise FileProblem(f"no disk was changed: {problem}") from None
-    devices, notes = Devices(machine, checking=False), []
+    devices = Devices(machine, checking=False)
+    notes = []
     devices.formatted = context.formatted
     for part, first_time in due:
         notes.append(_make(devices, part, first_time))
@@ -131,7 +133,8 @@ def _file_system(devices: Devices, change: FileSystem, first_time: bool) -> str:
     elif device.has_table and change.partition != "none":
         return _on_free_partition(devices, change, device, first_time)
     devices.claim(device)
-    kind, is_new = device.tags.get("TYPE"), first_time and not devices.is_own(device)
+    kind = device.tags.get("TYPE")
+    is_new = first_time and not devices.is_own(device)
     if not (device.is_empty or (is_new and (change.overwrite or kind == change.replace))):
         if kind == change.kind and change.label in ("", device.tags.get("LABEL")):
             devices.adopt(device.path)

@@ -44,7 +44,8 @@ def hold_back(
             held.discard(name)
         elif updated and name not in history.scheduled:
             held.add(name)
-    allowed, results = [], []
+    allowed = []
+    results = []
     for change in plan:
         if (SetMounts.identity if isinstance(change, MountLine) else change.identity) in held:
             results.append(Result(change.describe(), "kept", _note(change)))
@@ -102,11 +103,13 @@ def correct_modes(
     machine: Machine, plan: Sequence[Change], history: History
 ) -> tuple[History, list[Result]]:
     """Correct the modes that another release has misread. The content may be edited, and stays."""
-    record, results = dict(history.fingerprints), []
+    record = dict(history.fingerprints)
+    results = []
     for file in plan:
         if not isinstance(file, WriteFile) or file.mode is None or file.identity not in record:
             continue
-        old, key = record[file.identity], f"{file.identity}:corrected"
+        old = record[file.identity]
+        key = f"{file.identity}:corrected"
         new = fingerprint(file, like=old)
         if old == new or record.get(key) == f"{old} {new}" or has_made(file, plan, record):
             continue

@@ -101,7 +101,8 @@ def _reuse(devices: Devices, volume: Volume, device: Device) -> None:
 
 
 def _create(devices: Devices, volume: Volume, device: Device) -> None:
-    node, key = devices.node(device.path), volume.key or os.urandom(32).hex().encode()
+    node = devices.node(device.path)
+    key = volume.key or os.urandom(32).hex().encode()
     options = [*volume.options, *([f"--uuid={volume.uuid}"] if volume.uuid else [])]
     if not volume.key and not any(one.startswith(("--pbkdf", "--iter", "-i")) for one in options):
         options += _FOR_RANDOM_KEYS
@@ -146,7 +147,8 @@ def _stored_key(machine: Machine, volume: Volume) -> bytes:
 def _store_key(machine: Machine, volume: Volume, key: bytes) -> None:
     if volume.tpm2:
         return
-    path, old = f"{KEYS}/{volume.name}", _stored_key(machine, volume)
+    path = f"{KEYS}/{volume.name}"
+    old = _stored_key(machine, volume)
     files.make_directory(machine.root, KEYS, 0o700, *root_ids())
     if old and old != key:  # it may be the only key of another disk
         files.write(machine.root, f"{path}~{os.urandom(4).hex()}", old, 0o600, *root_ids())
@@ -172,7 +174,8 @@ def _options(volume: Volume, *, tpm: bool) -> str:
 
 def _register(devices: Devices, volume: Volume, device: Device) -> None:
     """Add the volume to /etc/crypttab, and let systemd open it."""
-    machine, uuid = devices.machine, devices.look(device.path).tags.get("UUID", "")
+    machine = devices.machine
+    uuid = devices.look(device.path).tags.get("UUID", "")
     key = "none" if volume.tpm2 else f"{KEYS}/{volume.name}"
     lines = [line for line in _crypttab(machine) if line.split()[:1] != [volume.name]]
     lines.append(f"{volume.name} UUID={uuid} {key} {_options(volume, tpm=volume.tpm2)}")

@@ -113,7 +113,8 @@ def assemble(
     problems = vendor.problems
     if any(problem.level == "error" for problem in problems):
         problems = [_as_warning(problem) for problem in problems]
-        root, vendor = user.root, _Collector(Splitter(render, fetch, kept), metadata, environment)
+        root = user.root
+        vendor = _Collector(Splitter(render, fetch, kept), metadata, environment)
     return Assembled(
         root=root,
         scripts=tuple(vendor.scripts + user.scripts),
@@ -182,7 +183,8 @@ class _Collector:
     def _name(self, name: str) -> str:
         """Return a unique name like this one."""
         base = self.prefix + name
-        name, count = base, 1
+        name = base
+        count = 1
         while name in self.names:
             count += 1
             name = f"{base}-{count}"
@@ -241,7 +243,8 @@ class _Collector:
         if self.root is None:
             self.root = root
             return
-        before, self.root = self.root, merge(self.root, root, how)
+        before = self.root
+        self.root = merge(self.root, root, how)
         if not self.prefix:
             self._report(part.place, *losses(before, root, self.root, how))
 

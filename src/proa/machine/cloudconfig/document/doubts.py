@@ -19,7 +19,8 @@ _ONE_PER_LINE = (
 def doubt(event: Any, lines: Sequence[str]) -> str:
     """Return a warning about a scalar event of PyYAML, to follow its key; usually none."""
     text: str = event.value
-    start, end = event.start_mark, event.end_mark
+    start = event.start_mark
+    end = event.end_mark
     if not event.style and end.line < len(lines):
         after = lines[end.line][end.column : end.column + 3]
         is_open = text.count('"') % 2 or text.count("'") % 2
@@ -48,7 +49,8 @@ def _joined_lines(event: Any, lines: Sequence[str]) -> tuple[str, str]:
     at, column = (start.line + 1, 0) if event.style == ">" else (start.line, start.column)
     if at + 1 >= len(lines):
         return "", ""
-    first, second = lines[at][column:].strip().lstrip("\"'"), lines[at + 1].strip().rstrip("\"'")
+    first = lines[at][column:].strip().lstrip("\"'")
+    second = lines[at + 1].strip().rstrip("\"'")
     return (first, second) if event.value.startswith(f"{first} {second}") else ("", "")
 
 

@@ -81,7 +81,8 @@ def _how(value: Node) -> tuple[How, list[str]]:
             form = f'"{printable(item.strip())}" does not have the form name(setting,…)'
             complaints.append("an item has no name; ignored" if item[0] == "(" else form)
             continue
-        name, settings = match[1], [word.strip() for word in match[2].split(",") if word.strip()]
+        name = match[1]
+        settings = [word.strip() for word in match[2].split(",") if word.strip()]
         if name not in _SETTINGS:
             complaints.append(f'"{printable(name)}" is unknown; use dict, list or str')
             continue
@@ -207,7 +208,8 @@ def losses(old: Node, new: Table, merged: Node, how: How) -> Iterator[Problem]:
     appends = not {"append", "prepend"}.isdisjoint(how.get("list", ()))
     if how is not REPLACING and (not appends or "allow_delete" in how["dict"]):
         return
-    before, after = _values(old), _values(merged)
+    before = _values(old)
+    after = _values(merged)
     for key, value in [e for e in new.entries if canonical(e[0].text) in before][:MAX_COMPLAINTS]:
         name = canonical(key.text)
         if not _is_within(before[name], after[name]):

@@ -106,7 +106,9 @@ def split(data: bytes, before: int = 0, around: tuple[bytes, ...] = ()) -> Itera
 
 def _split_body(body: bytes, before: int, around: tuple[bytes, ...]) -> Iterator[Leaf | Problem]:
     mark = re.compile(rb"^--" + re.escape(around[-1]) + rb"(--)?[ \t]*(?:\r?\n|\Z)", re.MULTILINE)
-    start, line, counted = -1, before, 0
+    start = -1
+    line = before
+    counted = 0
     for at in mark.finditer(body):
         if start >= 0:
             yield from split(body[start : at.start()], line, around)

@@ -57,11 +57,14 @@ class Place:
 
     def locate(self, problem: Problem) -> Problem:
         """Return a problem of this text as a problem of the document."""
-        name, line, column = self.name, problem.line, problem.column
+        name = self.name
+        line = problem.line
+        column = problem.column
         line += self.before if line else 0
         if self.encoded or not line:
             name = f"{name}, line {line}" if line else name
-            line, column = self.at, 0
+            line = self.at
+            column = 0
         message = f"{name}: {problem.message}" if name else problem.message
         return replace(problem, message=message, line=line, column=column)
 
@@ -292,7 +295,8 @@ class _Open:
         self.weight = 1
 
     def close(self, is_table: bool, place: Place) -> Node:
-        start, children = self.event.start_mark, self.children
+        start = self.event.start_mark
+        children = self.children
         position = (start.line + 1, start.column + 1, self.weight, place)
         if not is_table:
             return Items(tuple(children), *position)
@@ -308,7 +312,8 @@ def _build(events: Iterable[Any], place: Place, lines: list[str]) -> Node | None
     anchors: dict[str, Node] = {}
     documents = 0
     for event in events:
-        line, column = event.start_mark.line + 1, event.start_mark.column + 1
+        line = event.start_mark.line + 1
+        column = event.start_mark.column + 1
         anchor = None
         if isinstance(event, yaml.DocumentStartEvent):
             documents += 1
@@ -325,9 +330,11 @@ def _build(events: Iterable[Any], place: Place, lines: list[str]) -> Node | None
         if isinstance(event, yaml.MappingEndEvent | yaml.SequenceEndEvent):
             closed = stack.pop()
             is_table = isinstance(event, yaml.MappingEndEvent)
-            node, anchor = closed.close(is_table, place), closed.event.anchor
+            node = closed.close(is_table, place)
+            anchor = closed.event.anchor
         elif isinstance(event, yaml.ScalarEvent):
-            node, anchor = _scalar(event, place, lines), event.anchor
+            node = _scalar(event, place, lines)
+            anchor = event.anchor
         elif isinstance(event, yaml.AliasEvent):
             if event.anchor not in anchors:
                 inside = any(event.anchor == item.event.anchor for item in stack)
@@ -363,7 +370,8 @@ def _check_tag(event: Any, allowed: tuple[str, ...]) -> None:
 def _scalar(event: Any, place: Place, lines: list[str]) -> Text:
     _check_tag(event, ("str", "int", "float", "bool", "null", "binary"))
     text: str = event.value
-    line, column = event.start_mark.line + 1, event.start_mark.column + 1
+    line = event.start_mark.line + 1
+    column = event.start_mark.column + 1
     if not text.isascii() and any("\ud800" <= c <= "\udfff" for c in text):
         raise Refused("invalid character (half of a surrogate pair)", line, column)
     binary = None

@@ -105,7 +105,8 @@ class Part:
 
     def inside(self, content: bytes, name: str, before: int | None, at: int) -> Part:
         """Return a document in this one; for its place see :meth:`Place.inside`."""
-        place, wrappings = self.place.inside(name, before, at), self.wrappings + 1
+        place = self.place.inside(name, before, at)
+        wrappings = self.wrappings + 1
         return Part(content, place, wrappings=wrappings, addresses=self.addresses)
 
 
@@ -306,7 +307,8 @@ class Splitter:
 
     def _open(self, part: Part, indent: bytes) -> None:
         if part.content[:2] == b"\x1f\x8b":
-            content, place = gunzip(part.content, MAX_BYTES), part.place
+            content = gunzip(part.content, MAX_BYTES)
+            place = part.place
             if not part.whole:
                 place = replace(place, before=0, encoded=True)
             wrappings = part.wrappings + 1
@@ -417,7 +419,8 @@ class Splitter:
     def _include(self, part: Part, once: bool) -> None:
         for number, line in enumerate(decode(part.content).split("\n"), 1):
             if word := re.match("#include(-once)?", line, re.IGNORECASE if number == 1 else 0):
-                once, line = bool(word[1]), line[word.end() :]
+                once = bool(word[1])
+                line = line[word.end() :]
             url = line.strip()
             if not url or url.startswith("#"):
                 continue

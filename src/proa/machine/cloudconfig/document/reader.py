@@ -25,7 +25,8 @@ class Problems:
     """
 
     def __init__(self, strict: bool = False, strict_translations: bool = False) -> None:
-        self.strict, self.strict_translations = strict, strict_translations
+        self.strict = strict
+        self.strict_translations = strict_translations
         self.problems: list[Problem] = []
         self.omitted = 0
         self.worst_omitted: Level = "warning"
@@ -59,7 +60,8 @@ class Value:
     def __init__(
         self, problems: Problems, node: Node | None, key: str = "", strict: bool = False
     ) -> None:
-        self.problems, self.node = problems, node
+        self.problems = problems
+        self.node = node
         self.key = node.key if node and node.key else key
         self.strict = (
             strict or problems.strict or (problems.strict_translations and self.translated)

@@ -84,9 +84,15 @@ class Key(Generic[T, D]):
         bare: bool = False,
         safe: Callable[[Any], object] | None = None,
     ) -> None:
-        self.type, self.default, self.help = type, default, help
-        self.old, self.mistaken = old, mistaken
-        self.required, self.strict, self.bare, self.safe = required, strict, bare, safe
+        self.type = type
+        self.default = default
+        self.help = help
+        self.old = old
+        self.mistaken = mistaken
+        self.required = required
+        self.strict = strict
+        self.bare = bare
+        self.safe = safe
 
     def read(self, value: Value) -> object:
         if value.misspelt and self.safe and not value.null:
@@ -111,7 +117,8 @@ class Ignored:
     """A row for a key without effect. ``also`` lists more such keys, separated by spaces."""
 
     def __init__(self, instead: str, also: str = "") -> None:
-        self.instead, self.also = instead, also.split()
+        self.instead = instead
+        self.also = also.split()
 
 
 class Section:
@@ -126,7 +133,9 @@ class Section:
     """The name of the row for each key, including old names."""
 
     def __init_subclass__(cls) -> None:
-        cls.rows, cls.ignored, cls.spellings = {}, {}, {}
+        cls.rows = {}
+        cls.ignored = {}
+        cls.spellings = {}
         members = {name: row for base in cls.__mro__[::-1] for name, row in vars(base).items()}
         for name, row in members.items():
             if isinstance(row, Key):

@@ -12,7 +12,8 @@ from proa.machine.cloudconfig.keys.write_files import BYTES, COMPRESSION, HASH, 
 
 def content_of(resource: ConfigEntry) -> bytes | Value | None:
     """Return embedded content, or for a download, a ``source`` of ``write_files``."""
-    source, url = resource["source"], resource.text("source")
+    source = resource["source"]
+    url = resource.text("source")
     scheme = url.partition(":")[0].lower()
     if "inline" in resource and "source" in resource:
         resource.at.reject("must have source or inline, not both")

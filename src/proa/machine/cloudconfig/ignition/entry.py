@@ -44,7 +44,8 @@ class ConfigEntry:
 
     def take(self, name: str) -> ConfigEntry:
         """Remove a mapping and return it."""
-        part, start = ConfigEntry(self.values.pop(name, self.at)), f"{name}."
+        part = ConfigEntry(self.values.pop(name, self.at))
+        start = f"{name}."
         for key in [key for key in self.values if key.startswith(start)]:
             part.values[key.removeprefix(start)] = self.values.pop(key)
         for key in [key for key in self.lists if key.startswith(start)]:
@@ -84,7 +85,9 @@ def _node(at: Value, data: object) -> Node | None:
         return data.node and replace(data.node, key=data.key)
     if data is None or at.node is None:
         return None
-    line, column, place = at.node.line, at.node.column, at.node.place
+    line = at.node.line
+    column = at.node.column
+    place = at.node.place
     text = Text("", line, column, place=place, key=at.key)
     if isinstance(data, dict):
         pairs = ((replace(text, text=name), _node(at, item)) for name, item in data.items())

@@ -30,7 +30,8 @@ def translate_file_systems(config: ConfigEntry) -> dict[str, object]:
     setups: list[Value] = []
     mounts: list[tuple[str, Value]] = []
     for system in config.each("storage.filesystems"):
-        device, kind = _DEVICE.read(system["device"]), _FORMAT.read(system["format"])
+        device = _DEVICE.read(system["device"])
+        kind = _FORMAT.read(system["format"])
         if not system.text("format"):
             system.at.reject("has no format")
         if not device or not kind:
@@ -66,7 +67,8 @@ def _uuid_option(value: Value, kind: str) -> tuple[str, ...]:
 
 
 def _mount_point(system: ConfigEntry, kind: str) -> str | None:
-    unit, has_path = system.flag("with_mount_unit"), system.text("path")
+    unit = system.flag("with_mount_unit")
+    has_path = system.text("path")
     if kind == "swap":
         if has_path:
             system["path"].reject("is not valid for swap")

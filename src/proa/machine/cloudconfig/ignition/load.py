@@ -73,7 +73,8 @@ class Loader:
 
     def _child(self, reference: ConfigEntry, generation: int) -> ConfigEntry | None:
         """Return a child, which is empty until it can be downloaded; ``None`` if there is none."""
-        at, content = reference.at, content_of(reference)
+        at = reference.at
+        content = content_of(reference)
         if content is None or at.node is None:
             return None
         self.children += 1
@@ -134,7 +135,8 @@ def find(value: Value, *names: str) -> Value:
 
 
 def _butane_version(root: Value) -> str | None:
-    variant, version = find(root, "variant"), find(root, "version")
+    variant = find(root, "variant")
+    version = find(root, "version")
     if not variant.word or not version.word:
         root.reject("is not a Butane config: it has no variant and version")
     elif variant.word not in _BUTANE:
@@ -148,7 +150,8 @@ def _butane_version(root: Value) -> str | None:
 
 
 def _ignition_version(root: Value) -> str | None:
-    version, first = find(root, "ignition", "version"), find(root, "ignitionVersion")
+    version = find(root, "ignition", "version")
+    first = find(root, "ignitionVersion")
     if re.fullmatch(_IGNITION, version.word):
         return version.word
     if version.word:

@@ -27,7 +27,8 @@ def merge(parent: ConfigEntry, child: ConfigEntry) -> None:
     _drop_overruled_removals(parent, child)
     for name, value in child.values.items():
         if isinstance(value.node, Items) and isinstance(parent[name].node, Items):
-            old, new = parent[name].items(), value.items()
+            old = parent[name].items()
+            new = value.items()
             if name == "devices":
                 new = [one for one in new if one.text() not in map(Value.text, old)]
             value = made(value, old + (_other_options(old, new) if name == "options" else new))
@@ -55,7 +56,8 @@ def _identity(kind: str, item: ConfigEntry) -> str:
 
 def _drop_replaced_content(parent: ConfigEntry, child: ConfigEntry, key: str) -> None:
     """Forget the hash and compression of other content. Ignition would keep them, and fail."""
-    source, digest = f"{key}.source", f"{key}.verification.hash"
+    source = f"{key}.source"
+    digest = f"{key}.verification.hash"
     if source not in child or child[source].text() == parent[source].text():
         return
     if child[source].word.startswith("http") and digest in parent and digest not in child:

@@ -23,7 +23,8 @@ def translate_storage(config: ConfigEntry) -> dict[str, object]:
     hostname: Value | None = None
     files: list[Value] = []
     for file in config.each("storage.files"):
-        common, pieces = _common(file), list(_pieces(file))
+        common = _common(file)
+        pieces = list(_pieces(file))
         if file.text("path").startswith(("/oem/", "/usr/share/oem/")):
             instead = "use /etc/sysctl.d, /etc/modprobe.d or a unit"
             file["path"].advise(f"is for Flatcar's OEM partition, which is not used: {instead}")
@@ -55,7 +56,8 @@ def _common(entry: ConfigEntry) -> dict[str, object]:
 
 
 def _principal(entry: ConfigEntry, kind: str) -> str | int:
-    name, numeric = _NAME.read(entry[f"{kind}.name"]), number(entry[f"{kind}.id"])
+    name = _NAME.read(entry[f"{kind}.name"])
+    numeric = number(entry[f"{kind}.id"])
     if name and numeric is not None:
         entry[kind].reject("must have an id or a name, not both")
     return name if name and name != "root" else numeric or 0
@@ -71,7 +73,8 @@ def _pieces(file: ConfigEntry) -> Iterator[dict[str, object]]:
     added: dict[object, bytes] = {}
     downloads: list[Value] = []
     for resource in file.each("append"):
-        piece, origin = content_of(resource), resource.at.node and resource.at.node.place
+        piece = content_of(resource)
+        origin = resource.at.node and resource.at.node.place
         if isinstance(piece, Value):
             downloads.append(piece)
         elif piece is not None:

@@ -27,7 +27,8 @@ def with_translation(
         tree = (load if butane else load_json)(source.text, source.place)
     except Refused as refused:
         return assembled, (source.place.locate(refused.problem),)
-    problems, loader = Problems(strict=True), Loader(fetch)
+    problems = Problems(strict=True)
+    loader = Loader(fetch)
     if config := loader.complete(Value(problems, tree), butane):
         disks = _disks(config, loader)
         _check_download_settings(config, loader.downloads)
@@ -140,8 +141,10 @@ _WANTED_BY = r"(?m)^[ \t]*(?:WantedBy|RequiredBy|UpheldBy)[ \t]*=(.*)$"
 
 
 def _unit(unit: ConfigEntry) -> Value:
-    name, content = unit.text("name"), unit.text("contents")
-    enabled, mask = unit.flag("enabled"), unit.flag("mask")
+    name = unit.text("name")
+    content = unit.text("contents")
+    enabled = unit.flag("enabled")
+    mask = unit.flag("mask")
     if name.endswith((".network", ".netdev", ".link")):
         instead = "use storage.files with a path in /etc/systemd/network"
         unit["name"].reject(f"is a networkd file; {instead}")

@@ -85,7 +85,8 @@ def _resolve_file_systems(config: ConfigEntry) -> None:
 
 def _networkd_files(unit: ConfigEntry) -> list[ConfigEntry]:
     files: list[ConfigEntry] = []
-    folder, ends = "/etc/systemd/network", [".network", ".netdev", ".link"]
+    folder = "/etc/systemd/network"
+    ends = [".network", ".netdev", ".link"]
     for part in (unit, *unit.each("dropins")):
         name = part.text("name")
         if "/" in name or not name.endswith(tuple(ends)):
@@ -94,7 +95,8 @@ def _networkd_files(unit: ConfigEntry) -> list[ConfigEntry]:
             path = made(part["name"], f"{folder}/{name}")
             files.append(ConfigEntry(part.at, {"path": path, "contents.inline": part["contents"]}))
         if part is unit:
-            folder, ends = f"{folder}/{name}.d", [".conf"]
+            folder = f"{folder}/{name}.d"
+            ends = [".conf"]
     return files
 
 

@@ -58,7 +58,8 @@ def merged(entries: Iterable[Named]) -> tuple[Named, ...]:
         first = by_name.setdefault(entry.name, entry)
         values: dict[str, Any] = {}
         for part in fields(entry):
-            now, later = getattr(first, part.name), getattr(entry, part.name)
+            now = getattr(first, part.name)
+            later = getattr(entry, part.name)
             if isinstance(now, tuple):
                 values[part.name] = tuple(dict.fromkeys((*now, *later)))
             elif now == part.default:
@@ -140,7 +141,8 @@ class AccountKeys(Section):
 
     def _omits_default_user(self) -> bool:
         """Return whether the part with the password has other users instead, as for cloud-init."""
-        users, password = self.at("users").node, self.at("password").node
+        users = self.at("users").node
+        password = self.at("password").node
         if self.user or not (users and password and users.place == password.place):
             return False
         entries = users.items if isinstance(users, Items) else (users,)

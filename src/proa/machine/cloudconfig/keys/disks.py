@@ -138,7 +138,8 @@ class PartitionKeys(Section):
 
 
 def _disk(name: Value, keys: PartitionKeys, aliases: Aliases) -> Disk | None:
-    device, scheme = device_path(name, aliases), keys.table_type
+    device = device_path(name, aliases)
+    scheme = keys.table_type
     if device is None or keys.layout is None:
         return None
     layout = tuple((share, _partition_type(kind, scheme)) for share, kind in keys.layout)
@@ -195,7 +196,8 @@ class FileSystemKeys(Section):
 
 
 def _file_system(keys: FileSystemKeys, aliases: Aliases) -> FileSystem | None:
-    label, longest = keys.label, LABEL_BYTES[keys.filesystem]
+    label = keys.label
+    longest = LABEL_BYTES[keys.filesystem]
     if not label.isprintable() or len(label.encode()) > longest or re.match("-.* ", label):
         reason = f'"{printable(label)}" is not a label of at most {longest} bytes'
         keys.at("label").reject(reason)
@@ -204,7 +206,8 @@ def _file_system(keys: FileSystemKeys, aliases: Aliases) -> FileSystem | None:
         return None
     if keys.overwrite:
         warn_unstable(keys.at("overwrite"), device)
-    partition, old = keys.partition.lower(), keys.replace_fs.lower()
+    partition = keys.partition.lower()
+    old = keys.replace_fs.lower()
     old = "" if old in NO else old
     return FileSystem(
         device, keys.filesystem, label, partition, keys.overwrite, old, keys.extra_opts

@@ -42,7 +42,9 @@ _BIND = matching(
 )
 
 _SAME = "passed to etcd"
-_TEXT, _FLAG, _NUMBER = Key(LINE, None, _SAME), Key(SWITCH, None, _SAME), Key(INTEGER, None, _SAME)
+_TEXT = Key(LINE, None, _SAME)
+_FLAG = Key(SWITCH, None, _SAME)
+_NUMBER = Key(INTEGER, None, _SAME)
 _AUTHORITY = Key(LINE, None, "sets `trusted_ca_file` and `client_cert_auth`, or those for peers")
 _DIRECTORY = Key(LINE.then(lambda value, text: PATH.read(value) and text), None, _SAME)
 _NAME = Key(LINE, None, "name of the member, by default the machine ID; `%H` is the hostname")
@@ -151,7 +153,8 @@ def _etcd2(keys: Etcd2Keys) -> Etcd:
     return Etcd(tuple(variables.items()))
 
 
-ETCD, ETCD2 = table(EtcdKeys, _etcd), table(Etcd2Keys, _etcd2)
+ETCD = table(EtcdKeys, _etcd)
+ETCD2 = table(Etcd2Keys, _etcd2)
 
 
 def combined(at: Value, old: Etcd, new: Etcd) -> Etcd:
@@ -195,7 +198,8 @@ def _variables(values: Mapping[str, str]) -> dict[str, str]:
 def _urls(values: Mapping[str, str]) -> dict[str, str]:
     """Return etcd 0.4's addresses as variables."""
     variables: dict[str, str] = {}
-    tls, peer_tls = "cert_file" in values, "peer_cert_file" in values
+    tls = "cert_file" in values
+    peer_tls = "peer_cert_file" in values
     if clients := _listening(values.get("addr"), values.get("bind_addr"), tls, 4001):
         advertised, listening = clients
         if not listening.endswith(":2379"):

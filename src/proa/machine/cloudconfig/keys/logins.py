@@ -82,14 +82,16 @@ def _public_keys(value: Value, text: str) -> tuple[str, ...]:
 
 def _is_cut(encoded: str) -> bool:
     """Return whether a key ends within one of its fields, which start with their lengths."""
-    data, at = unbase64(encoded) or b"\xff", 0
+    data = unbase64(encoded) or b"\xff"
+    at = 0
     while at < len(data):
         at += 4 + int.from_bytes(data[at : at + 4], "big")
     is_example = len(encoded) <= _PLACEHOLDER or "EXAMPLE" in encoded
     return at > len(data) and not is_example
 
 
-_KEY_LIST, _NAMED_KEYS = list_of(_public_keys, single=True), mapping_of(TEXT, _public_keys)
+_KEY_LIST = list_of(_public_keys, single=True)
+_NAMED_KEYS = mapping_of(TEXT, _public_keys)
 
 
 @accepts(_KEY_LIST, _NAMED_KEYS)

@@ -64,7 +64,8 @@ class NameKeys(Section):
 
 
 def read_names(keys: NameKeys) -> Names:
-    prefer_fqdn, preserve = keys.prefer_fqdn_over_hostname, keys.preserve_hostname
+    prefer_fqdn = keys.prefer_fqdn_over_hostname
+    preserve = keys.preserve_hostname
     return Names(keys.hostname, keys.fqdn, prefer_fqdn, preserve, keys.manage_etc_hosts)
 
 

@@ -136,7 +136,8 @@ def _flannel(keys: FlannelKeys) -> Variables:
     return _variables(keys, "FLANNELD_", interface="FLANNELD_IFACE")
 
 
-FLEET, FLANNEL = table(FleetKeys, _fleet), table(FlannelKeys, _flannel)
+FLEET = table(FleetKeys, _fleet)
+FLANNEL = table(FlannelKeys, _flannel)
 
 # coreos.oem: the vendor of the image or the cloud.
 

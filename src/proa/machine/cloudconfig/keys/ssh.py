@@ -85,9 +85,11 @@ class HostKeys(Section):
 
 
 def _host_keys(keys: HostKeys) -> tuple[HostKey, ...]:
-    found, values = [], keys.values()
+    found = []
+    values = keys.values()
     for kind in KINDS:
-        private, public = values.get(f"{kind}_private"), values.get(f"{kind}_public")
+        private = values.get(f"{kind}_private")
+        public = values.get(f"{kind}_public")
         certificate = values.get(f"{kind}_certificate")
         if public and not private:
             keys.at(f"{kind}_public").advise(f"is ignored: there is no {kind}_private")
@@ -155,7 +157,8 @@ def public_part(private: str) -> str | None:
     magic = b"openssh-key-v1\0"
     if not data.startswith(magic):
         return None
-    at, fields = len(magic), []
+    at = len(magic)
+    fields = []
     for index in range(5):  # cipher, kdf, its options, how many keys, the public one
         number = int.from_bytes(data[at : at + 4], "big")
         at += 4

@@ -148,7 +148,8 @@ class ArrayKeys(_Closed):
 
 
 def _array(keys: ArrayKeys) -> Array:
-    least, listed = _LEAST_DEVICES[keys.level], keys.at("devices").items()
+    least = _LEAST_DEVICES[keys.level]
+    listed = keys.at("devices").items()
     if len(listed) - keys.spares < least:
         keys.at("devices").reject(f"must list at least {least} for {keys.level}, besides spares")
     if keys.spares and keys.level == "raid0":

@@ -115,7 +115,8 @@ class UnitKeys(Section):
 
 
 def _unit(keys: UnitKeys) -> Unit | None:
-    values, at = keys.values(), keys.at("name")
+    values = keys.values()
+    at = keys.at("name")
     now = values.pop("now")
     unit = Unit(**values, at_boot=now)
     name, _, drop_in = keys.name.partition(".d/")

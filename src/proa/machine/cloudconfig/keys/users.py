@@ -42,8 +42,10 @@ CORE_ID = 1000
 MAX_ID = 2**32 - 2
 
 # The groups of core in the image. Another default user gets them too.
-_ROOT_GROUPS, _LOG_GROUPS = ("sudo", "docker"), ("systemd-journal", "adm")
-_BASH, _NO_LOGIN = "/bin/bash", "/usr/sbin/nologin"
+_ROOT_GROUPS = ("sudo", "docker")
+_LOG_GROUPS = ("systemd-journal", "adm")
+_BASH = "/bin/bash"
+_NO_LOGIN = "/usr/sbin/nologin"
 _OTHER_SHELLS = ("zsh", "fish", "ksh", "mksh", "tcsh", "csh", "nu")
 _RESTRICTED_SHELLS = ("rbash", "rssh", "git-shell", "true")
 _PROGRAM = matching("(/[A-Za-z0-9_.+-]+)+", "the absolute path of a program")

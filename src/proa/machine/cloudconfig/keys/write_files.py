@@ -41,7 +41,9 @@ def OWNER(value: Value, text: str) -> str:
 
 def is_usual(mode: int) -> bool:
     """Return whether rights shrink from owner to group to others, and all writers can read."""
-    owner, group, others = mode >> 6 & 7, mode >> 3 & 7, mode & 7
+    owner = mode >> 6 & 7
+    group = mode >> 3 & 7
+    others = mode & 7
     shrinks = not group & ~owner and not others & ~group
     return owner >= 4 and shrinks and not {group, others} & {2, 3}
 
@@ -107,7 +109,8 @@ def _headers(value: Value) -> tuple[tuple[str, str], ...] | None:
         return None
     headers: list[tuple[str, str]] = []
     for key, entry in value.pairs():
-        name, text = key.text() or "", entry.text() or ""
+        name = key.text() or ""
+        text = entry.text() or ""
         if (
             re.fullmatch("[A-Za-z0-9!#$%&'*+.^_`|~-]{1,100}", name)
             and text.isascii()
@@ -192,7 +195,8 @@ def _file(keys: FileKeys) -> WriteFile | None:
         written.advise(mistake)
     if keys.at("path").word.endswith("/") and not keys.at("path").translated:
         keys.at("path").advise("ends with /, but creates a file; use proa.directories")
-    mode, owner = keys.permissions, keys.owner
+    mode = keys.permissions
+    owner = keys.owner
     # A file that is appended to keeps what the document does not mention.
     if mode is None and (not keys.append or "permissions" in keys):
         mode = 0o644

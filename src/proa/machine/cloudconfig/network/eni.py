@@ -116,7 +116,8 @@ def translate(text: str, problems: LinkProblems) -> Netplan:
 
 def _lines(text: str, problems: LinkProblems) -> Iterator[Line]:
     """Yield the lines without comments. A backslash at the end joins the next line."""
-    start, joined = 1, ""
+    start = 1
+    joined = ""
     for number, raw in enumerate(re.split("\r*\n|\r", f"{text}\n"), start=1):
         joined += raw.removesuffix("\\")
         if raw.endswith("\\"):
@@ -125,7 +126,8 @@ def _lines(text: str, problems: LinkProblems) -> Iterator[Line]:
         line = [Value(problems, Text(m[0], start, m.start() + 1), strict=True) for m in found]
         if line and not line[0].word.startswith("#"):
             yield line
-        start, joined = number + 1, ""
+        start = number + 1
+        joined = ""
 
 
 def _stanzas(text: str, problems: LinkProblems) -> Iterator[list[Line]]:
@@ -180,7 +182,9 @@ def _options(label: Value, lines: list[Line]) -> dict[str, Value]:
 
 
 def _add_stanza(interface: _Interface, head: Line, body: list[Line]) -> None:
-    label, version, method = head[1], 6 if head[2].word == "inet6" else 4, head[3].word
+    label = head[1]
+    version = 6 if head[2].word == "inet6" else 4
+    method = head[3].word
     options = _options(label, [line for line in body if line[0].word not in _HOOKS])
     interface.options |= options
     keys = _Options(draft.split(draft.mapping(label, options), ("bond_", "bridge_"))[0])
@@ -234,7 +238,8 @@ _ARGUMENTS = {"-net": "to", "-host": "to", "gw": "via"} | {
 
 def _hook(label: Value, line: Line) -> Value | None:
     """Return the route that a command adds. Other commands are ignored."""
-    hook, command = label.below(line[0].node, line[0].word), " ".join(map(text_of, line[1:]))
+    hook = label.below(line[0].node, line[0].word)
+    command = " ".join(map(text_of, line[1:]))
     if hook.word in _UP and (adding := _ADDS_ROUTE.fullmatch(command)):
         keys, unknown = _route(adding["arguments"].split())
         device = keys.pop("dev", text_of(label)).partition(":")[0]
@@ -275,7 +280,8 @@ def _route(arguments: list[str]) -> tuple[Draft, list[str]]:
 
 
 def _keys_of_kind(interface: _Interface, bond: _Interface | None) -> Draft:
-    kind, device = interface.kind, interface.device
+    kind = interface.kind
+    device = interface.device
     own = {}
     for name, value in interface.options.items():
         owner = name.partition("_")[0]

@@ -40,7 +40,9 @@ class Link:
     """An interface. Others refer to it by ``id``, and its problems are reported ``at``."""
 
     def __init__(self, id: str, at: Value, keys: netplan.Device) -> None:
-        self.id, self.at, self.keys = id, at, keys
+        self.id = id
+        self.at = at
+        self.keys = keys
         self.match = keys.match if isinstance(keys, Ethernet) else None
         self.rename = keys.set_name if isinstance(keys, Ethernet) else None
         self.ports = keys.interfaces if isinstance(keys, Bond | Bridge) else ()
@@ -114,7 +116,8 @@ def _described(document: netplan.Netplan, problems: LinkProblems) -> Iterator[Li
     for kind, section in netplan.KINDS.items():
         mapping = document.at(kind)
         for key, node in getattr(document, kind):
-            word, value = mapping.part(key.text, key), mapping.below(node, printable(key.text))
+            word = mapping.part(key.text, key)
+            value = mapping.below(node, printable(key.text))
             if key.repeats:
                 value.advise("is there twice; the last one applies")
             if key.text == "renderer":

@@ -58,7 +58,8 @@ def _address(value: Value) -> Address | None:
     if len(pairs) != 1:
         value.reject("must be one address with its options")
         return None
-    interface, address = values.INTERFACE.read(pairs[0][0]), Address(pairs[0][1])
+    interface = values.INTERFACE.read(pairs[0][0])
+    address = Address(pairs[0][1])
     if interface is None:
         return None
     if address.peer and address.peer.version != interface.version:
@@ -145,7 +146,8 @@ def _strict_if_default(value: Value) -> Route | None:
 
 def _default_route(value: Value, gateway: IPv4Address | IPv6Address) -> Route:
     route = Route(value, {})
-    route.to, route.via = EVERYWHERE[gateway.version], gateway
+    route.to = EVERYWHERE[gateway.version]
+    route.via = gateway
     return route
 
 

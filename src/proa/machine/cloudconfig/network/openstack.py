@@ -83,7 +83,8 @@ def translate(root: Value, problems: LinkProblems) -> Netplan:
             item.warn(f"a network is on the link {link.quoted}, which does not exist; ignored")
     network: Draft = {"nameservers": {"addresses": list(top.services)}}
     for item in top.links:
-        id, kind = _text(item, "id"), _text(item, "type").lower()
+        id = _text(item, "id")
+        kind = _text(item, "type").lower()
         with problems.about(names[id]):
             device = _device(item, kind, names)
         if device:
@@ -105,7 +106,8 @@ def _names(links: Sequence[Value]) -> dict[str, str]:
         for number, link in enumerate(k for k in links if _text(k, "type").lower() == kind):
             name = _text(link, "name") or f"bond{number}"
             if kind == "vlan" and not _text(link, "name"):
-                below, tag = names.get(_text(link, "vlan_link"), ""), _text(link, "vlan_id")
+                below = names.get(_text(link, "vlan_link"), "")
+                tag = _text(link, "vlan_id")
                 name = f"{below}.{tag}" if below.startswith("bond") else f"vlan{tag}"
             if name in used:  # the same VLAN on another card
                 name = f"{name}.{number}"

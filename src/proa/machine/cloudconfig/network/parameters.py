@@ -29,7 +29,8 @@ def _numbered(words: str) -> Type[str]:
 
 _MODE = _numbered("balance-rr active-backup balance-xor broadcast 802.3ad balance-tlb balance-alb")
 _HASH = _numbered("layer2 layer3+4 layer2+3 encap2+3 encap3+4 vlan+srcmac")
-_MS, _SECONDS = span("ms"), span("s")
+_MS = span("ms")
+_SECONDS = span("s")
 _STP: Type[object] = accepts(FLAG)(lambda value: "" if value.word == "kernel" else FLAG.read(value))
 
 

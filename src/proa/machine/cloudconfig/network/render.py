@@ -52,7 +52,8 @@ def _settings(keys: Section, section: str) -> Settings:
 
 
 def _udev(link: Link, keys: Ethernet) -> Iterator[Block]:
-    name, settings = link.id if keys.card else link.rename, _settings(keys, "udev")
+    name = link.id if keys.card else link.rename
+    settings = _settings(keys, "udev")
     if name or any(value is not None for value in settings.values()):
         match = _match(link)
         match["OriginalName"] = match.pop("Name", None)

@@ -130,7 +130,8 @@ def _subnet(keys: _Subnet) -> Draft:
     require(keys, "type")
     if keys.type.startswith("static") and "address" not in keys:
         keys.whole.reject(f"is {keys.type} but has no address")
-    method, netmask = _SUBNETS[keys.type], keys.netmask or keys.prefix
+    method = _SUBNETS[keys.type]
+    netmask = keys.netmask or keys.prefix
     return {
         **method,
         **{f"{n}_overrides": {"route_metric": keys.metric} for n in method if n != "accept_ra"},

@@ -110,7 +110,8 @@ def span(unit: str) -> Type[str]:
 
 def _flag(text: str) -> bool:
     """Parse a boolean of netplan or of a kernel module."""
-    yes, no = (*types.YES, "1", "y", "delivered"), (*types.NO, "0", "n", "dropped")
+    yes = (*types.YES, "1", "y", "delivered")
+    no = (*types.NO, "0", "n", "dropped")
     if text.lower() not in (*yes, *no):
         raise ValueError("must be true or false")
     return text.lower() in yes
@@ -163,7 +164,8 @@ IF_TRUE = FLAG.then(lambda _, flag: flag or None)
 MTU = number(68, 65535)  # from the minimum of IPv4 (RFC 791) to the maximum of Linux
 
 ADDRESS: Type[IPv4Address | IPv6Address] = _trimmed(types.parsed(_address))
-ADDRESS4, ADDRESS6 = _address_of(4), _address_of(6)
+ADDRESS4 = _address_of(4)
+ADDRESS6 = _address_of(6)
 INTERFACE: Type[IPv4Interface | IPv6Interface] = _trimmed(types.parsed(_interface))
 NETWORK: Type[IPv4Network | IPv6Network] = _trimmed(types.parsed(_network))
 MAC = _word(

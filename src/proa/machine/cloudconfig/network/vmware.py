@@ -43,7 +43,8 @@ def translate(root: Value, problems: LinkProblems) -> Netplan:
     for at, group in _numbered(root, variables, "interface"):
         if device := _device(at, group):
             if device["addresses"]:  # these interfaces get the name servers, as on CoreOS
-                device["nameservers"], network["nameservers"] = dns, None
+                device["nameservers"] = dns
+                network["nameservers"] = None
             mac = re.sub("[^0-9a-f]", "", text_of(group.get("mac")).lower())
             id = text_of(group.get("name")) or (f"mac-{mac}" if mac else "any")
             draft.add_device(network, "physical", group.get("name", at).part(id), at, device)

@@ -66,7 +66,8 @@ def plan_for(given: Given) -> Plan:
     if refused:
         config = access.login_only(config, assembled.problems)
     elif waiting:
-        for_includes, config = tuple(_for_includes(config, given.remembered)), Config()
+        for_includes = tuple(_for_includes(config, given.remembered))
+        config = Config()
     hostname, keys, warnings = _from_cloud(given.metadata)
     if not cloud_keys:
         keys = ()
@@ -78,7 +79,8 @@ def plan_for(given: Given) -> Plan:
     # A typo must not lock its author out. On a copied disk, the keys belong to another machine.
     keep = (login_only or assembled.may_lack_access) and not given.copied
     applied = () if keep else given.remembered
-    system, instance_id = config.system, given.metadata.instance_id
+    system = config.system
+    instance_id = given.metadata.instance_id
     early = tuple(_early_changes(system, config.proa.storage, instance_id))
     shares = [change for change in early if isinstance(change, MountLine) and change.is_nfs]
     changes = (

@@ -58,7 +58,9 @@ def login_only(config: Config, problems: Iterable[Problem]) -> Config:
 
 def _without_privileges(user: User) -> User:
     """Return a user with only its SSH keys, and what restricts them."""
-    keys, shell, expiry = user.ssh_authorized_keys, user.shell, user.expiredate
+    keys = user.ssh_authorized_keys
+    shell = user.shell
+    expiry = user.expiredate
     return User(user.name, ssh_authorized_keys=keys, shell=shell, expiredate=expiry)
 
 

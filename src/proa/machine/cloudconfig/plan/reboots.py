@@ -26,7 +26,8 @@ _BLOCKS |= {"fi": -1, "esac": -1, "done": -1, "}": -1}
 
 def warnings(changes: Sequence[Change], root: Node | None) -> Iterator[Problem]:
     """Yield the warnings. ``root`` is the document, for their lines."""
-    started, stops = _started_units(changes), _detector(changes)
+    started = _started_units(changes)
+    stops = _detector(changes)
     for change in changes:
         match change:
             case RunScript(name, content, "boot", stage) if stops(content.decode("latin-1")):

@@ -67,7 +67,8 @@ def kubernetes(config: Config, applied: Collection[str]) -> Iterator[Change]:
 
 def enrolment(config: Config, applied: Collection[str]) -> Iterator[Change]:
     """Save the token with which the machine enrols on the update server."""
-    path, token = update.ENROL_TOKEN, config.proa.enrol_token
+    path = update.ENROL_TOKEN
+    token = config.proa.enrol_token
     if token:
         yield WriteFile(path, f"{token}\n".encode(), 0o600)
     elif f"file:{path}" in applied and not any(file.path == path for file in config.write_files):

@@ -156,9 +156,11 @@ def _first(
         if source is None:
             outcome = "not found"
         elif candidate.kind == "oem":
-            oem, outcome = source, "used as defaults"
+            oem = source
+            outcome = "used as defaults"
         elif _is_valid(source):
-            valid, outcome = source, "used"
+            valid = source
+            outcome = "used"
         else:
             invalid.append(source)
             outcome = "; ".join(problem.message for problem in source.problems)
@@ -261,9 +263,11 @@ def _follow(found: Source, machine: Machine, patience: Patience | None) -> Sourc
         return found
     from proa.machine.cloudconfig.sources.reading import merged
 
-    kind, at = "url", found.follow
+    kind = "url"
+    at = found.follow
     if found.follow_seed:
-        kind, at = "nocloud", detect.seed_address(at, gather(machine).dmi)
+        kind = "nocloud"
+        at = detect.seed_address(at, gather(machine).dmi)
     other = find_named(kind, at, machine, patience) or Source(_NO_ANSWER, Metadata(), None)
     if found.follow_seed and other.user_data is None and not other.unread:
         other = other.plus(Problem("error", f"{other.name} has no user-data; check seedfrom"))

@@ -80,7 +80,9 @@ class Client:
     redirects: http.Redirects = "same server"
 
     def __init__(self, name: str, base: str, patience: Patience) -> None:
-        self.name, self.base, self.patience = name, base, patience
+        self.name = name
+        self.base = base
+        self.patience = patience
         self.end = patience.now() + patience.deadline
         self.stop = threading.Event()
         self.headers: Mapping[str, str] = {}
@@ -94,7 +96,8 @@ class Client:
 
         ``tries`` limits how often, 0 only by the deadline.
         """
-        count, ready_by = 0, self.end
+        count = 0
+        ready_by = self.end
         reason: FetchError | None = None
         waits = pauses(self.patience, random.random)
         while True:

@@ -28,7 +28,8 @@ def look(candidate: Candidate, machine: Machine) -> Source | None:
 def _read(name: str, candidate: Candidate, machine: Machine) -> Source | None:
     """Read a source, and import only the module that it needs."""
     at = candidate.at
-    path, is_disk = machine.root / at.lstrip("/"), at.startswith("/dev/")
+    path = machine.root / at.lstrip("/")
+    is_disk = at.startswith("/dev/")
     match candidate.kind:
         case "nocloud" if is_disk:
             with mounted(machine, str(path), "iso9660,vfat") as disk:

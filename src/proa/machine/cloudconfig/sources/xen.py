@@ -27,7 +27,8 @@ WAIT = 5.0
 """Seconds to wait for an answer."""
 
 _HEADER = struct.Struct("=IIII")  # type, request, transaction, length of what follows
-_READ, _ERROR = 2, 16
+_READ = 2
+_ERROR = 16
 _MAX_PAYLOAD = 4096  # XENSTORE_PAYLOAD_MAX
 
 

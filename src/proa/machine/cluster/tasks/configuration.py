@@ -25,7 +25,8 @@ _FIRST_PAUSE_SECONDS = 20.0
 async def run(node: Node) -> None:
     """Take a step after each change in the group."""
     await asyncio.to_thread(worker.restore, node.system)  # also without a quorum
-    lease, absences = Lease(node.etcd, _LEASE_SECONDS), Absences()
+    lease = Lease(node.etcd, _LEASE_SECONDS)
+    absences = Absences()
     while True:
         name = settings.read(node.system).group
         try:

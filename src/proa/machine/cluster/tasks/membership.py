@@ -26,7 +26,9 @@ async def run(node: Node) -> None:
     """Check the list of members every few seconds."""
     if node.is_member:
         await asyncio.to_thread(members.start, node.system)
-    absences, told, silent = Absences(), node.joined, 0
+    absences = Absences()
+    told = node.joined
+    silent = 0
     with contextlib.closing(Forwarder(node)) as forwarder:
         while True:
             pause = _CHECK_SECONDS
@@ -51,7 +53,8 @@ async def run(node: Node) -> None:
 
 async def _change_members(node: Node, absences: Absences) -> tuple[Step, Sequence[Member]]:
     """Take the next step. Return it, and the members."""
-    etcd, peer_url = node.etcd, etcd_settings.peer_url(node.joined.address)
+    etcd = node.etcd
+    peer_url = etcd_settings.peer_url(node.joined.address)
     found = await members.listed(etcd)
     size = await members.size(etcd, node.joined)
     gone = await _gone(node, found, absences)
@@ -124,7 +127,8 @@ def _save(node: Node, found: Sequence[Member]) -> None:
     voters = [one for one in found if one.client_url and not one.learner]
     addresses = {one.name: urlsplit(one.client_url).hostname or "" for one in voters}
     joining.save_members(node.system, addresses)
-    path, text = node.system.path(upgrade.VOTERS), " ".join(sorted(one.id for one in voters))
+    path = node.system.path(upgrade.VOTERS)
+    text = " ".join(sorted(one.id for one in voters))
     if node.is_member and node.system.text(upgrade.VOTERS) != text:
         node.system.files.replace(path, text)
 

@@ -20,7 +20,8 @@ _LEASE_SECONDS = 15
 
 async def run(node: Node) -> None:
     """Describe this machine in a key that disappears soon after the machine does."""
-    lease, key = Lease(node.etcd, _LEASE_SECONDS), members.MACHINES + node.name
+    lease = Lease(node.etcd, _LEASE_SECONDS)
+    key = members.MACHINES + node.name
     ready = _is_ready(node.system)
     published = ""
     while True:
@@ -50,7 +51,8 @@ def _is_ready(system: System) -> bool:
 
 
 def _description(node: Node) -> dict[str, object]:
-    system, name = node.system, settings.read(node.system).group
+    system = node.system
+    name = settings.read(node.system).group
     return {
         "format": 2,
         "address": node.joined.address,

@@ -21,7 +21,9 @@ _PROGRAM_SECONDS = 120
 
 async def run(node: Node) -> None:
     """Check for changes every few seconds."""
-    reported, due, problem = "", 0.0, ""
+    reported = ""
+    due = 0.0
+    problem = ""
     while True:
         await asyncio.sleep(_CHECK_SECONDS)
         current = await _fingerprint(node)
@@ -29,7 +31,9 @@ async def run(node: Node) -> None:
             continue
         done = await asyncio.to_thread(node.system.run, _PROGRAM, _PROGRAM_SECONDS)
         if done.code == 0:
-            reported, due, problem = current, node.system.monotonic() + _INTERVAL_SECONDS, ""
+            reported = current
+            due = node.system.monotonic() + _INTERVAL_SECONDS
+            problem = ""
             continue
         if done.output != problem:
             problem = done.output

@@ -76,14 +76,19 @@ class AddressMap:
         """``steps`` are (old address, end, new - old). Of overlapping ones, the longer counts."""
         # A large program has about 100,000 steps. As tuples, they would need more memory than the
         # rest of the update.
-        low, high, change = array("Q"), array("Q"), array("q")
+        low = array("Q")
+        high = array("Q")
+        change = array("q")
         for start, end, delta in steps:
             low.append(start)
             high.append(end)
             change.append(delta)
-        kept_start, kept_end, kept_delta = array("Q"), array("Q"), array("q")
+        kept_start = array("Q")
+        kept_end = array("Q")
+        kept_delta = array("q")
         for index in _in_order(low):
-            start, end = low[index], high[index]
+            start = low[index]
+            end = high[index]
             if kept_end and start < kept_end[-1]:
                 if end <= kept_end[-1] or end - start <= kept_end[-1] - kept_start[-1]:
                     start = kept_end[-1]
@@ -103,7 +108,8 @@ class AddressMap:
                 starts.append((last + start + 1) // 2 if last else start)
                 deltas.append(delta)
             last = end
-        self.starts, self.deltas = starts, deltas
+        self.starts = starts
+        self.deltas = deltas
 
 
 def address_steps(

@@ -50,8 +50,10 @@ class Btf:
 
 def read_btf(data: bytes) -> Btf:
     """Parse a BTF section as far as possible. This never fails."""
-    records, fields = array("I"), array("I")
-    kinds, is_type = bytearray(), bytearray()
+    records = array("I")
+    fields = array("I")
+    kinds = bytearray()
+    is_type = bytearray()
     if len(data) < _BTF_HEADER.size:
         return Btf(0, 0, records, b"", fields, b"")
     magic, _, _, header, types, types_size, strings, strings_size = _BTF_HEADER.unpack_from(data)
@@ -61,7 +63,8 @@ def read_btf(data: bytes) -> Btf:
         return Btf(0, 0, records, b"", fields, b"")
     while at + 12 <= end:
         (info,) = U32.unpack_from(data, at + 4)
-        kind, count = info >> 24 & 31, info & 0xFFFF
+        kind = info >> 24 & 31
+        count = info & 0xFFFF
         after = at + 12 + _BTF_FIXED.get(kind, 0)
         width, places = _BTF_MEMBER.get(kind, (0, ()))
         if after + width * count > end:

@@ -20,10 +20,13 @@ class Numbers:
     def __init__(self, data: bytes, at: int, end: int) -> None:
         if not 0 <= at <= end <= len(data):
             raise PatchError("a column of the control stream lies outside it")
-        self._data, self.at, self._end = data, at, end
+        self._data = data
+        self.at = at
+        self._end = end
 
     def next(self) -> int:
-        data, at = self._data, self.at
+        data = self._data
+        at = self.at
         value = shift = 0
         while True:
             if at >= self._end or shift > 56:
@@ -53,7 +56,8 @@ class Numbers:
     def each(self) -> Iterator[int]:
         """Yield all remaining numbers."""
         # This is an inlined next(), because there are millions of numbers, mostly below 128.
-        data, end = self._data, self._end
+        data = self._data
+        end = self._end
         while self.at < end:
             byte = data[self.at]
             if byte < 128:
@@ -93,7 +97,9 @@ class Control:
 def read_control(control: bytes, new_size: int) -> Control:
     """Parse a control stream, and check that it gives ``new_size`` bytes."""
     numbers = Numbers(control, 0, len(control))
-    kind, old_size, count = numbers.next(), numbers.next(), numbers.next()
+    kind = numbers.next()
+    old_size = numbers.next()
+    count = numbers.next()
     if kind not in (PLAIN, ELF):
         raise PatchError(f"kind {kind} of patch is not known")
     if not 0 <= new_size <= MAX_FILE or old_size > MAX_FILE:
@@ -101,23 +107,28 @@ def read_control(control: bytes, new_size: int) -> Control:
     if count > MAX_COPIES:
         raise PatchError("too many copies")
     segments = Segments()
-    step_starts, step_ends, step_changes = array("Q"), array("Q"), array("q")
+    step_starts = array("Q")
+    step_ends = array("Q")
+    step_changes = array("q")
     btf_strings: int | None = None
     if kind == ELF:
-        relocatable, loads = numbers.next(), numbers.next()
+        relocatable = numbers.next()
+        loads = numbers.next()
         if loads > MAX_SEGMENTS or relocatable > 1:
             raise PatchError("too many segments")
         places = []
         at = 0
         for _ in range(loads):
             at += numbers.next()
-            size, bias = numbers.next(), numbers.signed()
+            size = numbers.next()
+            bias = numbers.signed()
             if at + size > MAX_FILE:
                 raise PatchError("a segment is too large")
             places.append((at, size, bias))
         segments = Segments(tuple(places), 0 if relocatable else UNLOADED)
         # One more than the number, 0 for none.
-        btf_strings, step_count = numbers.next() - 1, numbers.next()
+        btf_strings = numbers.next() - 1
+        step_count = numbers.next()
         if btf_strings < 0:
             btf_strings = None
         if step_count > MAX_COPIES:
@@ -125,17 +136,21 @@ def read_control(control: bytes, new_size: int) -> Control:
         at = 0
         for _ in range(step_count):
             at += numbers.next()
-            size, delta = numbers.next(), numbers.signed()
+            size = numbers.next()
+            delta = numbers.signed()
             if at + size >= 1 << 61 or abs(delta) >= 1 << 61:
                 raise PatchError("a step is too large")
             step_starts.append(at)
             step_ends.append(at + size)
             step_changes.append(delta)
-    run_count, gap_bytes = numbers.next(), numbers.next()
+    run_count = numbers.next()
+    gap_bytes = numbers.next()
     if run_count > len(control):
         raise PatchError("too many runs")
-    length, extra = numbers.column(count, old_size), numbers.column(count, new_size)
-    old, new = _numbers_up_to(old_size), _numbers_up_to(new_size)
+    length = numbers.column(count, old_size)
+    extra = numbers.column(count, new_size)
+    old = _numbers_up_to(old_size)
+    new = _numbers_up_to(new_size)
     at = written = 0
     for size, more in zip(length, extra, strict=True):
         at += numbers.signed()

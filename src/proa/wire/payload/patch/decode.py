@@ -69,15 +69,20 @@ class _Runs:
     """The runs of differences: skip ``gap`` equal bytes, then a run of different ones follows."""
 
     def __init__(self, control: Control) -> None:
-        self._gaps, self._lengths = control.gaps.each(), control.runs.each()
+        self._gaps = control.gaps.each()
+        self._lengths = control.runs.each()
         self.left = control.run_count
-        self.gap, self._run = MAX_FILE, 0
+        self.gap = MAX_FILE
+        self._run = 0
         if self.left:
             self.gap, self._run = next(self._gaps), next(self._lengths)
 
     def within(self, size: int) -> list[tuple[int, int]]:
         """Return (offset, length) of each run, or part of one, in the next ``size`` bytes."""
-        gaps, lengths, gap, run = self._gaps, self._lengths, self.gap, self._run
+        gaps = self._gaps
+        lengths = self._lengths
+        gap = self.gap
+        run = self._run
         found = []
         at = 0
         while at + gap < size:
@@ -92,10 +97,12 @@ class _Runs:
                 if not self.left:
                     gap = MAX_FILE
                     break
-                gap, run = next(gaps), next(lengths)
+                gap = next(gaps)
+                run = next(lengths)
                 if not run:
                     raise PatchError("a run is empty")
-        self.gap, self._run = gap - (size - at), run
+        self.gap = gap - (size - at)
+        self._run = run
         return found
 
 
@@ -126,6 +133,7 @@ def _add(out: bytearray, at: int, data: bytes) -> None:
     # Add two large integers, but handle the highest bit of each byte separately to avoid carries.
     end = at + len(data)
     low = int.from_bytes(b"\x7f" * len(data), "little")
-    first, second = int.from_bytes(out[at:end], "little"), int.from_bytes(data, "little")
+    first = int.from_bytes(out[at:end], "little")
+    second = int.from_bytes(data, "little")
     total = ((first & low) + (second & low)) ^ ((first ^ second) & ~low)
     out[at:end] = total.to_bytes(len(data), "little")

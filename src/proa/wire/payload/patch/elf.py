@@ -23,15 +23,27 @@ SECTION_HEADER = struct.Struct("<IIQQQQIIQQ")
 RELA = struct.Struct("<QQq")
 SYMBOL = struct.Struct("<IBBHQQ")
 
-ET_REL, ET_EXEC, ET_DYN = 1, 2, 3
-_EM_X86_64, _EM_AARCH64 = 62, 183
+ET_REL = 1
+ET_EXEC = 2
+ET_DYN = 3
+_EM_X86_64 = 62
+_EM_AARCH64 = 183
 _PT_LOAD = 1
-SHT_PROGBITS, SHT_SYMTAB, SHT_RELA, SHT_NOBITS, SHT_DYNSYM = 1, 2, 4, 8, 11
-SHF_WRITE, SHF_ALLOC, SHF_EXECINSTR = 1, 2, 4
-STT_SECTION, STT_TLS = 3, 6
+SHT_PROGBITS = 1
+SHT_SYMTAB = 2
+SHT_RELA = 4
+SHT_NOBITS = 8
+SHT_DYNSYM = 11
+SHF_WRITE = 1
+SHF_ALLOC = 2
+SHF_EXECINSTR = 4
+STT_SECTION = 3
+STT_TLS = 6
 # The types RELATIVE and IRELATIVE.
-_RELATIVE_X86_64, _RELATIVE_AARCH64 = (8, 37), (1027, 1032)
-R_PC32, R_PLT32 = 2, 4
+_RELATIVE_X86_64 = (8, 37)
+_RELATIVE_AARCH64 = (1027, 1032)
+R_PC32 = 2
+R_PLT32 = 4
 
 # Addresses of sections without content in a relocatable file.
 NO_CONTENT = 1 << 48
@@ -161,8 +173,10 @@ def section_symbols(
 def eh_frame_entries(old: Reader, section: Section, size: int) -> array[int]:
     """Return the file offsets of the FDEs in ``.eh_frame``."""
     found = array("Q")
-    at, end = section.offset, section.end
-    window, window_start = b"", 0
+    at = section.offset
+    end = section.end
+    window = b""
+    window_start = 0
     while at + 12 <= end:
         if not window_start <= at <= window_start + len(window) - 8:
             window_start = at

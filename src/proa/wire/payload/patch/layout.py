@@ -85,7 +85,8 @@ class Layout:
             region = self.regions[index]
             if region.start >= end:
                 break
-            low, high = max(start, region.start) - start, min(end, region.end) - start
+            low = max(start, region.start) - start
+            high = min(end, region.end) - start
             if low < high:
                 yield from region.scan(Part(piece, start, low, high, region.start))
 
@@ -113,7 +114,8 @@ def read_layout(old: Reader, size: int, btf_strings: int | None = None) -> Layou
 
 def _regions(old: Reader, file: ElfFile, btf_strings: int | None) -> Iterator[Region]:
     """Yield the regions of a file, according to the type and name of its sections."""
-    sections, size = file.sections, file.size
+    sections = file.sections
+    size = file.size
     if not sections:
         return
     headers_end = file.headers + len(sections) * SECTION_HEADER.size
@@ -166,10 +168,12 @@ def _regions(old: Reader, file: ElfFile, btf_strings: int | None) -> Iterator[Re
             continue
         elif section.flags & SHF_WRITE or file.kind != ET_DYN:
             base = KERNEL if file.kernel else 0
-            first, last = max(low + base, 1), high + base
+            first = max(low + base, 1)
+            last = high + base
             scan = partial(scan_words, form=QUAD, first=first, last=last, shift=-base)
         elif section.name.startswith(b".rodata") and code and not file.is_arm64:
-            first, last = code[0].address, code[-1].address + code[-1].size
+            first = code[0].address
+            last = code[-1].address + code[-1].size
             scan = partial(scan_jump_tables, bias=bias, first=first, last=last)
         if scan is not None:
             yield Region(section.offset, section.end, scan)
@@ -178,9 +182,11 @@ def _regions(old: Reader, file: ElfFile, btf_strings: int | None) -> Iterator[Re
 def _code_scanner(file: ElfFile, section: Section, low: int, high: int) -> Scanner:
     """Return the scanner for a section with code. The file is loaded from ``low`` to ``high``."""
     bias = section.address - section.offset
-    first, last = low, high
+    first = low
+    last = high
     if file.relocatable:
-        first, last = section.address, section.address + section.size
+        first = section.address
+        last = section.address + section.size
     if file.is_arm64:
         return partial(
             scan_arm64, bias=bias, first=first, last=last, is_linked=not file.relocatable
@@ -200,7 +206,8 @@ def predict(
     ``start`` is the offset of the piece in the old file, and ``shift`` the change of its own
     address.
     """
-    starts, deltas = addresses.starts, addresses.deltas
+    starts = addresses.starts
+    deltas = addresses.deltas
     out: bytearray | None = None
     new_address = start + layout.segments.bias(start) + shift
     for at, form, target, base in layout.references(start, piece):

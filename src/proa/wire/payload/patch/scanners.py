@@ -53,7 +53,8 @@ _X86 = re.compile(
 
 
 def scan_x86(part: Part, bias: int, first: int, last: int) -> Iterator[Reference]:
-    piece, unpack = part.piece, I32.unpack_from
+    piece = part.piece
+    unpack = I32.unpack_from
     here = part.start + bias + 4
     done = part.low
     for match in _X86.finditer(piece, part.low, part.high - 4):

@@ -59,7 +59,8 @@ def from_disc(name: str, environment: ovf.Environment) -> Source:
 def fetch(client: Client, machine: Machine) -> Source:
     """Read the disc and the service. If one of them fails, return the other with a problem."""
     disc = provisioning_disc(machine)
-    client.headers, client.not_ready = {"Metadata": "true"}, _NOT_READY
+    client.headers = {"Metadata": "true"}
+    client.not_ready = _NOT_READY
     try:
         raw = _instance(client)
     except FetchError as error:
@@ -149,7 +150,8 @@ def _read_disc(name: str, data: bytes, machine: Machine, keep: bool = False) -> 
     except Refused as refused:
         return Source(name, Metadata(cloud="azure"), None, (ovf.problem("ovf-env.xml", refused),))
     if keep:
-        root, ids = machine.root, root_ids()
+        root = machine.root
+        ids = root_ids()
         with contextlib.suppress(files.FileProblem, OSError):
             files.make_directory(root, KEPT.rpartition("/")[0], 0o700, *ids)
             files.write(root, KEPT, _PASSWORD.sub(rb"\1\2", data), 0o600, *ids)

@@ -86,7 +86,8 @@ def _open(client: Client, token_header: str) -> tuple[str, str]:
     except FetchError as error:
         if error.status is None and not error.temporary:
             raise  # the answer is invalid
-        client.headers, no_token = {}, error
+        client.headers = {}
+        no_token = error
     try:
         return _instance(client, "/latest")
     except FetchError as error:

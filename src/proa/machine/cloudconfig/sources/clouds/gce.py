@@ -57,7 +57,8 @@ def metadata(raw: dict[str, Any], now: float) -> Metadata:
     instance = at(raw, "instance")
     card = at(instance, "networkInterfaces", 0)
     zone = text(at(instance, "zone")).rpartition("/")[2]
-    keys, os_login = tuple(_keys(raw, now))[:MAX_KEYS], _has_os_login(raw)
+    keys = tuple(_keys(raw, now))[:MAX_KEYS]
+    os_login = _has_os_login(raw)
     return Metadata(
         instance_id=text(at(instance, "id")),
         # The full name may be too long for a hostname.
