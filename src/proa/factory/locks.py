@@ -159,9 +159,10 @@ def _differences(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> Iterato
 
 def _lacking(lock: Lock, plan: Recipe, flavours: Sequence[str]) -> Iterator[str]:
     others = plan.other_flavours(flavours)
+    locked_firmware = {package.name for package in lock.firmware}
     if missing := {*others} - lock.flavours.keys():
         yield f"it was made without the flavour {_names(missing)}"
-    elif missing := {*plan.firmware([plan.kernel, *others])} - {one.name for one in lock.firmware}:
+    elif missing := {*plan.firmware([plan.kernel, *others])} - locked_firmware:
         yield f"it was made without {_names(missing)}"
 
 

@@ -82,7 +82,7 @@ class Candidate:
 
     def of_variant(self, name: str) -> dict[str, CandidateFile]:
         """Return the files of one variant of the system by name. The default variant is ""."""
-        files = ((variant.split(one), file) for one, file in self.part("").items())
+        files = ((variant.split(name), file) for name, file in self.part("").items())
         return {own: file for (other, own), file in files if other == name}
 
 
@@ -97,7 +97,10 @@ def check(candidate: Candidate) -> None:
         (len(files) <= MAX_FILES, f"it has more than {MAX_FILES} files"),
         (sum(file.size for file in files) <= MAX_BYTES, f"it exceeds {MAX_BYTES >> 30} GiB"),
         (documents <= _MAX_DOCUMENTS, "its manifests and changelogs are too large"),
-        (len({(one.extension, one.name) for one in files}) == len(files), "it lists a file twice"),
+        (
+            len({(file.extension, file.name) for file in files}) == len(files),
+            "it lists a file twice",
+        ),
     )
     for is_valid, problem in limits:
         if not is_valid:
@@ -126,7 +129,9 @@ def _is_valid(file: CandidateFile) -> bool:
     name = f"from-{payload.source[:16]}.payload" if payload.source else "full.payload"
     return (
         (file.name if file.extension else variant.split(file.name)[1]) == name
-        and all(SHA256.fullmatch(one) for one in (payload.head_sha256, payload.source or "0" * 64))
+        and all(
+            SHA256.fullmatch(digest) for digest in (payload.head_sha256, payload.source or "0" * 64)
+        )
         and 0 < payload.head_length <= file.size
         and 0 <= payload.scratch < 1 << 63
         and len(payload.encoder) <= 200

@@ -30,7 +30,12 @@ class Changelogs:
     def named(self, source: str, version: str | None = None) -> set[str]:
         """Return the IDs that a source package names up to ``version``, or in any version."""
         entries = self.sources.get(source, {}).items()
-        return {one for at, ids in entries if version is None or _has(version, at) for one in ids}
+        return {
+            identifier
+            for at, ids in entries
+            if version is None or _has(version, at)
+            for identifier in ids
+        }
 
 
 def _has(version: str, entry: str) -> bool:

@@ -65,11 +65,17 @@ def _compare(before: Condition, after: Condition) -> list[Part]:
         return Part(name[:_MAX_NAME], *states, problem[:_MAX_PROBLEM], name in worse)
 
     def rank(name: str) -> tuple[object, ...]:
-        one = parts[name]
+        compared = parts[name]
         role = either[name].role
-        is_same = one.before == one.after
+        is_same = compared.before == compared.after
         is_workload = role is Role.PERMANENT
-        return not one.worse, role is Role.TEMPORARY, not one.problem, is_same, not is_workload
+        return (
+            not compared.worse,
+            role is Role.TEMPORARY,
+            not compared.problem,
+            is_same,
+            not is_workload,
+        )
 
     parts = {name: part(name) for name in sorted(either)}
     return [parts[name] for name in sorted(parts, key=rank)]

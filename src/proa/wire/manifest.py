@@ -133,7 +133,9 @@ def dump(manifest: Manifest) -> bytes:
         "usr": {"root_hash": manifest.root_hash},
         "kernel": manifest.kernel,
         "files": {name: asdict(file) for name, file in manifest.files.items()},
-        "packages": [{key: getattr(one, key) for key in _PACKAGE} for one in manifest.packages],
+        "packages": [
+            {key: getattr(package, key) for key in _PACKAGE} for package in manifest.packages
+        ],
         "inputs": dict(manifest.inputs),
         "channels": list(manifest.channels),
     }
@@ -267,7 +269,7 @@ def _built_using(top: _Object) -> dict[str, list[tuple[str, str]]]:
     table = top.object("built_using")
     used: dict[str, list[tuple[str, str]]] = {}
     for names in table.names():
-        pairs = [one.partition("=")[::2] for one in table.text(names).split()]
+        pairs = [pair.partition("=")[::2] for pair in table.text(names).split()]
         for name in names.split():
             used.setdefault(name, []).extend(pairs)
     return used

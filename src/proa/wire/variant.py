@@ -88,7 +88,9 @@ def file_of(path: str) -> str:
 
 def predecessor(name: str, old: Collection[str], new: Collection[str]) -> str:
     """Return the variant among ``old`` whose machines update to the variant ``name``, or ""."""
-    return name if name in old else next((one for one in old if choose(one, new) == name), "")
+    if name in old:
+        return name
+    return next((candidate for candidate in old if choose(candidate, new) == name), "")
 
 
 def others(targets: Iterable[str], version: str) -> list[str]:

@@ -42,14 +42,14 @@ def fill(
 
     Only a download calls ``index``, or reads the mirror.
     """
-    missing = _lacking(list(packages), lambda one: store.path(directory, one))
+    missing = _lacking(list(packages), lambda package: store.path(directory, package))
     if not missing:
         return
     downloads = caches / "downloads/apt"
     downloads.mkdir(parents=True, exist_ok=True)
     directory.mkdir(parents=True, exist_ok=True)
     with cache.locked(caches / "downloads.lock"):
-        needed = _lacking(missing, lambda one: downloads / deb.file_name(one))
+        needed = _lacking(missing, lambda package: downloads / deb.file_name(package))
         for package in {*missing} - {*needed}:
             deb.place(downloads / deb.file_name(package), store.path(directory, package))
         if needed:
@@ -73,14 +73,15 @@ def _download(
         for start in range(0, len(located), _BATCH):
             batch = located[start : start + _BATCH]
             files = []
-            for one in batch:
-                url = f"{urls.get(one.suite, mirrors.archive)}/{one.filename}"
-                files.append((url, store.path(work, one), one.sha256))
+            for package in batch:
+                url = f"{urls.get(package.suite, mirrors.archive)}/{package.filename}"
+                files.append((url, store.path(work, package), package.sha256))
             output = apt.download(files, mirrors, work)
-            failed = _lacking(batch, lambda one: store.path(work, one))
-            for one in {*batch} - {*failed}:
-                deb.place(store.path(work, one), caches / "downloads/apt" / deb.file_name(one))
-                deb.place(store.path(work, one), store.path(directory, one))
+            failed = _lacking(batch, lambda package: store.path(work, package))
+            for package in {*batch} - {*failed}:
+                file = store.path(work, package)
+                deb.place(file, caches / "downloads/apt" / deb.file_name(package))
+                deb.place(file, store.path(directory, package))
             if failed:
                 raise _failure(failed, output, index, directory)
             report(f"{STAGE}: {start + len(batch)} of {len(located)}")

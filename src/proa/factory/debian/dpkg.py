@@ -84,7 +84,8 @@ def closure(tree: Path, names: Collection[str]) -> set[str]:
         for field in ("Depends", "Pre-Depends"):
             for alternatives in _names(installed[name].get(field, "")):
                 candidates = (
-                    [one] if one in installed else providers.get(one, []) for one in alternatives
+                    [alternative] if alternative in installed else providers.get(alternative, [])
+                    for alternative in alternatives
                 )
                 waiting += next(filter(None, candidates), [])
     return found
@@ -102,7 +103,7 @@ def users(tree: Path, name: str) -> set[str]:
 def _names(relation: str) -> Iterator[list[str]]:
     """Yield the names in each part of a field like "a (>= 1) | b, c:any"."""
     for part in filter(None, relation.split(",")):
-        yield [one.split()[0].partition(":")[0] for one in part.split("|")]
+        yield [alternative.split()[0].partition(":")[0] for alternative in part.split("|")]
 
 
 def owners(tree: Path) -> dict[str, str]:

@@ -63,7 +63,10 @@ class Index:
 
     def find(self, package: Locked) -> Locked | None:
         """Return the entry for the same file. Debian moves files from one suite to another."""
-        return next((one for one in self.named(package.name) if one.sha256 == package.sha256), None)
+        for candidate in self.named(package.name):
+            if candidate.sha256 == package.sha256:
+                return candidate
+        return None
 
 
 def _parse(suite: str, stanza: str) -> Locked:

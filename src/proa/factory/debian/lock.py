@@ -143,9 +143,9 @@ class Lock:
     def system(self, flavour: str) -> list[Locked]:
         """Return the packages to install for the recipe's flavour or one of ``flavours``."""
         differing = self.flavours.get(flavour, ())
-        common = (one for one in self.packages if one.name not in differing)
-        own = (one for one in self.kernels if one.name in differing)
-        return sorted((*common, *own), key=lambda one: one.name)
+        common = (package for package in self.packages if package.name not in differing)
+        own = (package for package in self.kernels if package.name in differing)
+        return sorted((*common, *own), key=lambda package: package.name)
 
     @property
     def shipped(self) -> tuple[Locked, ...]:
@@ -202,7 +202,7 @@ def dump(lock: Lock) -> bytes:
     if lock.flavours:
         members["flavours"] = _mapping(lock.flavours)
     for name in (*_LISTS, *(name for name in (*_OPTIONAL_LISTS, "files") if getattr(lock, name))):
-        members[name] = _block("[]", (json.dumps(asdict(one)) for one in getattr(lock, name)))
+        members[name] = _block("[]", (json.dumps(asdict(entry)) for entry in getattr(lock, name)))
     if lock.foreign:
         parts = (f'"{name}": {dump(part).decode().strip()}' for name, part in lock.foreign.items())
         members["foreign"] = _block("{}", (part.replace("\n", "\n  ") for part in parts))

@@ -84,7 +84,7 @@ def dropped(request: Request, index: Index) -> tuple[list[Locked], list[Locked]]
     replaced: list[Locked] = []
     for old in request.before:
         if request.allows(old) and not index.find(old):
-            offered = [one.version for one in index.named(old.name)]
+            offered = [package.version for package in index.named(old.name)]
             # A package that is gone with its name, such as a kernel, has no version to compare.
             is_higher = offered and all(order(old.version) > order(at) for at in offered)
             stays = old.source in request.holds or not request.updates(old.source)
@@ -116,7 +116,8 @@ class Resolver:
         for name in request.backports:
             self._check_backport(name)
         for source in request.only or ():
-            if not self._built_from(source) and all(one.source != source for one in request.before):
+            was_locked = any(old.source == source for old in request.before)
+            if not was_locked and not self._built_from(source):
                 message = f"cannot update {source!r}: there is no such source package"
                 raise UserError(
                     message, hint=_source_hint(self._named(source)), kind=ErrorKind.USAGE
@@ -146,30 +147,32 @@ class Resolver:
     def _try(self, frozen: Frozen) -> Lock | Conflict:
         banned = {choice for source in frozen for choice in self._freeze(source)}
         for source, version in self._request.holds.items():
-            held = (one for one in self._built_from(source) if one.source_version == version)
-            banned |= self._others(source, list(held))
+            built = self._built_from(source)
+            held = [package for package in built if package.source_version == version]
+            banned |= self._others(source, held)
         try:
             return self._choose(banned | self._lower())
         except Conflict as conflict:
             return conflict
 
     def _freeze(self, source: str) -> set[Choice]:
-        return self._others(source, [one for one in self._request.before if one.source == source])
+        locked = [old for old in self._request.before if old.source == source]
+        return self._others(source, locked)
 
     def _others(self, source: str, allowed: Collection[Locked]) -> set[Choice]:
         """Return what to ban so that a source package stays at the versions of ``allowed``."""
-        at = {one.source_version for one in allowed}
-        others = [one for one in self._built_from(source) if one.source_version not in at]
-        others += [other for one in allowed for other in self._named(one.name)]
+        at = {package.source_version for package in allowed}
+        others = [other for other in self._built_from(source) if other.source_version not in at]
+        others += [other for package in allowed for other in self._named(package.name)]
         return _choices(others) - _choices(allowed)
 
     def _lower(self) -> set[Choice]:
         """Return the versions below those of the old lock. Only a hold can choose one."""
         return _choices(
-            one
+            package
             for old in self._request.before
-            for one in self._named(old.name)
-            if self._request.allows(old) and order(one.version) < order(old.version)
+            for package in self._named(old.name)
+            if self._request.allows(old) and order(package.version) < order(old.version)
             if not old.is_backport  # the build tools need the lower version
         )
 
@@ -223,29 +226,35 @@ class Resolver:
             requested_extensions=request.extensions,
             added=tuple(sorted(name for name, _ in system - base)) if base <= system else (),
             replaced=tuple(sorted(name for name, _ in system - everything)),
-            kernels=self._describe({one for other in others.values() for one in other - system}),
+            kernels=self._describe(
+                {choice for other in others.values() for choice in other - system}
+            ),
             flavours={
                 name: tuple(sorted({package for package, _ in other ^ system}))
                 for name, other in others.items()
             },
-            firmware=self._describe(one for one in firmware if one[0] in request.firmware),
+            firmware=self._describe(choice for choice in firmware if choice[0] in request.firmware),
             binaries=self._describe(choice for choice in binaries if choice[0] in request.binaries),
             backports=request.backports,
         )
 
     def _describe(self, choices: Iterable[Choice]) -> tuple[Locked, ...]:
         # An unchanged package keeps its line, even if Debian has moved it to another suite.
-        old = {(one.name, one.version): one for one in self._request.before}
+        old = {(package.name, package.version): package for package in self._request.before}
         return tuple(
-            old.get((name, at)) or next(one for one in self._named(name) if one.version == at)
+            old.get((name, at))
+            or next(package for package in self._named(name) if package.version == at)
             for name, at in sorted(choices)
         )
 
     def _named(self, name: str) -> list[Locked]:
-        return [*self._index.named(name), *(one for one in self._kept if one.name == name)]
+        return [
+            *self._index.named(name),
+            *(package for package in self._kept if package.name == name),
+        ]
 
     def _built_from(self, source: str) -> list[Locked]:
-        kept = (one for one in self._kept if one.source == source)
+        kept = (package for package in self._kept if package.source == source)
         return [*self._index.built_from(source), *kept]
 
     def _check_backport(self, name: str) -> None:
@@ -256,7 +265,7 @@ class Resolver:
             raise UserError(f"{archive.BACKPORTS} has no package {name}", hint=hint)
 
     def _check_hold(self, source: str, version: str) -> None:
-        known = sorted({one.source_version for one in self._built_from(source)}, key=order)
+        known = sorted({package.source_version for package in self._built_from(source)}, key=order)
         if version in known:
             return
         problem = "neither the Debian mirror nor the kept packages have this version"
@@ -283,7 +292,9 @@ class Resolver:
         names = " and ".join(f"{source} at {holds[source]}" for source in blamed)
         # Debian keeps old kernels for a while, but not the package that recipes name.
         if missing := re.search(r"Package '(\S+)' has no installation candidate", conflict.reason):
-            found = sorted({one.source_version for one in self._named(missing[1])}, key=order)
+            found = sorted(
+                {package.source_version for package in self._named(missing[1])}, key=order
+            )
             problem = f"neither the mirror nor the kept packages have {missing[1]} in this version"
             return UserError(
                 f"cannot hold {names}: {problem}", hint=_version_hint(found), kind=ErrorKind.HOLD
@@ -318,9 +329,9 @@ def _source_hint(binaries: Sequence[Locked]) -> str:
     """Return the hint for an unknown source package. ``binaries`` are those with its name."""
     if not binaries:
         return "check the name; `source` in packages.lock is the source package of each package"
-    one = binaries[0]
-    return f"{one.name} is a binary package; its source package is {one.source}"
+    binary = binaries[0]
+    return f"{binary.name} is a binary package; its source package is {binary.source}"
 
 
 def _choices(packages: Iterable[Locked]) -> set[Choice]:
-    return {(one.name, one.version) for one in packages}
+    return {(package.name, package.version) for package in packages}

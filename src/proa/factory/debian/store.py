@@ -77,9 +77,13 @@ def keep(directory: Path, content: Lock, users: Sequence[Path] = ()) -> None:
 def kept(directory: Path, sources: Collection[str]) -> list[Locked]:
     """Return the packages in the store that were built from these source packages."""
     entries = _entries(directory) if sources else []
-    found = {one.sha256: one for entry in entries for one in entry.lock.everything}
+    found = {package.sha256: package for entry in entries for package in entry.lock.everything}
     packages = (found[sha256] for sha256 in sorted(found))
-    return [one for one in packages if one.source in sources and path(directory, one).exists()]
+    return [
+        package
+        for package in packages
+        if package.source in sources and path(directory, package).exists()
+    ]
 
 
 def prune(directory: Path, now: float | None = None) -> None:
@@ -97,7 +101,9 @@ def prune(directory: Path, now: float | None = None) -> None:
             (directory / f"locks/{entry.sha256}.lock").unlink()
     # A lock that cannot be read, such as one of a later Proa, may need any package.
     if len(entries) == len(files):
-        packages = {path(directory, one) for entry in staying for one in entry.lock.everything}
+        packages = {
+            path(directory, package) for entry in staying for package in entry.lock.everything
+        }
         hashes = {locked.sha256 for entry in staying for locked in entry.lock.all_files}
         others = {file_path(directory, sha256) for sha256 in hashes}
         for file in {*directory.glob("*.deb"), *directory.glob("*.file")} - packages - others:
@@ -114,7 +120,7 @@ def needed(entries: Sequence[KeptLock], in_use: Collection[str], now: float) -> 
     ]
     # A hold also covers the packages of an extension that the latest builds left out.
     holds = {hold for entry in staying for hold in entry.lock.holds.items()}
-    present = {one for entry in staying for one in _held(entry.lock, holds)}
+    present = {package for entry in staying for package in _held(entry.lock, holds)}
     for entry in latest:
         if more := _held(entry.lock, holds) - present:
             staying.append(entry)
@@ -123,7 +129,11 @@ def needed(entries: Sequence[KeptLock], in_use: Collection[str], now: float) -> 
 
 
 def _held(content: Lock, holds: Collection[tuple[str, str]]) -> set[str]:
-    return {one.sha256 for one in content.everything if (one.source, one.source_version) in holds}
+    return {
+        package.sha256
+        for package in content.everything
+        if (package.source, package.source_version) in holds
+    }
 
 
 def _is_recent(used: float, now: float) -> bool:

@@ -116,7 +116,8 @@ def ensure(
         if not target.exists():
             if lower:
                 report("adding packages")
-                _add(work, tools, lower, [one for one in packages if one not in first], kept, epoch)
+                later = [package for package in packages if package not in first]
+                _add(work, tools, lower, later, kept, epoch)
             if not (work / "root.tar").exists():
                 report("installing the packages")
                 _install(work, tools, packages, kept, epoch)

@@ -20,7 +20,7 @@ def remove(tree: Path, keep: Collection[str] = ()) -> None:
     links = {name for name, path in paths.items() if path.is_symlink()}
     for name in sorted(paths.keys() - links - {*keep}):
         interpreters = _interpreters(paths[name])
-        if interpreters and all(_is_missing(tree, one) for one in interpreters):
+        if interpreters and all(_is_missing(tree, interpreter) for interpreter in interpreters):
             paths[name].unlink()
     # Decide first: a link may lead through another one, as with /etc/alternatives.
     for name in [name for name in links if _is_missing(tree, name)]:

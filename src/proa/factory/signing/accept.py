@@ -153,7 +153,7 @@ def _is_intact(path: Path, target: TargetFile) -> bool:
 
 
 def _uploads(targets: Iterable[TargetFile]) -> tuple[Upload, ...]:
-    return tuple(Upload(one.path, one.hashes["sha256"], one.length) for one in targets)
+    return tuple(Upload(target.path, target.hashes["sha256"], target.length) for target in targets)
 
 
 def _check_manifest(part: Path, name: str, targets: Targets) -> None:

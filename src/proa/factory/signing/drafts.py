@@ -94,7 +94,8 @@ def _check_content(targets: Targets) -> None:
     paths = (path.partition("/") for path in targets.targets)
     found = {(name, variant.split(file)[0]) for name, _, file in paths}
     for name, other in found | {(name, "") for name, _ in found}:
-        for file in (variant.file_name(other, one) for one in (MANIFEST, *PAYLOAD_FILES)):
+        for base_name in (MANIFEST, *PAYLOAD_FILES):
+            file = variant.file_name(other, base_name)
             if f"{name}/{file}" not in targets.targets:
                 raise ValueError(f"{name} has no {file}")
     fields = targets.unrecognized_fields
@@ -168,7 +169,7 @@ def changes(old: Targets, new: Targets) -> list[str]:
     after = retention.published(new)
     withdrawn = withdrawn_versions(new).keys() - withdrawn_versions(old).keys()
     gone = [name for name in before if name not in after and name not in withdrawn]
-    forgotten = [one.unrecognized_fields.get(removed.FORGOTTEN) for one in (old, new)]
+    forgotten = [targets.unrecognized_fields.get(removed.FORGOTTEN) for targets in (old, new)]
     return [
         *(f"published {name}" for name in after if name not in before),
         *_changed_files(old, new, before.keys() & after.keys()),
@@ -193,12 +194,12 @@ def _changed_files(old: Targets, new: Targets, names: Collection[str]) -> Iterat
         ("dropped {} of {}", had.keys() - has.keys()),
     ):
         found = {(version_of(path), path.endswith(".payload")) for path in paths}
-        for name, is_payload in sorted(one for one in found if one[0] in names):
+        for name, is_payload in sorted(entry for entry in found if entry[0] in names):
             yield phrase.format("payloads" if is_payload else "files", name)
 
 
 def _changed_permissions(old: Targets, new: Targets) -> Iterator[str]:
-    had, has = (back.load(one.unrecognized_fields) for one in (old, new))
+    had, has = (back.load(targets.unrecognized_fields) for targets in (old, new))
     for name, way in has.items():
         if had.get(name) != way:
             yield f"allowed downgrades from {name} to {', '.join(way.to)}"

@@ -164,7 +164,9 @@ def can_sign(directory: Path, passphrase: bytes | None = None) -> bool:
     An encrypted key counts only with a ``passphrase``. An unreadable one raises :class:`KeysError`.
     """
     files = _candidates(directory, "targets")
-    ids = {_id_of(one, passphrase) for one in files if passphrase or b"ENCRYPTED" not in _read(one)}
+    ids = {
+        _id_of(file, passphrase) for file in files if passphrase or b"ENCRYPTED" not in _read(file)
+    }
     return bool(ids and ids.intersection(roots(directory)[-1].signed.roles["targets"].keyids))
 
 

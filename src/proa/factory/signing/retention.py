@@ -62,7 +62,7 @@ def reasons_to_keep(
     names = list(published(targets))
     reasons = defaultdict(list, {name: list(uses) for name, uses in in_use.items()})
     ways = back.load(targets.unrecognized_fields).items()
-    for name in {one for left, way in ways if way.until > now for one in (left, *way.to)}:
+    for name in {version for left, way in ways if way.until > now for version in (left, *way.to)}:
         reasons[name].append("permission to go back")
     for channel, listed in offers.load(targets.unrecognized_fields).items():
         for offer in listed:
@@ -111,7 +111,11 @@ def _forget(targets: Targets, in_use: Collection[str]) -> None:
     # An old series that is still published must be able to get new versions.
     oldest = min(map(parse, published(targets)), default=None)
     surplus = sorted(records, key=parse)[:-RECORDS]
-    names = [one for one in surplus if one not in in_use and not (oldest and parse(one) > oldest)]
+    names = [
+        version
+        for version in surplus
+        if version not in in_use and not (oldest and parse(version) > oldest)
+    ]
     if not names:
         return
     fields[removed.FORGOTTEN] = max(names[-1], fields.get(removed.FORGOTTEN, names[-1]), key=parse)

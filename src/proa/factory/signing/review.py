@@ -49,10 +49,10 @@ def changes_by(suspects: Collection[str], history: Iterable[Signed]) -> list[Cha
     """
     changes = []
     old = Targets()
-    for one in history:
-        if not one.signers.isdisjoint(suspects):
-            changes.append(Change(old, one.targets, one.written))
-        old = one.targets
+    for earlier in history:
+        if not earlier.signers.isdisjoint(suspects):
+            changes.append(Change(old, earlier.targets, earlier.written))
+        old = earlier.targets
     return changes
 
 
@@ -70,7 +70,9 @@ def undo(targets: Targets, changes: Sequence[Change], withdraw: Collection[str] 
     essential = {path for path in paths if variant.file_of(path) in (MANIFEST, *PAYLOAD_FILES)}
     _restore_records(targets, changes)
     _withdraw(targets, {*map(version_of, essential), *withdraw})
-    targets.targets = {path: one for path, one in targets.targets.items() if path not in paths}
+    targets.targets = {
+        path: target for path, target in targets.targets.items() if path not in paths
+    }
     _revoke_permissions(targets, changes)
     _restore_offers(targets, changes)
 
@@ -112,7 +114,7 @@ def _restore_records(targets: Targets, changes: Sequence[Change]) -> None:
 def _revoke_permissions(targets: Targets, changes: Sequence[Change]) -> None:
     ways = back.load(targets.unrecognized_fields)
     for change in changes:
-        had, has = (back.load(one.unrecognized_fields) for one in (change.old, change.new))
+        had, has = (back.load(targets.unrecognized_fields) for targets in (change.old, change.new))
         for name in [name for name, way in has.items() if had.get(name) != way == ways.get(name)]:
             del ways[name]
     targets.unrecognized_fields[back.FIELD] = {name: way.dump() for name, way in ways.items()}

@@ -124,7 +124,8 @@ def _verify_variant(release: Path, other: str) -> tuple[Manifest, dict[str, Targ
                 kind=ErrorKind.INVALID_RELEASE,
             )
         digests[variant.file_name(other, name)] = digest
-    return contents, {name: _target(contents.version, name, one) for name, one in digests.items()}
+    targets = {name: _target(contents.version, name, digest) for name, digest in digests.items()}
+    return contents, targets
 
 
 def version_of(path: str) -> str:
@@ -255,10 +256,10 @@ def unpublished_payloads(
     """Return the payloads that the repository does not have yet, with their new targets."""
     versions = _root_hashes(repository, targets) if offered else {}
     new_targets = {}
-    for one in offered:
-        path = f"{name}/{one.name}"
-        payload = one.payload
-        digest = one.digest
+    for offer in offered:
+        path = f"{name}/{offer.name}"
+        payload = offer.payload
+        digest = offer.digest
         existing = targets.get(path)
         if existing and existing.hashes["sha256"] == digest.sha256:
             continue

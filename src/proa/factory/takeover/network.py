@@ -57,21 +57,28 @@ def _is_card(entry: Mapping[str, Any]) -> bool:
 def _card(entry: Mapping[str, Any], routes: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     """Return the configuration of a network card, or {} if it has none."""
     addresses = [
-        one for one in entry.get("addr_info", ()) if one.get("scope") not in ("link", "host")
+        address
+        for address in entry.get("addr_info", ())
+        if address.get("scope") not in ("link", "host")
     ]
     if not addresses:
         return {}
-    static = [one for one in addresses if not one.get("dynamic") and not one.get("temporary")]
-    if peer := next((one["address"] for one in static if "address" in one), None):
+    static = [
+        address
+        for address in addresses
+        if not address.get("dynamic") and not address.get("temporary")
+    ]
+    if peer := next((address["address"] for address in static if "address" in address), None):
         raise _unknown(f"{entry['ifname']} has a point-to-point address ({peer})")
+    dynamic_families = {address["family"] for address in addresses if address.get("dynamic")}
+    is_advertised = any(route.get("protocol") == "ra" for route in routes)
     card: dict[str, Any] = {
         "match": {"macaddress": entry.get("permaddr", entry["address"])},
-        "dhcp4": any(one["family"] == "inet" and one.get("dynamic") for one in addresses),
-        "accept-ra": any(one["family"] == "inet6" and one.get("dynamic") for one in addresses)
-        or any(route.get("protocol") == "ra" for route in routes),
+        "dhcp4": "inet" in dynamic_families,
+        "accept-ra": "inet6" in dynamic_families or is_advertised,
     }
     if static:
-        card["addresses"] = [f"{one['local']}/{one['prefixlen']}" for one in static]
+        card["addresses"] = [f"{address['local']}/{address['prefixlen']}" for address in static]
         if entry["mtu"] != 1500 and not card["dhcp4"]:
             card["mtu"] = entry["mtu"]
     if card["dhcp4"]:  # the same identity in memory and after the installation

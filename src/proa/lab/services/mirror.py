@@ -152,7 +152,7 @@ class Mirror:
             return real + path
         # apt follows no redirect to a file or to a list of mirrors, and drops a password.
         stanzas = suite.index.split("\n\n")
-        stanza = next(one for one in stanzas if field(one, "Filename") == name)
+        stanza = next(stanza for stanza in stanzas if field(stanza, "Filename") == name)
         return self._upstream.download(Binary(stanza, real)).read_bytes()
 
     def _next_upload(self, real: Sequence[Binary], fixes: Sequence[str], date: int) -> Upload:

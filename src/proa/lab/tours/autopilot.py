@@ -129,7 +129,7 @@ def read_message(tour: Tour) -> list[str]:
     (message,) = builder_of(tour).inbox.messages
     (release,) = message["releases"]
     expect((release["fixes"], release["running"]) == ([FIX], len(NAMES)), message["text"])
-    expect([one["fixes"] for one in message["waiting"]] == [[KERNEL_FIX]], message["text"])
+    expect([waiting["fixes"] for waiting in message["waiting"]] == [[KERNEL_FIX]], message["text"])
     audit = shown(tour, "audit")
     expect(FIX not in "".join(audit), "\n".join(audit))
     return [

@@ -109,7 +109,7 @@ def update(tour: Tour) -> list[str]:
     status = actions.reboot_into(tour, "1.1.0")
     _wait(tour, *PORTS)
     found = json.loads(tour.run("sudo proactl containers --json"))
-    running = [one["name"] for one in found if one["state"] == "running"]
+    running = [container["name"] for container in found if container["state"] == "running"]
     if sorted(running) != sorted(PORTS):
         raise StepFailed(f"only these containers run: {running}")
     return [*evidence, f"{status['version']} is {status['condition']}; all four web servers answer"]

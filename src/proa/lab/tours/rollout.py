@@ -141,7 +141,7 @@ def _wait_for_versions(tour: Tour, expected: Mapping[str, int]) -> None:
     end = time.monotonic() + _SECONDS
     while True:
         listed = json.loads(tour.site.proa("machines", "--trust", "signed", "--json"))
-        found = Counter(one["version"] for one in listed if not one["waits_for"])
+        found = Counter(machine["version"] for machine in listed if not machine["waits_for"])
         if found == expected:
             return
         tour.report("waiting for the last machines")

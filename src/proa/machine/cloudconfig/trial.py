@@ -131,7 +131,9 @@ def _keep(machine: Machine, path: str, number: int) -> dict[str, Any]:
 def _missing_directories(machine: Machine, paths: Iterable[str]) -> list[str]:
     """Return the directories that writing these files creates, each before its parent."""
     parents = {str(parent) for path in paths for parent in PurePosixPath(path).parents[:-1]}
-    return sorted((one for one in parents if not files.exists(machine.root, one)), reverse=True)
+    return sorted(
+        (parent for parent in parents if not files.exists(machine.root, parent)), reverse=True
+    )
 
 
 def _units_in(machine: Machine, state: str) -> list[str]:
@@ -222,7 +224,7 @@ def revert(machine: Machine, *, early: bool = False) -> tuple[str, ...]:
     except files.FileProblem as error:  # the files must still be restored
         undone = None
         failed.append(str(error))
-    for entry in sorted(manifest["files"], key=lambda one: one.get("kind") != "absent"):
+    for entry in sorted(manifest["files"], key=lambda file: file.get("kind") != "absent"):
         try:
             _restore(machine, entry)
         except (files.FileProblem, OSError, KeyError, TypeError) as error:
@@ -254,7 +256,7 @@ def revert(machine: Machine, *, early: bool = False) -> tuple[str, ...]:
 
 def _added_units(manifest: dict[str, Any]) -> list[str]:
     """Return the units that did not run before, and whose files the trial has added."""
-    paths = (one["path"] for one in manifest["files"] if one.get("kind") == "absent")
+    paths = (file["path"] for file in manifest["files"] if file.get("kind") == "absent")
     found = (_UNIT_FILE.fullmatch(path) for path in paths)
     # Older releases did not record which units ran.
     active = manifest.get("active")
@@ -275,8 +277,12 @@ def _retire_units(
     machine: Machine, manifest: dict[str, Any], added: Sequence[str], *, early: bool
 ) -> None:
     """Disable and stop units while their files, which say how, are still there."""
-    own = [one for one in added if not files.exists(machine.root, f"/usr/lib/systemd/system/{one}")]
-    links = dict.fromkeys(own, "disable") | {one["name"]: one["links"] for one in manifest["units"]}
+    own = [
+        unit for unit in added if not files.exists(machine.root, f"/usr/lib/systemd/system/{unit}")
+    ]
+    links = dict.fromkeys(own, "disable") | {
+        unit["name"]: unit["links"] for unit in manifest["units"]
+    }
     for name, verb in links.items():
         if verb in ("enable", "disable"):
             _succeeds(machine, "systemctl", verb, "--no-reload", "--", name)

@@ -126,7 +126,7 @@ class Etcd:
 
     def close(self) -> None:
         """Close the idle connections."""
-        for connection in (one for idle in self._idle.values() for one in idle):
+        for connection in (pooled for idle in self._idle.values() for pooled in idle):
             connection.close()
         self._idle.clear()
 
@@ -174,9 +174,9 @@ class Etcd:
         """
 
         async def ask(url: str) -> str:
-            with contextlib.closing(Etcd([url], self.context)) as one:
+            with contextlib.closing(Etcd([url], self.context)) as member:
                 body = {"key": _encoded("/proa/"), "serializable": not leader}
-                await one.call("/v3/kv/range", body, leader=leader, seconds=seconds)
+                await member.call("/v3/kv/range", body, leader=leader, seconds=seconds)
             return url
 
         tasks = [asyncio.create_task(ask(url)) for url in self.urls]
@@ -190,7 +190,7 @@ class Etcd:
                 else:
                     self.urls.sort(key=first.__ne__)
                     return
-            raise next((one for one in errors if isinstance(one, NoGateway)), errors[0])
+            raise next((error for error in errors if isinstance(error, NoGateway)), errors[0])
         finally:
             for pending in tasks:
                 pending.cancel()
@@ -239,7 +239,7 @@ class Etcd:
 
     async def read(self, *ranges: Range) -> tuple[list[dict[str, KeyValue]], int]:
         """Return the keys in all ranges at the same moment, and the current revision."""
-        operations = [{"requestRange": one.request} for one in ranges]
+        operations = [{"requestRange": keys.request} for keys in ranges]
         answer = await self.call("/v3/kv/txn", {"success": operations})
         found = [
             dict(_entry(item) for item in response["response_range"].get("kvs", ()))
@@ -323,7 +323,9 @@ class Etcd:
             async with asyncio.timeout(TRY_SECONDS):
                 status = await connection.send("/v2/keys/")
                 answer = b"".join([part async for part in connection.body()])
-        return [printable(one["key"]) for one in _checked(status, answer)["node"].get("nodes", ())]
+        return [
+            printable(node["key"]) for node in _checked(status, answer)["node"].get("nodes", ())
+        ]
 
     async def wait(self, prefix: str, revision: int, seconds: float) -> None:
         """Wait for a change after ``revision``, for at most ``seconds``. It may end earlier."""

@@ -146,7 +146,9 @@ class Group:
 
 def parse(name: str, entries: Mapping[str, KeyValue], revision: int = 0) -> Group:
     """Return the group ``name`` from its keys. Invalid ones are ignored."""
-    keys = {printable(key.removeprefix(f"{GROUPS}{name}/")): one for key, one in entries.items()}
+    keys = {
+        printable(key.removeprefix(f"{GROUPS}{name}/")): entry for key, entry in entries.items()
+    }
     found: dict[str, dict[str, KeyValue]] = defaultdict(dict)
     for key, entry in keys.items():
         kind, _, rest = key.rpartition("/")
@@ -155,7 +157,7 @@ def parse(name: str, entries: Mapping[str, KeyValue], revision: int = 0) -> Grou
     started = {machine: _number(entry, "started") for machine, entry in applying}
     stored = found["encrypted"] | found["versions"]
     versions = {int(n): entry.value for n, entry in stored.items() if _is_number(n)}
-    applied = {machine: _number(one, "version") for machine, one in found["machines"].items()}
+    applied = {machine: _number(entry, "version") for machine, entry in found["machines"].items()}
     return Group(
         name=name,
         versions=versions,

@@ -27,8 +27,8 @@ async def is_up(etcd: Etcd, name: str) -> bool:
 async def highest(etcd: Etcd, group: str, field: str, *, below: int) -> int:
     """Return the highest number in the descriptions of a group's machines, or 0."""
     documents = (entry.document for entry in (await up(etcd)).values())
-    values = (one.get(field) for one in documents if one.get("group") == group)
-    return max((one for one in values if isinstance(one, int) and one < below), default=0)
+    values = (document.get(field) for document in documents if document.get("group") == group)
+    return max((value for value in values if isinstance(value, int) and value < below), default=0)
 
 
 async def forget(etcd: Etcd, name: str, *, reboots: bool = False) -> bool:

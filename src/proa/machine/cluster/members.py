@@ -80,10 +80,10 @@ def next_step(
 
 def find(members: Sequence[Member], name: str, peer_url: str) -> Member | None:
     """Return the entry of a machine. A member that has not started yet has no name."""
-    return next(
-        (one for one in members if one.name == name or (not one.name and one.peer_url == peer_url)),
-        None,
-    )
+    for member in members:
+        if member.name == name or (not member.name and member.peer_url == peer_url):
+            return member
+    return None
 
 
 async def listed(etcd: Etcd, *, leader: bool = True) -> list[Member]:
@@ -147,8 +147,10 @@ async def promote(etcd: Etcd, member_id: str) -> None:
 
 async def change_leader(found: Sequence[Member], context: ssl.SSLContext | None) -> None:
     """Let another one of these members lead, if the leader is among them."""
-    states = await asyncio.gather(*(_ask(one, context) for one in found))
-    roles = {state.role: one for one, state in zip(found, states, strict=True) if not state.problem}
+    states = await asyncio.gather(*(_ask(member, context) for member in found))
+    roles = {
+        state.role: member for member, state in zip(found, states, strict=True) if not state.problem
+    }
     if "leader" in roles and "member" in roles:
         with contextlib.closing(Etcd([roles["leader"].client_url], context)) as leader:
             body = {"targetID": roles["member"].id}
@@ -259,7 +261,7 @@ async def health(etcd: Etcd) -> Health:
     """Ask every member how it is. ``etcd`` may be any of them."""
     members = await listed(etcd, leader=False)
     found = tuple(await asyncio.gather(*(_ask(member, etcd.context) for member in members)))
-    voters = [one.problem == "" for one in found if one.role != "learner"]
+    voters = [machine.problem == "" for machine in found if machine.role != "learner"]
     quorum = 2 * sum(voters) > len(voters)
     # Without a quorum, this request would not be answered.
     alarms: dict[str, Any] = {}
@@ -281,7 +283,8 @@ async def health(etcd: Etcd) -> Health:
     ]
     return Health(
         machines=[
-            replace(one, certificate_renewal=renewals.get(one.name)) for one in (*found, *clients)
+            replace(machine, certificate_renewal=renewals.get(machine.name))
+            for machine in (*found, *clients)
         ],
         quorum=quorum,
         alarms=[

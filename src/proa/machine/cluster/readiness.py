@@ -32,11 +32,12 @@ def main() -> None:
 async def obstacles(etcd: Etcd, database: Path, voters: Collection[str]) -> list[str]:
     """Return what etcd 3.6 would reject, even after the promotion of ``voters`` is stored."""
     with contextlib.closing(etcd):
-        actual = {one.id: one.learner for one in await members.listed(etcd)}
+        actual = {member.id: member.learner for member in await members.listed(etcd)}
         keys = await etcd.v2_keys()
     stored = upgrade.stored_members(database)
+    learners = {member: learner and member not in voters for member, learner in stored.items()}
     found = []
-    if {one: learner and one not in voters for one, learner in stored.items()} != actual:
+    if learners != actual:
         found.append("this member has an outdated list of members")
     if keys:
         found.append(f"the v2 API ends, but still has keys: {', '.join(keys[:5])}")

@@ -96,5 +96,5 @@ def describe(group: Group, now: Progress) -> Iterator[str]:
 
 def _parts(versions: Mapping[str, int]) -> Iterator[str]:
     for number in sorted(set(versions.values()), reverse=True):
-        names = ", ".join(name for name, one in versions.items() if one == number)
+        names = ", ".join(name for name, version in versions.items() if version == number)
         yield f"version {number} on {names}" if number else f"no version on {names}"

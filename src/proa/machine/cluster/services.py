@@ -68,12 +68,13 @@ def _declared(system: System) -> list[tuple[str, dict[str, str]]]:
 
 async def keys(system: System, machine: str, address: str) -> dict[str, str]:
     """Return the keys and values that announce the healthy services of this machine."""
-    return {
-        f"{SERVICES}{one.name}/{machine}:{one.port}": json.dumps(
-            {"address": address, "port": one.port} | ({"keep": one.keep} if one.keep else {})
-        )
-        for one in await find(system)
-    }
+    announced = {}
+    for service in await find(system):
+        document: dict[str, object] = {"address": address, "port": service.port}
+        if service.keep:
+            document["keep"] = service.keep
+        announced[f"{SERVICES}{service.name}/{machine}:{service.port}"] = json.dumps(document)
+    return announced
 
 
 async def _is_healthy(system: System, values: Mapping[str, str]) -> bool:

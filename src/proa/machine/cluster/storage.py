@@ -42,7 +42,7 @@ def save_snapshot(
     directory.mkdir(mode=0o700, exist_ok=True)
     saved = sorted(directory.glob(_NAME))
     now = system.now()
-    if any(0 <= now - one.stat().st_mtime < _DAY for one in saved):
+    if any(0 <= now - snapshot.stat().st_mtime < _DAY for snapshot in saved):
         return
     if system.free(directory) < 2 * size + _SMALL:
         raise MachineError(Code.NO_ROOM, "no snapshot of etcd's data: the disk is almost full")
@@ -55,7 +55,8 @@ def save_snapshot(
         partial.unlink()
     if done.code != 0:
         raise MachineError(Code.UNEXPECTED, f"no snapshot of etcd's data: {_last(done.output)}")
-    saved.sort(key=lambda one: one.name < new.name)  # first those from a clock that was ahead
+    # First those from a clock that was ahead.
+    saved.sort(key=lambda snapshot: snapshot.name < new.name)
     for old in saved[: 1 - _KEPT]:
         old.unlink()
 

@@ -76,13 +76,23 @@ async def _collect(system: System) -> Summary:
     )
 
 
+def _rank(machine: Machine) -> tuple[int, str]:
+    if machine.role != "client":
+        return 0, machine.name
+    return (2 if machine.healthy else 1), machine.name
+
+
 def of_health(health: Health) -> Summary:
     """Return a summary with the members first, and then the clients that have a problem."""
     found = [
-        Machine(one.name[:_MAX_NAME], one.role, None if one.answers is None else not one.problem)
-        for one in health.machines
+        Machine(
+            machine.name[:_MAX_NAME],
+            machine.role,
+            None if machine.answers is None else not machine.problem,
+        )
+        for machine in health.machines
     ]
-    found.sort(key=lambda one: (1 + bool(one.healthy) if one.role == "client" else 0, one.name))
+    found.sort(key=_rank)
     kept = found[: cluster_state.MAX_MACHINES]
     alarms = [alarm[: cluster_state.MAX_TEXT] for alarm in health.alarms]
     return Summary(health.quorum, kept, len(found) - len(kept), alarms[: cluster_state.MAX_ALARMS])
@@ -134,12 +144,12 @@ def of_groups(
         keys[key.removeprefix(group.GROUPS).partition("/")[0]][key] = entry
     found = []
     for name in sorted(keys):
-        if (one := group.parse(name, keys[name])).versions:
-            now = rollout.progress(one, up)
+        if (stored := group.parse(name, keys[name])).versions:
+            now = rollout.progress(stored, up)
             down = [machine for machine in now.down if machine not in rebooting]
             state = GroupState(
                 name=name[:_MAX_NAME],
-                version=one.newest,
+                version=stored.newest,
                 summary=_sentence(replace(now, down=down)),
                 ok=not now.stopped,
                 reason=_reason(now) if now.stopped else "",

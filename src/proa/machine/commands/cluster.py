@@ -150,7 +150,9 @@ async def _status(system: System, etcd: Etcd, options: argparse.Namespace) -> in
     print(json.dumps(health.as_json(), indent=1) if options.json else as_text(health, time.time()))
     if not health.quorum:
         return NO_QUORUM
-    problems = [one for one in health.machines if one.problem and one.role != "client"]
+    problems = [
+        machine for machine in health.machines if machine.problem and machine.role != "client"
+    ]
     return DEGRADED if health.alarms or problems else 0
 
 
@@ -218,9 +220,9 @@ async def _restore(system: System, etcd: Etcd, options: argparse.Namespace) -> i
     try:
         await etcd.call("/v3/kv/range", {"key": "AA=="}, seconds=60)
         members.prepare_start(system)
-        for one in await members.listed(etcd):  # before 3.5.25, etcd may keep a learner
-            if one.learner:
-                await members.remove(etcd, one.id)
+        for member in await members.listed(etcd):  # before 3.5.25, etcd may keep a learner
+            if member.learner:
+                await members.remove(etcd, member.id)
     finally:
         members.systemctl(system, "start", "proa-cluster.service")
     if options.json:
@@ -247,7 +249,7 @@ async def _remove_others(etcd: Etcd, name: str) -> None:
 
 def as_text(health: Health, now: float) -> str:
     """Return what `proactl cluster status` prints."""
-    members = [one for one in health.machines if one.role in ("leader", "member")]
+    members = [machine for machine in health.machines if machine.role in ("leader", "member")]
     leader = next((member for member in members if member.role == "leader"), None)
     unwell = sum(1 for member in members if member.problem)
     if not health.quorum:
@@ -257,13 +259,13 @@ def as_text(health: Health, now: float) -> str:
     else:
         state = "healthy"
     words = [f"{len(members)} member{'s' if len(members) > 1 else ''}", state]
-    if learners := sum(1 for one in health.machines if one.role == "learner"):
+    if learners := sum(1 for machine in health.machines if machine.role == "learner"):
         words.append(f"{learners} more copying the data")
     if leader is not None:
         words += [f"leader {leader.name}", f"etcd {leader.etcd}", size_words(leader.size)]
     lines = [", ".join(words), *(f"alarm: {alarm}" for alarm in health.alarms)]
-    width = max(len(one.name) for one in health.machines)
-    lines += [_line(one, width, now) for one in health.machines]
+    width = max(len(machine.name) for machine in health.machines)
+    lines += [_line(machine, width, now) for machine in health.machines]
     lost = [machine.name for machine in health.machines if machine.answers is False]
     if not health.quorum:
         lines.append(_NO_QUORUM_HINT)
@@ -272,10 +274,15 @@ def as_text(health: Health, now: float) -> str:
     return "\n".join(lines)
 
 
-def _line(one: MachineHealth, width: int, now: float) -> str:
-    answered = f"{one.milliseconds} ms" if one.milliseconds is not None else ""
-    words = [f"{one.name:<{width}}", f"{one.role:<7}", one.problem or "healthy", f"{answered:>6}"]
-    if one.certificate_renewal is not None:
-        hours = max(0, round((one.certificate_renewal - now) / 3600))
+def _line(machine: MachineHealth, width: int, now: float) -> str:
+    answered = f"{machine.milliseconds} ms" if machine.milliseconds is not None else ""
+    words = [
+        f"{machine.name:<{width}}",
+        f"{machine.role:<7}",
+        machine.problem or "healthy",
+        f"{answered:>6}",
+    ]
+    if machine.certificate_renewal is not None:
+        hours = max(0, round((machine.certificate_renewal - now) / 3600))
         words.append(f"certificate renews in {hours} h")
     return "  ".join(words).rstrip()

@@ -183,7 +183,7 @@ async def _push(
         warnings.append(f"{empty}; to undo this, run `sudo proactl group remove {found.name}`")
     for warning in warnings:
         log(f"warning: {warning}")
-    readers = None if older else [one for one in known.values() if one]
+    readers = None if older else [reader for reader in known.values() if reader]
     await pushing.store(system, etcd, found, version, readers)
     follow = f"follow it with `proactl group status {options.group}`"
     result = {**asdict(version), "encrypted": not older, "warnings": warnings}
@@ -235,7 +235,7 @@ def _status(
 
 
 def _previous(found: Group, number: int) -> int:
-    return max((one for one in found.versions if one < number), default=0)
+    return max((earlier for earlier in found.versions if earlier < number), default=0)
 
 
 def _history(system: System, options: argparse.Namespace, found: Group) -> int:
@@ -246,8 +246,15 @@ def _history(system: System, options: argparse.Namespace, found: Group) -> int:
         for number in sorted(found.versions, reverse=True)
         if number == found.newest or encryption.is_readable(system, found.versions[number])
     ]
-    lines = [f"{one.number:>3}  {_day(one)}  {one.author}  {one.message}" for one in versions]
-    _print(options, [asdict(one) for one in versions], "\n".join(line.rstrip() for line in lines))
+    lines = [
+        f"{version.number:>3}  {_day(version)}  {version.author}  {version.message}"
+        for version in versions
+    ]
+    _print(
+        options,
+        [asdict(version) for version in versions],
+        "\n".join(line.rstrip() for line in lines),
+    )
     return 0
 
 
@@ -279,7 +286,7 @@ def _lines(old: Version, new: Version, *, secrets: bool) -> Iterator[str]:
     )
     for number, line in enumerate(lines):
         if line.startswith("@@"):
-            at_old, at_new = (int(one[1:].partition(",")[0]) - 1 for one in line.split()[1:3])
+            at_old, at_new = (int(hunk[1:].partition(",")[0]) - 1 for hunk in line.split()[1:3])
         if number < 2 or line.startswith("@@"):
             yield line
             continue

@@ -136,13 +136,13 @@ def _install(system: System, options: argparse.Namespace) -> int:
         message = f"{version} cannot start from mirrored or encrypted disks"
         raise MachineError(Code.USAGE, message, "build a release with this version of Proa")
     disks = [chosen, *filter(None, [layout.mirror])]
-    for one in disks:
-        log(f"{one} has {', '.join(one.partitions) or 'no partitions'}")
+    for target in disks:
+        log(f"{target} has {', '.join(target.partitions) or 'no partitions'}")
     for other in disk.others_with_proa(system, disks):
         remedy = f"detach it, or erase it with `sudo wipefs --all {other.node}`"
         log(f"warning: {other} has Proa, too, and the machine may start from it; {remedy}")
     write.check_drivers(system, disks, release, log)
-    where = " and ".join(str(one.node) for one in disks)
+    where = " and ".join(str(target.node) for target in disks)
     if options.dry_run:
         print(f"would install {version} on {where}")
         return 0

@@ -141,7 +141,9 @@ async def _status(
 
     notices = turns.notices(found)
     kinds = {"rebooting": turns.STARTED, "waiting": turns.QUEUE, "blocked": turns.BLOCKED}
-    places = [(kind, one) for kind, prefix in kinds.items() for one in turns.places(found, prefix)]
+    places = [
+        (kind, place) for kind, prefix in kinds.items() for place in turns.places(found, prefix)
+    ]
     machines = [{"name": place.name, "state": kind, **place.value} for kind, place in places]
     width = max((len(place.name) for _, place in places), default=0)
     lines = [_line(kind, place, width, notices, time.time()) for kind, place in places]
@@ -214,7 +216,7 @@ async def _unlock(
     from proa.machine.reboot import turns
 
     started = turns.places(found, turns.STARTED)
-    place = next((one for one in started if one.name == options.name), None)
+    place = next((place for place in started if place.name == options.name), None)
     if place is None:
         raise MachineError(
             Code.UNEXPECTED, f"{options.name} is not rebooting", "see `proactl reboot status`"

@@ -13,12 +13,12 @@ from proa.machine.system.machine import System
 def device(system: System) -> verity.Device:
     """Return the dm-verity device of the running /usr."""
     name = system.text(f"/sys/dev/block/{slot.usr_device(system)}/dm/name")
-    return next(one for one in verity.devices(system) if one.name == name)
+    return next(device for device in verity.devices(system) if device.name == name)
 
 
 def slot_on(disk: Member, usr: verity.Device) -> slot.Slot | None:
     """Return the slot of a disk that has this /usr."""
-    return next((one for one in disk.slots.values() if one.root_hash == usr.root_hash), None)
+    return next((slot for slot in disk.slots.values() if slot.root_hash == usr.root_hash), None)
 
 
 def read_from(system: System, disks: Sequence[Member]) -> None:
@@ -27,7 +27,7 @@ def read_from(system: System, disks: Sequence[Member]) -> None:
     slots = [found for disk in disks if (found := slot_on(disk, usr))]
     used = {path.name for path in slot.partitions_below(system, usr.data)}
     has_lost_one = len(slots) == 1 and usr.data != slots[0].usr.number
-    if not slots or (used == {one.usr.node.name for one in slots} and not has_lost_one):
+    if not slots or (used == {slot.usr.node.name for slot in slots} and not has_lost_one):
         return
     mirrors: list[str] = []
 
@@ -35,7 +35,7 @@ def read_from(system: System, disks: Sequence[Member]) -> None:
         if len(partitions) == 1:
             return partitions[0].number
         name = f"usr-mirror-{os.urandom(4).hex()}"
-        legs = " ".join(f"{one.number} 0" for one in partitions)
+        legs = " ".join(f"{partition.number} 0" for partition in partitions)
         table = f"0 {partitions[0].size // 512} mirror core 2 8192 nosync {len(partitions)} {legs}"
         # No handle_errors: reads need none, and it would block flushes after a disk has failed.
         system.output("dmsetup", "create", "--readonly", name, "--table", table)
@@ -43,7 +43,7 @@ def read_from(system: System, disks: Sequence[Member]) -> None:
         return system.output("dmsetup", "info", "-C", "--noheadings", "-o", "devno", name).strip()
 
     try:
-        data, tree = join([one.usr for one in slots]), join([one.verity for one in slots])
+        data, tree = join([slot.usr for slot in slots]), join([slot.verity for slot in slots])
         table = " ".join((*usr.table[:4], data, tree, *usr.table[6:]))
         system.output("dmsetup", "load", "--readonly", usr.name, "--table", table)
         # In one call: no program can start while /usr is suspended.

@@ -42,7 +42,11 @@ def links(text: str) -> list[Link]:
             Link(
                 link["ifname"],
                 link.get("address", ""),
-                tuple(one["local"] for one in link["addr_info"] if one.get("scope") == "global"),
+                tuple(
+                    address["local"]
+                    for address in link["addr_info"]
+                    if address.get("scope") == "global"
+                ),
             )
             for link in json.loads(text)
         ]
@@ -56,7 +60,11 @@ def recorded(system: System) -> set[str]:
         return {json.loads(system.text(_JOINED))["address"]}
     # Further addresses may move between machines.
     found = links(system.text(ADDRESSES))
-    return {one.addresses[0] for one in found if one.addresses and one.name.startswith(_OUTSIDE)}
+    return {
+        neighbour.addresses[0]
+        for neighbour in found
+        if neighbour.addresses and neighbour.name.startswith(_OUTSIDE)
+    }
 
 
 def compare(old: set[str], current: Collection[Link]) -> Address:

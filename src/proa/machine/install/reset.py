@@ -41,7 +41,7 @@ def remaining(system: System, keep: Sequence[str]) -> list[str]:
         if not found:
             raise MachineError(Code.USAGE, f"there is no {pattern}")
         # If a path leads through a link, keep what it leads to.
-        for path in {one for each in found for one in (each, each.resolve())}:
+        for path in {*found, *(link.resolve() for link in found)}:
             if path.is_relative_to(system.root):
                 kept.append(Path("/", path.relative_to(system.root)))
     return [_stored(str(path)) for path in kept]

@@ -47,7 +47,7 @@ def made(system: System, disk: Disk, layout: Layout, report: clone.Report) -> It
             member.write_stamp(system, disk.partitions["BIOS"], stamp)
             first = second.as_member(system, disk)
             other = second.prepare(system, first, layout.mirror)
-            roots = [one.partitions["ROOT"] for one in (first, other)]
+            roots = [disk.partitions["ROOT"] for disk in (first, other)]
             raid.create(system, stamp.mirror, [r.node for r in roots], min(r.size for r in roots))
             stack.callback(system.run, ["mdadm", "--stop", raid.DEVICE], 60)
             device = Path(raid.DEVICE)

@@ -34,7 +34,7 @@ def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> Non
         if len(working) > 1:
             hint = f"to replace one, run `sudo mdadm {raid.DEVICE} --fail PARTITION` first"
             raise MachineError(Code.USAGE, "the mirror already has two disks", hint)
-        own = next((one for one in others if one.name == name), None)
+        own = next((disk for disk in others if disk.name == name), None)
         if name in states and own:  # it has failed, and the owner wants to try it again
             system.output("mdadm", raid.DEVICE, "--remove", str(own.node("ROOT")))
             sync.spread_usr(system)
@@ -62,7 +62,9 @@ def _add_entries(system: System, source: Member, disk: Disk, report: clone.Repor
 
 
 def _check(system: System, source: Member, disk: Disk, *, erase: bool) -> None:
-    root = next(one for one in slot.table(system.path(str(source))).entries() if one.name == "ROOT")
+    root = next(
+        entry for entry in slot.table(system.path(str(source))).entries() if entry.name == "ROOT"
+    )
     needed = 512 * root.first_lba + (source.raid.needed if source.raid else 0) + 2 * _MIB
     disks.check(system, disk, needed)
     if image := Loaders(system).image(slot.find(system).running):
@@ -78,8 +80,8 @@ def prepare(system: System, source: Member, disk: Disk) -> Member:
     table = slot.table(system.path(str(source))).on_disk(disk.size).with_id(uuid.uuid4())
     entries = {entry.name: entry for entry in table.entries()}
     ids = {entry.index: uuid.uuid4() for entry in entries.values()}
-    for name, one in source.slots.items():
-        ids[one.usr.index], ids[one.verity.index] = slot.empty_uuids(name)
+    for name, source_slot in source.slots.items():
+        ids[source_slot.usr.index], ids[source_slot.verity.index] = slot.empty_uuids(name)
     table = table.with_uuids(ids).ending(entries["ROOT"].index, (disk.size // _MIB - 1) * _MIB)
     with system.path(str(source)).open("rb") as file:
         protective = table.protective_mbr(file.read(512))[clone.BOOT_CODE :]

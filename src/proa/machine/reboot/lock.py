@@ -205,19 +205,21 @@ class EtcdLock:
         if found is not None or not self._member:
             return found
         # Without this member and another one, the cluster may have no quorum.
-        for one in (await members.health(self._etcd)).machines:
-            if one.role != "client" and one.name != self._member:
-                problem = one.problem or ("copies the data" if one.role == "learner" else "")
-                if problem:
-                    return Obstacle(f"etcd on {one.name} {problem}", own=True)
+        for machine in (await members.health(self._etcd)).machines:
+            if machine.role == "client" or machine.name == self._member:
+                continue
+            if machine.problem or machine.role == "learner":
+                problem = machine.problem or "copies the data"
+                return Obstacle(f"etcd on {machine.name} {problem}", own=True)
         return None
 
     async def _hand_over(self) -> None:
         """Let another member lead, so that the cluster does not pause."""
         with contextlib.suppress(EtcdError):  # then they elect a new leader after the reboot
             found = await members.listed(self._etcd)
-            mine = next((one for one in found if one.name == self._member), None)
-            other = next((one for one in found if one != mine and not one.learner), None)
+            mine = next((member for member in found if member.name == self._member), None)
+            voters = (member for member in found if member != mine and not member.learner)
+            other = next(voters, None)
             if mine is None or other is None:
                 return
             status = await members.status(mine.client_url, self._etcd.context)

@@ -299,11 +299,12 @@ def _limit_leases(system: System, network: str) -> None:
         microseconds = system.output("systemd-analyze", "timespan", lifetime).splitlines()[1]
         seconds = int(microseconds.rpartition(" ")[2]) // 1_000_000
         for link in json.loads(system.output("ip", "-json", "-4", "address")):
-            for one in link["addr_info"]:
-                if (str(link["ifindex"]), one["local"]) == (file.name, lease["ADDRESS"]):
+            for address in link["addr_info"]:
+                if (str(link["ifindex"]), address["local"]) == (file.name, lease["ADDRESS"]):
                     change = (
-                        f"{one['local']}/{one['prefixlen']} dev {link['ifname']} "
-                        f"metric {one.get('metric', 0)} valid_lft {seconds} preferred_lft {seconds}"
+                        f"{address['local']}/{address['prefixlen']} dev {link['ifname']} "
+                        f"metric {address.get('metric', 0)} "
+                        f"valid_lft {seconds} preferred_lft {seconds}"
                     )
                     system.run(["ip", "address", "change", *change.split()], 60)
 

@@ -131,14 +131,14 @@ def limit(entries: Mapping[str, KeyValue], group: str, machines: Mapping[str, Ke
     number = int(text.removesuffix("%")) if is_limit(text) else 0
     if not text.endswith("%"):
         return number
-    size = sum(one.document.get("group") == group for one in machines.values())
+    size = sum(machine.document.get("group") == group for machine in machines.values())
     return max(1, size * number // 100) if number else 0
 
 
 def stopped(entries: Mapping[str, KeyValue], group: str) -> str:
     """Return why the machines of a group do not reboot by themselves, or ""."""
-    for one, whose in (("", "the cluster"), (group, group)):
-        if (entry := entries.get(f"{scope(one)}stopped")) is not None:
+    for name, whose in (("", "the cluster"), (group, group)):
+        if (entry := entries.get(f"{scope(name)}stopped")) is not None:
             reason = str(entry.document.get("reason", "" if entry.document else entry.value))
             text = f"automatic reboots of {printable(whose)} are stopped"
             return f"{text}: {printable(reason)[:MAX_TEXT]}" if reason else text

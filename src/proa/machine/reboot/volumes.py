@@ -160,7 +160,9 @@ def _replace(pid: int, volume: Volume) -> None:
 
 def _call(function: str, *arguments: int | bytes) -> int:
     """Call a function of the C library, or raise OSError."""
-    values = (ctypes.c_long(one) if isinstance(one, int) else one for one in arguments)
+    values = (
+        ctypes.c_long(argument) if isinstance(argument, int) else argument for argument in arguments
+    )
     result: int = getattr(ctypes.CDLL(None, use_errno=True), function)(*values)
     if result < 0:
         raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))

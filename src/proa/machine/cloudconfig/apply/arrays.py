@@ -64,7 +64,7 @@ def _is_member(devices: Devices, array: Array, device: Device) -> bool:
 def _holders(devices: Devices, listed: Sequence[Device]) -> set[str]:
     """Return the kernel's names of the arrays that have these devices."""
     existing = (device.block for device in listed if device.block)
-    return {one.name for block in existing for one in blocks.arrays_on(devices.machine, block)}
+    return {array.name for block in existing for array in blocks.arrays_on(devices.machine, block)}
 
 
 def _reject_other(devices: Devices, array: Array, listed: Sequence[Device]) -> None:
@@ -112,7 +112,8 @@ def _create(devices: Devices, array: Array, listed: Sequence[Device]) -> None:
     options = [f"--level={array.level}", f"--raid-devices={len(listed) - array.spares}"]
     options += [f"--spare-devices={array.spares}"] if array.spares else []
     chosen = ("--bitmap=", "--bitmap ", "-b", "--consistency-policy", "-k")
-    if array.level != "raid0" and not any(f"{one} ".startswith(chosen) for one in array.options):
+    has_chosen = any(f"{option} ".startswith(chosen) for option in array.options)
+    if array.level != "raid0" and not has_chosen:
         options.append("--bitmap=internal")  # after a power cut, only recent writes are compared
     paths = (devices.node(device.path) for device in listed)
     # With "any", the array keeps its name when the hostname changes.

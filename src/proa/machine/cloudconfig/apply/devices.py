@@ -109,7 +109,7 @@ class Devices:
         """Protect what is on a device now from later documents."""
         if not self.checking and (uuid := _uuid(self.look(path).tags)) and uuid not in self._own:
             self._own.add(uuid)
-            content = "".join(f"{one}\n" for one in sorted(self._own)).encode()
+            content = "".join(f"{entry}\n" for entry in sorted(self._own)).encode()
             files.write(self.machine.root, OWN, content, 0o600, *root_ids())
 
     def occupied(self, device: Device, key: str, first_time: bool) -> FileProblem:

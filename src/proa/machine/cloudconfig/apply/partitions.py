@@ -112,8 +112,8 @@ def set_up(devices: Devices, table: PartitionTable, first_time: bool) -> str:
     new = lay_out(wanted, [] if wipe else old, disk.size)
     # A table that is already right stays, so that arrays on it keep running.
     same = len(new) == len(old) and all(
-        one == replace(other, guid=one.guid and other.guid, attributes=one.attributes)
-        for one, other in zip(new, old, strict=True)
+        wanted == replace(other, guid=wanted.guid and other.guid, attributes=wanted.attributes)
+        for wanted, other in zip(new, old, strict=True)
     )
     changes = not same or (wipe and not new and bool(disk.tags))
     if changes:

@@ -86,8 +86,8 @@ def _replaces_file(
 
 
 def _overwrites(part: Part) -> bool:
-    if isinstance(part, PartitionTable) and any(one.overwrite for one in part.partitions):
-        return True
+    if isinstance(part, PartitionTable):
+        return part.overwrite or any(partition.overwrite for partition in part.partitions)
     return part.overwrite or (isinstance(part, FileSystem) and bool(part.replace))
 
 

@@ -104,7 +104,8 @@ def _create(devices: Devices, volume: Volume, device: Device) -> None:
     node = devices.node(device.path)
     key = volume.key or os.urandom(32).hex().encode()
     options = [*volume.options, *([f"--uuid={volume.uuid}"] if volume.uuid else [])]
-    if not volume.key and not any(one.startswith(("--pbkdf", "--iter", "-i")) for one in options):
+    is_tuned = any(option.startswith(("--pbkdf", "--iter", "-i")) for option in options)
+    if not volume.key and not is_tuned:
         options += _FOR_RANDOM_KEYS
     _store_key(devices.machine, volume, key)
     devices.erase(device)
@@ -168,8 +169,9 @@ def _options(volume: Volume, *, tpm: bool) -> str:
     words = ["luks", "nofail", "headless", *(["tpm2-device=auto"] if tpm else [])]
     if volume.discard or "--allow-discards" in volume.open_options:
         words.append("discard")
-    tuning = (one for one in volume.open_options if one.startswith("--perf-"))
-    return ",".join((*words, *(one.removeprefix("--perf-").replace("_", "-") for one in tuning)))
+    tuning = (option for option in volume.open_options if option.startswith("--perf-"))
+    words += (option.removeprefix("--perf-").replace("_", "-") for option in tuning)
+    return ",".join(words)
 
 
 def _register(devices: Devices, volume: Volume, device: Device) -> None:

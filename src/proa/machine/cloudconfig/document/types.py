@@ -24,7 +24,7 @@ MAX_LINE = 4096
 
 def accepts(*types: Type[object]) -> Callable[[Callable[[Value], T | None]], Type[T]]:
     """Turn a function into a type that can be written like any of these."""
-    return lambda read: Type(read, *(form for one in types for form in one.forms))
+    return lambda read: Type(read, *(form for choice in types for form in choice.forms))
 
 
 # Scalars. Except for TEXT and FLAG, an empty string counts as no value.
@@ -145,7 +145,7 @@ def words_of(item: Type[T]) -> Type[tuple[T, ...]]:
                 value.reject(f"has more than {MAX_WORDS} words; give a list")
             words = [value.part(text) for text in texts[:MAX_WORDS]]
         else:
-            words = [one.part((one.text() or "").strip()) for one in value.items()]
+            words = [item.part((item.text() or "").strip()) for item in value.items()]
         results = (item.read(word) for word in words if word.word)
         return tuple(dict.fromkeys(result for result in results if result is not None))
 

@@ -30,7 +30,7 @@ def merge(parent: ConfigEntry, child: ConfigEntry) -> None:
             old = parent[name].items()
             new = value.items()
             if name == "devices":
-                new = [one for one in new if one.text() not in map(Value.text, old)]
+                new = [value for value in new if value.text() not in map(Value.text, old)]
             value = made(value, old + (_other_options(old, new) if name == "options" else new))
         if name not in parent or not is_empty(value.node):
             parent.values[name] = value

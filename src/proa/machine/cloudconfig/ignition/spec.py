@@ -151,7 +151,7 @@ def entry_of(value: Value, form: str, under: str = "", above: str = "") -> Confi
         word = words[written]
         name = word.rstrip("[]{}")
         if word.endswith("[]"):
-            entry.lists[name] = [entry_of(one, form, name, under) for one in item.items()]
+            entry.lists[name] = [entry_of(element, form, name, under) for element in item.items()]
         elif word.endswith("{}"):
             entry.put(name, entry_of(item, form, name, under))
         elif name in _UNSUPPORTED and not is_empty(item.node):

@@ -66,7 +66,10 @@ def fits_shell(value: Value, command: Command) -> Command:
 @list_of(HOST_COMMAND).then
 def SCRIPT(_: Value, commands: tuple[Command, ...]) -> bytes | None:
     """Read commands as one script. As with cloud-init, a failure does not stop it."""
-    lines = [one if isinstance(one, str) else " ".join(map(quote, one)) for one in commands]
+    lines = [
+        command if isinstance(command, str) else " ".join(map(quote, command))
+        for command in commands
+    ]
     return "\n".join(("#!/bin/sh", *lines, "")).encode() if lines else None
 
 

@@ -216,7 +216,9 @@ def _container(keys: ContainerKeys) -> Container:
 def CONTAINERS(value: Value, containers: tuple[Container, ...]) -> tuple[Container, ...]:
     if len({container.name for container in containers}) < len(containers):
         value.reject("has two items with the same name")
-    ports = [(_published(port), one.name) for one in containers for port in one.ports]
+    ports = [
+        (_published(port), container.name) for container in containers for port in container.ports
+    ]
     for port in {port for port, _ in ports if port}:
         names = [name for other, name in ports if other == port]
         if len(names) > 1:

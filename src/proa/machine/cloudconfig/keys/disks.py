@@ -54,7 +54,7 @@ class Disks:
     swap: SwapFile | None = None
 
     def changes(self, storage: Storage | None = None) -> Iterator[Change]:
-        if storage or any(one.kind == "xfs" for one in self.file_systems):
+        if storage or any(file_system.kind == "xfs" for file_system in self.file_systems):
             yield replace(storage or Storage(), disks=self.tables, file_systems=self.file_systems)
         else:  # as in earlier releases, each of them is made even if another fails
             yield from self.tables
@@ -257,7 +257,9 @@ def read_disks(keys: DiskKeys) -> Disks:
             if disk.device in tables:
                 name.error(f"{name.key}: {printable(disk.device)} is listed twice")
             tables[disk.device] = disk
-    file_systems = tuple(found for one in keys.fs_setup if (found := _file_system(one, aliases)))
+    file_systems = tuple(
+        found for setup in keys.fs_setup if (found := _file_system(setup, aliases))
+    )
     mounts = None
     if keys.mounts is not None:
         mounts = mount_lines(keys.mounts, keys.mount_default_fields, aliases)
@@ -275,8 +277,8 @@ def check_with(storage: Storage, keys: DiskKeys) -> None:
         others = (*used, *stacked, *(table.device for table in storage.tables))
         if any(re.fullmatch(partitions, device) for device in others):
             name.error(f"{name.key}: proa.storage uses this disk; partition it there")
-    for one in keys.fs_setup:
-        if one.device in stacked and one.label.lower() == "root":
-            one.at("label").reject(f"asks for another root file system; {FOR_THE_SYSTEM}")
-        if one.device in used and not one.partition.isdigit():
-            one.at("device").reject("already belongs to an array or a volume; use that instead")
+    for setup in keys.fs_setup:
+        if setup.device in stacked and setup.label.lower() == "root":
+            setup.at("label").reject(f"asks for another root file system; {FOR_THE_SYSTEM}")
+        if setup.device in used and not setup.partition.isdigit():
+            setup.at("device").reject("already belongs to an array or a volume; use that instead")

@@ -48,11 +48,11 @@ def _names(item: Value) -> list[Value]:
     """An item is a name, [name, version] or {apt: [such items]}."""
     items = [item]
     if isinstance(item.node, Table):
-        items = [one for _, listed in item.pairs() for one in listed.items()]
+        items = [package for _, listed in item.pairs() for package in listed.items()]
     return [
         name
-        for one in items
-        for name in (one.items()[:1] if isinstance(one.node, Items) else [one])
+        for package in items
+        for name in (package.items()[:1] if isinstance(package.node, Items) else [package])
     ]
 
 

@@ -84,10 +84,13 @@ def passwords(
     keys: ChpasswdKeys | None, user: str, password: Value
 ) -> tuple[tuple[Password, ...], tuple[Password, ...]]:
     """Return the passwords of ``chpasswd``, and ``password`` for the default ``user``."""
-    found = [*(one for lines in keys.list for one in lines if one), *keys.users] if keys else []
+    found: list[Password] = []
+    if keys:
+        found += (entry for lines in keys.list for entry in lines if entry)
+        found += keys.users
     expire = keys.expire if keys else True
     if password.word and found:
         password.advise("is ignored, because chpasswd lists users")
     elif password.word and (own := _recognised(user, password)):
         return (), (replace(own, expire=expire),)
-    return tuple(replace(one, expire=expire) for one in found), ()
+    return tuple(replace(entry, expire=expire) for entry in found), ()

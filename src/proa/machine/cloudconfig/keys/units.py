@@ -134,7 +134,8 @@ def _unit(keys: UnitKeys) -> Unit | None:
     elif unit.mask and name not in OTHER_NAMES:
         at.problems.survey.turns_off(keys.at("mask").advise, name)
     if name in ("etcd.service", "etcd2.service"):
-        for lost in re.findall(_ETCD_CA, "\n".join(one.content for one in unit.drop_ins))[:1]:
+        contents = "\n".join(drop_in.content for drop_in in unit.drop_ins)
+        for lost in re.findall(_ETCD_CA, contents)[:1]:
             keys.whole.advise(f"sets {lost}, which etcd 3.5 does not read: {_TRUSTED_CA}")
     if name in _PORT and unit.content:
         at.warn(f"{name}: {_PORT[name]}; {_MOVE_PORT}")

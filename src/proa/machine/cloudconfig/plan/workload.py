@@ -136,8 +136,8 @@ def after_extensions(config: Config, changes: Iterable[Change]) -> Iterator[Chan
             case EnableUnit(name) | CommandUnit(name) if instead_of_unit(name) in advice:
                 yield replace(change, stage="final")
             case CommandUnits(commands):
-                late = [one for one in commands if instead_of_unit(one.name) in advice]
-                if early := tuple(one for one in commands if one not in late):
+                late = [command for command in commands if instead_of_unit(command.name) in advice]
+                if early := tuple(command for command in commands if command not in late):
                     yield replace(change, commands=early)
                 yield from after_extensions(config, late)
             case _:

@@ -68,7 +68,7 @@ def _obstacle(node: Node, state: Group) -> str:
 
 async def _release_lost(node: Node, state: Group, absences: Absences) -> None:
     """End the turns of machines that have disappeared while they applied a version."""
-    absent = [one for one in state.started if not await machines.is_up(node.etcd, one)]
+    absent = [machine for machine in state.started if not await machines.is_up(node.etcd, machine)]
     for name, seconds in absences.update(absent, node.system.monotonic()).items():
         if seconds > _LOST_SECONDS:
             await group.release(node.etcd, state, name, group.LOST)

@@ -19,7 +19,7 @@ async def run(node: Node) -> None:
         status = await members.status(node.own_url, node.etcd.context)
         own_id = status["header"]["member_id"]
         if status.get("leader") == own_id:
-            found = [one for one in await members.listed(node.etcd) if one.client_url]
+            found = [member for member in await members.listed(node.etcd) if member.client_url]
             found.sort(key=lambda member: member.id == own_id)  # it pauses the cluster
             await storage.shrink(node.etcd, found, node.etcd.context)
         size = int(status.get("dbSize", 0))

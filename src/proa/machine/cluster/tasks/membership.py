@@ -66,7 +66,9 @@ async def _change_members(node: Node, absences: Absences) -> tuple[Step, Sequenc
         found = await members.listed(etcd)
     elif step.act == "remove":
         await members.remove(etcd, step.target)
-        await machines.forget(etcd, next(one.name for one in found if one.id == step.target))
+        await machines.forget(
+            etcd, next(member.name for member in found if member.id == step.target)
+        )
     elif step.act == "promote":
         with contextlib.suppress(EtcdError):  # it is still copying the data
             await members.promote(etcd, step.target)
@@ -77,13 +79,13 @@ async def _gone(node: Node, found: Sequence[Member], absences: Absences) -> set[
     """Return the IDs of the members that have not been up for a long time."""
     up = await machines.up(node.etcd)
     absent = absences.update(
-        [one.id for one in found if one.name not in up], node.system.monotonic()
+        [member.id for member in found if member.name not in up], node.system.monotonic()
     )
     return {
-        one.id
-        for one in found
-        if absent.get(one.id, 0) > members.REPLACE_SECONDS
-        and not await members.is_up(one, node.etcd.context)
+        member.id
+        for member in found
+        if absent.get(member.id, 0) > members.REPLACE_SECONDS
+        and not await members.is_up(member, node.etcd.context)
     }
 
 
@@ -97,7 +99,7 @@ async def _take_role(node: Node, found: Sequence[Member], forwarder: Forwarder) 
         await forwarder.open()
     elif not node.is_member:
         forwarder.close()
-        peers = {one.name or node.name: one.peer_url for one in found}
+        peers = {member.name or node.name: member.peer_url for member in found}
         variables = etcd_settings.for_member(
             joined.cluster, node.name, joined.address, peers, data=entry.id, new=False
         )
@@ -106,7 +108,7 @@ async def _take_role(node: Node, found: Sequence[Member], forwarder: Forwarder) 
 
 async def _is_silent(node: Node, found: Sequence[Member]) -> bool:
     """Return whether this machine is a member whose etcd does not answer."""
-    own = next((one for one in found if one.name == node.name), None)
+    own = next((member for member in found if member.name == node.name), None)
     return own is not None and not await members.is_up(own, node.etcd.context)
 
 
@@ -118,17 +120,17 @@ async def _rescue(node: Node, found: Sequence[Member]) -> None:
     """
     show = ["systemctl", "show", "-P", "NRestarts", "etcd.service"]
     if (await asyncio.to_thread(node.system.run, show, 60)).output.strip() != "0":
-        others = [one for one in found if one.name != node.name]
+        others = [member for member in found if member.name != node.name]
         await members.change_leader(others, node.etcd.context)
 
 
 def _save(node: Node, found: Sequence[Member]) -> None:
     """Save the members, for the other tasks and for the next boot."""
-    voters = [one for one in found if one.client_url and not one.learner]
-    addresses = {one.name: urlsplit(one.client_url).hostname or "" for one in voters}
+    voters = [member for member in found if member.client_url and not member.learner]
+    addresses = {member.name: urlsplit(member.client_url).hostname or "" for member in voters}
     joining.save_members(node.system, addresses)
     path = node.system.path(upgrade.VOTERS)
-    text = " ".join(sorted(one.id for one in voters))
+    text = " ".join(sorted(member.id for member in voters))
     if node.is_member and node.system.text(upgrade.VOTERS) != text:
         node.system.files.replace(path, text)
 
