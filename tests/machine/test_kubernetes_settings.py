@@ -7,6 +7,7 @@ import pytest
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PATIENCE, STATUS, VERSION, kubectl
+from proa.machine.kubernetes.model import ENDPOINT
 
 pytestmark = pytest.mark.machine
 
@@ -48,8 +49,13 @@ def test_good_settings_are_kept(cluster):
         pytest.param("kind: KubeletConfig\n", "mine.yaml: each document needs", id="proa"),
         pytest.param(
             "kind: ClusterConfiguration\napiServer: [1]\n",
-            "kubeadm init phase certs: error: json: cannot unmarshal array",
+            "ClusterConfiguration: json: cannot unmarshal array",
             id="kubeadm",
+        ),
+        pytest.param(
+            "kind: KubeletConfiguration\nmaxpods: 250\n",
+            'KubeletConfiguration: strict decoding error: unknown field "maxpods"',
+            id="typo",
         ),
         pytest.param(
             "kind: ClusterConfiguration\napiServer: {extraArgs: [{name: nothing, value: a}]}\n",
@@ -64,6 +70,19 @@ def test_a_cloud_config_with_a_mistake_is_undone(cluster, text, reason):
     assert "stopped: no other machine" in output
     assert "maxPods: 200" in cluster.run(NODE, f"sudo cat {FILE}")
     wait_for(cluster, NODE, READY, STATUS, PATIENCE)
+
+
+def test_a_load_balancer_and_a_replacement_for_kube_proxy(cluster):
+    text = "kind: ClusterConfiguration\ncontrolPlaneEndpoint: localhost\nproxy: {disabled: true}\n"
+    other_file = FILE.replace("mine", "other")
+    kubectl(cluster, "-n kube-system delete daemonset/kube-proxy deployment/coredns")
+    cluster.shells[NODE].run(f"sudo tee {other_file}", stdin=text.encode())
+    installed = "sudo journalctl -u proa-kubernetes | grep -c 'installed the add-ons'"
+    wait_for(cluster, NODE, "2", installed, PATIENCE)
+    addons = kubectl(cluster, "-n kube-system get -o name daemonsets,deployments")
+    assert addons == "deployment.apps/coredns"
+    as_a_worker = f"sudo kubectl --tls-server-name={ENDPOINT} get --raw /livez"
+    wait_for(cluster, NODE, "ok", as_a_worker)
 
 
 def test_kubelet_starts_after_a_mistake_by_hand(cluster):

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from proa.machine.kubernetes import api, kubeadm
+from proa.machine.kubernetes import api, kubeadm, settings
 from proa.machine.kubernetes.api import Api, Document
 from proa.machine.kubernetes.kubeadm import Documents
 from proa.machine.kubernetes.model import Node
@@ -55,4 +55,5 @@ def install(system: System, node: Node, configuration: Documents) -> None:
     # This also gives admin.conf its rights.
     kubeadm.phase(system, configuration, "bootstrap-token", "--skip-token-print")
     kubeadm.phase(system, configuration, "upload-config", "kubeadm")
-    kubeadm.phase(system, configuration, "addon", "all")
+    for addon in settings.wanted_addons(configuration):
+        kubeadm.phase(system, configuration, "addon", addon)

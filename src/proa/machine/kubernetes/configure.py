@@ -58,6 +58,9 @@ def _reject(system: System, added: Additions, problem: str) -> Additions | None:
 
 def _configure_with(system: System, node: Node, added: Additions) -> bool:
     configuration = kubeadm.documents_with(system, node, added)
+    # Only new ones: a key that a later version has dropped must not stop that version.
+    if added and added != additions.load_record(system).accepted:
+        kubeadm.validate(system, configuration)
     if node.is_control_plane:
         _configure_control_plane(system, node, configuration)
     elif system.path(f"{model.PKI}/ca.key").exists():

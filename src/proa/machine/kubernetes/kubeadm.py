@@ -29,6 +29,7 @@ AUTHORITIES = (
 
 # Its warnings begin with the time, so the same error would look new at each try.
 _NOISE = re.compile(r"W\d{4} |To see the stack")
+_IN_KIND = re.compile(r'error unmarshaling configuration schema\S+ \S+ Kind:"(\w+)"\}')
 
 Documents = Mapping[str, Document]
 
@@ -81,8 +82,14 @@ def run(system: System, configuration: Documents, *arguments: str) -> bytes:
     if code != 0:
         lines = output.decode(errors="replace").strip().splitlines()
         reason = " ".join(line for line in lines[-3:] if not _NOISE.match(line))
+        reason = _IN_KIND.sub(r"\1", reason)
         raise MachineError(Code.UNEXPECTED, f"kubeadm {' '.join(arguments[:3])}: {reason[-400:]}")
     return output
+
+
+def validate(system: System, configuration: Documents) -> None:
+    """Raise :class:`MachineError` for a wrong type or an unknown key. Others ignore the latter."""
+    run(system, configuration, "config", "validate")
 
 
 def phase(system: System, configuration: Documents, *arguments: str) -> None:

@@ -193,6 +193,7 @@ class Leader:
         cluster = configuration["ClusterConfiguration"]
         inputs = [cluster.get(key) for key in ("imageRepository", "dns", "proxy", "networking")]
         inputs += [version, configuration["KubeProxyConfiguration"], addons.OBJECTS]
+        inputs.append(settings.wanted_addons(configuration))
         fingerprint = hashlib.sha256(json.dumps(inputs, sort_keys=True).encode()).hexdigest()
         if fingerprint != record.addons:
             addons.install(self._system, node, configuration)

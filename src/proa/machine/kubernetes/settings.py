@@ -20,19 +20,70 @@ _SOCKET = f"unix://{kubernetes.CONTAINERD_STATE}/containerd.sock"
 # By default, a program in Go lets its heap double before it collects garbage.
 _SMALL_HEAP = {"GOGC": "50"}
 
+_RESERVED = {
+    "InitConfiguration": (
+        "bootstrapTokens",
+        "localAPIEndpoint",
+        "nodeRegistration.criSocket",
+        "nodeRegistration.name",
+    ),
+    "ClusterConfiguration": (
+        "certificateValidityPeriod",
+        "certificatesDir",
+        "etcd.external",
+        "etcd.local.dataDir",
+        "kubernetesVersion",
+        "networking.podSubnet",
+        "networking.serviceSubnet",
+    ),
+}
+"""With another value for one of these keys, a node would lose its data, its name or its updates."""
+
 Document = dict[str, Any]
 
 
 def documents(node: Node, version: str, owners: Iterable[Any]) -> dict[str, Document]:
-    """Return the documents by kind. Raise ValueError if one of the ``owners`` has no such kind."""
-    own = (_init(node), _cluster(node, version), _kubelet(node), _proxy())
+    """Return the documents by kind. Raise ValueError if one of the ``owners`` cannot be used."""
+    own = (_init(node), _cluster(node, version), _kubelet(), _proxy())
     by_kind = {document["kind"]: document for document in own}
     for document in filter(None, owners):
         kind = document.get("kind") if isinstance(document, dict) else None
         if not isinstance(kind, str) or kind not in by_kind:
             raise ValueError(f"each document needs one of these kinds: {', '.join(by_kind)}")
+        if keys := [key for key in _RESERVED.get(kind, ()) if _at(document, key) is not None]:
+            raise ValueError(f"remove the keys that Proa sets itself: {', '.join(keys)}")
         by_kind[kind] = merged(by_kind[kind], document)
+    by_kind[KUBELET] = _kubelet_defaults(node, by_kind) | by_kind[KUBELET]
     return by_kind
+
+
+def _at(document: Any, path: str) -> Any:
+    """Return the value at a path such as ``etcd.local``, or None."""
+    for key in path.split("."):
+        document = document.get(key) if isinstance(document, dict) else None
+    return document
+
+
+def _kubelet_defaults(node: Node, by_kind: Mapping[str, Document]) -> Document:
+    """Return what `kubeadm init` would pass on to kubelet from the other documents."""
+    domain = _at(by_kind, "ClusterConfiguration.networking.dnsDomain")
+    return {
+        "clusterDNS": [dns_address(node.networks.services)],
+        "clusterDomain": domain or "cluster.local",
+        "registerWithTaints": _at(by_kind, "InitConfiguration.nodeRegistration.taints") or [],
+    }
+
+
+def wanted_addons(by_kind: Mapping[str, Document]) -> list[str]:
+    """Return kubeadm's add-ons that are not turned off. Its single phases do not look at that."""
+    skipped = _at(by_kind, "InitConfiguration.skipPhases") or ()
+    return [
+        addon
+        for addon, key in (("coredns", "dns"), ("kube-proxy", "proxy"))
+        if not _at(by_kind, f"ClusterConfiguration.{key}.disabled")
+        and "addon" not in skipped
+        and f"addon/{addon}" not in skipped
+    ]
 
 
 def merged(base: Any, added: Any) -> Any:
@@ -43,7 +94,7 @@ def merged(base: Any, added: Any) -> Any:
         names = [name for name in map(_name, added) if name is not None]
         kept = (entry for entry in base if _name(entry) not in names)
         return [*kept, *added]
-    return added
+    return base if added is None else added
 
 
 def _name(entry: object) -> object:
@@ -109,6 +160,7 @@ def _cluster(node: Node, version: str) -> Document:
         "encryptionAlgorithm": "ECDSA-P256",  # RSA keys take a second each
         "networking": {"podSubnet": node.networks.pods, "serviceSubnet": node.networks.services},
         "apiServer": {
+            "certSANs": [model.ENDPOINT],  # also if the owner's endpoint is a load balancer
             "extraArgs": _named({"etcd-servers": etcd_url("127.0.0.1"), "profiling": "false"}),
             "extraEnvs": _named(_SMALL_HEAP),
         },
@@ -138,14 +190,12 @@ def _etcd_options(node: Node) -> dict[str, str]:
     return options | ({"force-new-cluster": "true"} if node.is_alone else {})
 
 
-def _kubelet(node: Node) -> Document:
+def _kubelet() -> Document:
     return {
         "apiVersion": "kubelet.config.k8s.io/v1beta1",
         "kind": KUBELET,
         "authentication": {"x509": {"clientCAFile": f"{model.PKI}/ca.crt"}},
         "cgroupDriver": "systemd",
-        "clusterDNS": [dns_address(node.networks.services)],
-        "clusterDomain": "cluster.local",
         "containerRuntimeEndpoint": _SOCKET,
         "failSwapOn": False,
         "resolvConf": RESOLV_CONF,

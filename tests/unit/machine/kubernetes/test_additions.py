@@ -8,7 +8,7 @@ import pytest
 
 from proa.machine.kubernetes import additions, configure, health, kubeadm, model
 from proa.machine.kubernetes.model import Networks, Node
-from proa.machine.system.errors import MachineError
+from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import Completed, System
 from proa.wire.findings import State
 from proa.wire.health import Change, Verdict, judge
@@ -20,7 +20,8 @@ MISTYPED = "kind: KubeletConfig\nmaxPods: 250\n"
 
 
 @pytest.fixture
-def system(tmp_path):
+def system(tmp_path, monkeypatch):
+    monkeypatch.setattr(kubeadm, "validate", lambda *_: None)
     system = System(tmp_path, run=lambda *_: Completed(0, "v1.34.3\n"))
     model.save_node(system, WORKER)
     model.write(system, "/proc/uptime", "3600")
@@ -56,6 +57,19 @@ def test_the_earlier_settings_stay_until_the_mistake_is_corrected(system, capsys
     assert apply(system, BETTER)
     assert max_pods(system) == 250
     assert a_minute_later(system)[health.SETTINGS].state is State.HEALTHY
+
+
+def test_kubeadm_judges_only_settings_that_are_new(system, monkeypatch):
+    def refuse(*_):
+        raise MachineError(Code.UNEXPECTED, 'unknown field "maxPods"')
+
+    apply(system, GOOD)
+    monkeypatch.setattr(kubeadm, "validate", refuse)
+    configure.configure(system)
+    assert a_minute_later(system)[health.SETTINGS].state is State.HEALTHY
+    apply(system, BETTER)
+    assert "unknown field" in health.of_settings(system).detail
+    assert max_pods(system) == 200
 
 
 def test_other_changes_still_apply_meanwhile(system):

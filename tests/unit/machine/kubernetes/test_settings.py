@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from proa.machine.kubernetes import additions, configure, kubeadm, model, network
+from proa.machine.kubernetes import additions, configure, kubeadm, model, network, settings
 from proa.machine.kubernetes.model import Networks, Node, Overview
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import Completed, System
@@ -46,6 +46,45 @@ def test_entries_without_a_name_are_appended(tmp_path):
     assert found["InitConfiguration"]["nodeRegistration"]["taints"] == [{"key": "a"}, {"key": "b"}]
 
 
+def test_an_empty_key_changes_nothing(tmp_path):
+    assert with_file(tmp_path, "kind: ClusterConfiguration\netcd:") == with_file(tmp_path, "")
+
+
+def test_kubelet_follows_the_other_documents(tmp_path):
+    kubelet = with_file(
+        tmp_path,
+        "kind: InitConfiguration\nnodeRegistration: {taints: [{key: a}]}\n---\n"
+        "kind: ClusterConfiguration\nnetworking: {dnsDomain: k8s.example}",
+    )["KubeletConfiguration"]
+    assert kubelet["registerWithTaints"] == [{"key": "a"}]
+    assert kubelet["clusterDomain"] == "k8s.example"
+
+
+def test_the_owners_name_server_replaces_coredns(tmp_path):
+    found = with_file(tmp_path, "kind: KubeletConfiguration\nclusterDNS: [169.254.20.10]")
+    assert found["KubeletConfiguration"]["clusterDNS"] == ["169.254.20.10"]
+
+
+@pytest.mark.parametrize(
+    ("text", "addons"),
+    [
+        ("", ["coredns", "kube-proxy"]),
+        ("kind: ClusterConfiguration\nproxy: {disabled: true}", ["coredns"]),
+        ("kind: ClusterConfiguration\ndns: {disabled: true}", ["kube-proxy"]),
+        ("kind: InitConfiguration\nskipPhases: [addon/kube-proxy]", ["coredns"]),
+        ("kind: InitConfiguration\nskipPhases: [addon]", []),
+    ],
+)
+def test_add_ons_can_be_turned_off(tmp_path, text, addons):
+    assert settings.wanted_addons(with_file(tmp_path, text)) == addons
+
+
+def test_keys_that_belong_to_proa_are_all_named(tmp_path):
+    text = "kind: ClusterConfiguration\nkubernetesVersion: v1.34.3\netcd: {local: {dataDir: /a}}"
+    with pytest.raises(MachineError, match=r"itself: etcd\.local\.dataDir, kubernetesVersion$"):
+        with_file(tmp_path, text)
+
+
 @pytest.mark.parametrize(
     "text",
     [
@@ -56,7 +95,7 @@ def test_entries_without_a_name_are_appended(tmp_path):
         "password: swordfish: b",
         "kind: KubeletConfiguration\na: 2026-01-01",
         "kind: ClusterConfiguration\n1: a",
-        "kind: InitConfiguration\nnodeRegistration:",
+        "kind: InitConfiguration\nnodeRegistration: 1",
         "kind: InitConfiguration\nnodeRegistration: {kubeletExtraArgs: {node-labels: a=b}}",
     ],
 )
