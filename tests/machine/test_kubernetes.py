@@ -87,6 +87,20 @@ def test_a_budget_postpones_a_reboot(machines):
     kubectl(machines, """patch poddisruptionbudget web -p '{"spec": {"minAvailable": 3}}'""")
 
 
+def test_a_control_plane_without_its_etcd_postpones_the_reboot_of_another(machines):
+    _, broken, waiting = PLANES
+    manifests = "/etc/kubernetes/manifests"
+    machines.run(broken, f"sudo mv {manifests}/etcd.yaml /var/tmp")
+    wait_for(machines, broken, "stopped", "ss -Hltn sport 2479 | grep -q . || echo stopped")
+    machines.run(waiting, "sudo proactl reboot")
+    wait_for(machines, waiting, f"its etcd on {broken} does not answer", "proactl status", PATIENCE)
+    machines.run(waiting, "sudo proactl reboot --cancel")
+    machines.run(broken, f"sudo mv /var/tmp/etcd.yaml {manifests}")
+    wait_for(machines, broken, "ready", "curl -fsk https://localhost:6443/readyz && echo ready")
+    wait_for(machines, FIRST, "4 of 4 nodes Ready", STATUS, PATIENCE)
+    kubernetes.wait_until_idle(machines)
+
+
 def test_one_command_gives_kubectl_on_a_workstation_its_context(stage, machines, tmp_path):
     first = machines.machines[FIRST]
     file = tmp_path / "config"

@@ -93,6 +93,14 @@ def to_add(planes: Sequence[ControlPlane], candidates: Iterable[str], size: int)
     return min(set(candidates) - {plane.address for plane in planes}, default="")
 
 
+def reboot_obstacle(voters: int, silent: Collection[str]) -> str:
+    """Return why a control plane must not reboot while these others do not answer, or ""."""
+    remaining = voters - len(silent) - 1
+    if not silent or remaining > voters // 2:
+        return ""
+    return f"Kubernetes would lose its quorum: its etcd on {min(silent)} does not answer"
+
+
 # --- The network of pods ------------------------------------------------------------------------
 
 

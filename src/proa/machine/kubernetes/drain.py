@@ -5,10 +5,15 @@ These are the extension's programs in pre-reboot.d and post-reboot.d.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
+from dataclasses import replace
 
-from proa.machine.kubernetes import api, model
+from proa.machine.cluster import members
+from proa.machine.cluster.etcd import EtcdError
+from proa.machine.kubernetes import api, decide, model, store
 from proa.machine.kubernetes.api import Api, ApiError, Document
+from proa.machine.kubernetes.model import Node
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
@@ -23,10 +28,12 @@ def before_reboot(system: System, seconds: int) -> None:
     node = model.load_node(system)
     if node is None or model.load_overview(system).addresses.keys() <= {node.name}:
         return  # there is no other node
+    if node.is_control_plane and (obstacle := asyncio.run(_quorum_obstacle(system, node))):
+        raise MachineError(Code.UNEXPECTED, obstacle)
     client = Api.as_node(system, node)
     path = f"{api.NODES}/{node.name}"
-    stored = client.find(path)
-    if stored is None or not api.is_ready(stored):
+    stored = _ready_node(client, path)
+    if stored is None:
         return  # its pods get no requests, and kubelet may never stop them
     # So that a budget that forbids the reboot does not cost the other pods their place.
     while refusal := _evict(client, _movable(client, node.name), dry_run=True):
@@ -38,6 +45,33 @@ def before_reboot(system: System, seconds: int) -> None:
     while pods := _movable(client, node.name):
         problem = _evict(client, pods, dry_run=False) or f"{api.name_of(pods[0])} has not stopped"
         _pause(system, start + seconds - _SPARE_SECONDS, problem)
+
+
+async def _quorum_obstacle(system: System, node: Node) -> str:
+    """The turns for reboots protect only the cluster's etcd, not that of Kubernetes."""
+    with store.connected(system, [node.address]) as etcd:
+        try:
+            voters = [member for member in await members.listed(etcd) if not member.learner]
+        except EtcdError:
+            return ""  # this one is missing already
+        answering = await store.answering(etcd, voters)
+    others = (member for member in voters if member.name != node.name)
+    silent = [member.name for member in others if member.id not in answering]
+    return decide.reboot_obstacle(len(voters), silent)
+
+
+def _ready_node(client: Api, path: str) -> Document | None:
+    """Return this node, or None unless it is Ready."""
+    try:
+        stored = client.find(path)
+    except ApiError:
+        if client.host == model.ENDPOINT:
+            raise
+        # A reboot may repair this control plane. Its kubelet uses only the broken API server.
+        stored = replace(client, host=model.ENDPOINT).find(path)
+        if stored is not None and api.is_ready(stored):
+            raise
+    return stored if stored is not None and api.is_ready(stored) else None
 
 
 def _movable(client: Api, node: str) -> list[Document]:

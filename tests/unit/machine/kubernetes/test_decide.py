@@ -50,6 +50,21 @@ def test_a_control_plane_is_lost_only_after_a_long_absence(third, member, is_rem
     assert decide.to_remove([A, B, third], members) == (third if is_removed else None)
 
 
+@pytest.mark.parametrize(
+    ("voters", "silent", "may_reboot"),
+    [
+        (1, "", True),
+        (2, "", True),
+        (3, "", True),
+        (3, "b", False),
+        (5, "b", True),
+        (5, "bc", False),
+    ],
+)
+def test_a_reboot_waits_if_it_would_cost_a_quorum_that_waiting_can_keep(voters, silent, may_reboot):
+    assert (decide.reboot_obstacle(voters, list(silent)) == "") == may_reboot
+
+
 def test_a_node_is_deleted_only_if_the_cluster_has_dropped_its_machine():
     absent = {"dropped": LONG, "known": LONG, "recent": 60}
     assert decide.to_forget(absent, known={"known"}) == ["dropped"]

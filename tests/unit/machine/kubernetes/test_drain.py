@@ -1,5 +1,6 @@
 """A node is drained within its budgets, and takes pods again only if Proa has cordoned it."""
 
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -130,7 +131,26 @@ def test_a_node_that_is_not_ready_reboots_without_a_drain(host):
     assert host.is_untouched
 
 
-def test_so_does_the_only_node(host):
+def test_a_control_plane_without_its_api_server_asks_the_others(host, monkeypatch):
+    def request(client, *arguments):
+        if client.host != model.ENDPOINT:
+            raise api.ApiError("connection refused")
+        return host.request(*arguments)
+
+    async def no_obstacle(*_):
+        return ""
+
+    monkeypatch.setattr(api.Api, "_request", request)
+    monkeypatch.setattr(drain, "_quorum_obstacle", no_obstacle)
+    model.save_node(host.system, replace(model.load_node(host.system), etcd_data="first"))
+    with pytest.raises(MachineError, match="connection refused"):
+        drain.before_reboot(host.system, 300)
+    host.ready["status"] = "Unknown"
+    drain.before_reboot(host.system, 300)
+    assert host.is_untouched
+
+
+def test_the_only_node_is_not_drained(host):
     model.save_overview(host.system, Overview(addresses={"a": ""}))
     drain.before_reboot(host.system, 300)
     assert host.is_untouched
