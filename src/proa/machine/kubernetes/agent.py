@@ -123,6 +123,7 @@ class _Agent:
         if system.path(CONFIG_TRIAL).exists() or not kubernetes.is_enabled(system):
             report("waiting until the configuration is confirmed")
             return None
+        network.check_address(model.read_networks(system), joined.address)
         report("waiting for an invitation from a control plane")
         if node := await self._ask(None, joined, shared):
             return node

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import json
 from collections.abc import Iterator
-from ipaddress import IPv4Network
+from ipaddress import IPv4Address, IPv4Network
 from typing import Any
 
 from proa.machine.kubernetes import model
-from proa.machine.kubernetes.model import Node, Overview
+from proa.machine.kubernetes.model import Networks, Node, Overview
 from proa.machine.system import kubernetes
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -35,6 +35,14 @@ _PAST_DOCKER = f"""\
 -A {_CHAIN} -i cni+ -j ACCEPT
 -A {_CHAIN} -o cni+ -m conntrack --ctstate ESTABLISHED,RELATED,DNAT -j ACCEPT
 COMMIT"""
+
+
+def check_address(networks: Networks, address: str) -> None:
+    """Raise :class:`MachineError` if the rules would take this machine for a pod or a service."""
+    for key, network in (("pods", networks.pods), ("services", networks.services)):
+        if IPv4Address(address) in IPv4Network(network):
+            message = f"its address {address} is in {network}; change proa.kubernetes.{key}"
+            raise MachineError(Code.UNEXPECTED, message)
 
 
 def rules(node: Node, overview: Overview) -> str:

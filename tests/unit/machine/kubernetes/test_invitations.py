@@ -156,6 +156,17 @@ def test_no_machine_joins_while_its_setting_can_be_taken_back(new):
     assert has_asked()
 
 
+@pytest.mark.parametrize("key", ["pods", "services"])
+def test_no_machine_joins_with_an_address_in_the_networks_of_kubernetes(new, key):
+    system = new["a"]
+    keys = Keys()
+    with system.path(KUBERNETES_CONF).open("a") as file:
+        file.write(f"\n{key.upper()}=10.0.0.0/16")
+    with pytest.raises(MachineError, match=rf"10\.0\.0\.11 .* change proa\.kubernetes\.{key}"):
+        asyncio.run(agent._Agent(system)._join(joining.joined(system), keys))
+    assert keys == {}
+
+
 def test_all_members_become_control_planes_at_once(new):
     keys = Keys()
     for name, system in new.items():
