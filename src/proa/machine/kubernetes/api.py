@@ -173,6 +173,12 @@ def belongs_to_node(pod: Document) -> bool:
     return bool(daemon_set_of(pod)) or is_static(pod)
 
 
+def belongs_to_operator(pod: Document) -> bool:
+    """Return whether a custom resource owns a pod. The API groups of those have a dot."""
+    owners = pod["metadata"].get("ownerReferences", ())
+    return any("." in owner["apiVersion"] for owner in owners)
+
+
 def has_ended(pod: Document) -> bool:
     """Return whether a pod will never run again. Kubernetes still lists it."""
     return pod.get("status", {}).get("phase") in ("Succeeded", "Failed")

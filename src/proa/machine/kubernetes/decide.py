@@ -13,7 +13,7 @@ from ipaddress import IPv4Address, IPv4Network
 
 from proa.machine.cluster.members import REPLACE_SECONDS
 from proa.machine.kubernetes import api
-from proa.machine.kubernetes.model import minor_of, node_name
+from proa.machine.kubernetes.model import Networks, minor_of, node_name
 from proa.wire.text import printable
 
 
@@ -47,6 +47,10 @@ class NodeState:
     is_labelled: bool = False
     """Whether it has the label of a control plane."""
     problem: str = ""
+
+    @property
+    def takes_pods(self) -> bool:
+        return self.is_ready and not self.is_cordoned
 
 
 def node_state(document: api.Document) -> NodeState:
@@ -104,14 +108,17 @@ def reboot_obstacle(voters: int, silent: Collection[str]) -> str:
 # --- The network of pods ------------------------------------------------------------------------
 
 
-def routable(nodes: Iterable[NodeState], pods: str) -> list[NodeState]:
-    """Return the nodes with an address, whose subnet is in ``pods`` and is not an older node's."""
-    network = IPv4Network(pods)
+def routable(nodes: Iterable[NodeState], networks: Networks) -> list[NodeState]:
+    """Return the nodes with an address, and with a subnet for pods that no older node has."""
+    network = IPv4Network(networks.pods)
     taken: list[IPv4Network] = []
     found = []
     for node in sorted(nodes, key=lambda node: (node.created, node.name)):
         with contextlib.suppress(ValueError):
             IPv4Address(node.address)
+            if networks.network == "none":  # an add-on may assign the addresses of pods itself
+                found.append(node)
+                continue
             subnet = IPv4Network(node.subnet)
             if subnet.subnet_of(network) and not any(map(subnet.overlaps, taken)):
                 taken.append(subnet)
@@ -121,9 +128,7 @@ def routable(nodes: Iterable[NodeState], pods: str) -> list[NodeState]:
 
 def open_control_planes(nodes: Iterable[NodeState]) -> set[str]:
     """Return the control planes that take new pods."""
-    return {
-        node.name for node in nodes if node.is_labelled and node.is_ready and not node.is_cordoned
-    }
+    return {node.name for node in nodes if node.is_labelled and node.takes_pods}
 
 
 def dns_pod_to_move(pods: Iterable[api.Document], planes: set[str]) -> api.Document | None:

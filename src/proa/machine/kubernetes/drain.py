@@ -6,6 +6,7 @@ These are the extension's programs in pre-reboot.d and post-reboot.d.
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Sequence
 from dataclasses import replace
 
@@ -20,6 +21,10 @@ from proa.machine.system.machine import System
 _REHEARSAL_SECONDS = 30
 _SPARE_SECONDS = 15
 _PAUSE = 2
+_FAILURE = "/run/proa/kubernetes-drain.json"
+"""Exists while the last drain has failed after it had begun to evict pods."""
+_FIRST_DELAY = 15 * 60
+_LONGEST_DELAY = 16 * 3600
 
 
 def before_reboot(system: System, seconds: int) -> None:
@@ -35,16 +40,64 @@ def before_reboot(system: System, seconds: int) -> None:
     stored = _ready_node(client, path)
     if stored is None:
         return  # its pods get no requests, and kubelet may never stop them
-    # So that a budget that forbids the reboot does not cost the other pods their place.
-    while refusal := _evict(client, _movable(client, node.name), dry_run=True):
-        _pause(system, start + min(_REHEARSAL_SECONDS, seconds // 2), refusal)
+    if _movable(client, node.name):
+        _check_earlier_failure(system)
+        _check_other_nodes(system, node)
+        _rehearse(client, node.name, start + min(_REHEARSAL_SECONDS, seconds // 2))
     if not stored["spec"].get("unschedulable"):  # or the owner wants it to stay cordoned
         marked = {"annotations": {api.DRAINED: "true"}}
         client.patch(path, {"metadata": marked, "spec": {"unschedulable": True}})
+    try:
+        _drain(client, node.name, start + seconds - _SPARE_SECONDS)
+    except MachineError as error:
+        _record_failure(system, error.message)
+        raise
+    system.path(_FAILURE).unlink(missing_ok=True)
+
+
+def _rehearse(client: Api, node: str, end: float) -> None:
+    """Find a budget that forbids the reboot before it costs the other pods their place.
+
+    Operators such as Longhorn lift the budgets of their pods only once a drain has begun.
+    """
+    while True:
+        pods = [pod for pod in _movable(client, node) if not api.belongs_to_operator(pod)]
+        refusal = _evict(client, pods, dry_run=True)
+        if not refusal:
+            return
+        _pause(client.system, end, refusal)
+
+
+def _drain(client: Api, node: str, end: float) -> None:
     # Not `kubectl drain`: it asks for each deleted pod, which a node may not do.
-    while pods := _movable(client, node.name):
+    while pods := _movable(client, node):
         problem = _evict(client, pods, dry_run=False) or f"{api.name_of(pods[0])} has not stopped"
-        _pause(system, start + seconds - _SPARE_SECONDS, problem)
+        _pause(client.system, end, problem)
+
+
+def _record_failure(system: System, problem: str) -> None:
+    """Wait ever longer: at each try, pods that fit on no other node are down."""
+    earlier = json.loads(system.text(_FAILURE, "{}")).get("delay", 0)
+    delay = min(max(_FIRST_DELAY, 4 * earlier), _LONGEST_DELAY)
+    failure = {"problem": problem, "delay": delay, "until": system.monotonic() + delay}
+    model.write(system, _FAILURE, json.dumps(failure))
+
+
+def _check_earlier_failure(system: System) -> None:
+    failure = json.loads(system.text(_FAILURE, "{}"))
+    if failure and system.monotonic() < failure["until"]:
+        minutes = failure["delay"] // 60
+        message = f"{failure['problem']}; this drain is repeated after {minutes} minutes"
+        raise MachineError(Code.UNEXPECTED, message)
+
+
+def _check_other_nodes(system: System, node: Node) -> None:
+    """Only a control plane may list the nodes. A worker knows that a control plane is up."""
+    if not node.is_control_plane:
+        return
+    nodes = map(decide.node_state, Api.as_admin(system, node).items(api.NODES))
+    if not any(other.takes_pods and other.name != node.name for other in nodes):
+        raise MachineError(Code.UNEXPECTED, "no other node of Kubernetes can take the pods")
 
 
 async def _quorum_obstacle(system: System, node: Node) -> str:

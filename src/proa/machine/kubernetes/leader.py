@@ -233,7 +233,7 @@ def _learner(planes: Sequence[ControlPlane]) -> ControlPlane | None:
 def overview_of(
     node: Node, record: Record, planes: Sequence[ControlPlane], nodes: Sequence[NodeState]
 ) -> Overview:
-    routable = decide.routable(nodes, node.networks.pods)
+    routable = decide.routable(nodes, node.networks)
     names = {plane.name for plane in planes}
     return Overview(
         version=record.version,

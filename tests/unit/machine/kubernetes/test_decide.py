@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from proa.machine.cluster.members import REPLACE_SECONDS
 from proa.machine.kubernetes import decide, model
 from proa.machine.kubernetes.decide import ControlPlane, NodeState
+from proa.machine.kubernetes.model import Networks
 
 A, B, C = (ControlPlane(name, name, f"10.0.0.{n}") for n, name in enumerate("abc", 1))
 LONG = REPLACE_SECONDS + 1
@@ -83,7 +84,12 @@ def test_a_node_is_deleted_only_if_the_cluster_has_dropped_its_machine():
 def test_a_node_cannot_claim_the_addresses_of_others(address, subnet):
     first = NodeState("z", address="10.0.0.1", subnet="10.244.0.0/24", created="2026-01-01")
     later = NodeState("a", address=address, subnet=subnet, created="2026-01-02")
-    assert decide.routable([later, first], "10.244.0.0/16") == [first]
+    assert decide.routable([later, first], Networks("10.244.0.0/16", "", "vxlan")) == [first]
+
+
+def test_with_an_add_on_a_node_needs_no_subnet():
+    nodes = [NodeState("a", address="10.0.0.1"), NodeState("b", address="}")]
+    assert decide.routable(nodes, Networks("10.244.0.0/16", "", "none")) == nodes[:1]
 
 
 def nodes(**versions):

@@ -32,8 +32,9 @@ class Host:
         self.protected = set()
         self.ready = {"type": "Ready", "status": "True"}
         self.lease = {}
+        self.other_nodes = []
         self.stored = {
-            "metadata": {"name": "a", "annotations": {}},
+            "metadata": {"name": "a", "annotations": {}, "creationTimestamp": ""},
             "spec": {},
             "status": {"nodeInfo": {"bootID": "1"}, "conditions": [self.ready]},
         }
@@ -64,6 +65,8 @@ class Host:
             self.stored["metadata"]["annotations"] = {
                 name: text for name, text in body["metadata"]["annotations"].items() if text
             }
+        if path == api.NODES:
+            return {"items": [self.stored, *self.other_nodes]}
         if "/leases/" in path:
             return {"spec": self.lease}
         return {"items": self.pods} if "/pods" in path else self.stored
@@ -77,6 +80,15 @@ def host(tmp_path, monkeypatch):
     host = Host(tmp_path)
     monkeypatch.setattr(api.Api, "_request", host.request)
     return host
+
+
+@pytest.fixture
+def control_plane(host, monkeypatch):
+    async def no_obstacle(*_):
+        return ""
+
+    monkeypatch.setattr(drain, "_quorum_obstacle", no_obstacle)
+    model.save_node(host.system, replace(model.load_node(host.system), etcd_data="first"))
 
 
 def test_a_drained_node_takes_pods_when_it_is_ready_in_its_new_boot(host):
@@ -116,6 +128,46 @@ def test_a_budget_that_forbids_the_reboot_costs_no_pod_its_place(host):
     assert host.is_untouched
 
 
+OF_AN_OPERATOR = pod("disks", ownerReferences=[{"apiVersion": "longhorn.io/v1beta2", "kind": "A"}])
+
+
+def test_an_operator_can_lift_its_budget_when_the_other_pods_have_left(host):
+    def sleep(_seconds):
+        if host.is_cordoned and host.pods == [*STAYING, OF_AN_OPERATOR]:
+            host.protected.clear()
+        host.seconds += 1
+
+    host.pods.append(OF_AN_OPERATOR)
+    host.protected = {"disks"}
+    drain.before_reboot(replace(host.system, sleep=sleep), 300)
+    assert host.pods == STAYING
+
+
+def test_a_drain_that_fails_is_repeated_ever_more_rarely(host):
+    host.protected = {"disks"}
+    drains = 0
+    while host.seconds < 24 * 3600:
+        host.pods = [OF_AN_OPERATOR, pod("web")]
+        with pytest.raises(MachineError, match="eviction of shop/disks"):
+            drain.before_reboot(host.system, 300)
+        drains += host.pods == [OF_AN_OPERATOR]
+        host.seconds += 60
+    assert drains == 5
+    host.pods = STAYING  # the owner has drained it
+    drain.before_reboot(host.system, 300)
+
+
+def test_a_control_plane_keeps_its_pods_while_no_other_node_takes_them(host, control_plane):
+    other = {"metadata": {"name": "b", "creationTimestamp": ""}, "spec": {"unschedulable": True}}
+    host.other_nodes = [{**other, "status": host.stored["status"]}]
+    with pytest.raises(MachineError, match="no other node of Kubernetes can take the pods"):
+        drain.before_reboot(host.system, 300)
+    assert host.is_untouched
+    other["spec"].clear()
+    drain.before_reboot(host.system, 300)
+    assert host.pods == STAYING
+
+
 def test_a_pod_that_does_not_stop_is_named_before_the_time_is_up(host):
     host.pods.append(pod("stuck", deletionTimestamp="2026-01-01T00:00:00Z"))
     with pytest.raises(MachineError, match="shop/stuck has not stopped"):
@@ -131,18 +183,13 @@ def test_a_node_that_is_not_ready_reboots_without_a_drain(host):
     assert host.is_untouched
 
 
-def test_a_control_plane_without_its_api_server_asks_the_others(host, monkeypatch):
+def test_a_control_plane_without_its_api_server_asks_the_others(host, control_plane, monkeypatch):
     def request(client, *arguments):
         if client.host != model.ENDPOINT:
             raise api.ApiError("connection refused")
         return host.request(*arguments)
 
-    async def no_obstacle(*_):
-        return ""
-
     monkeypatch.setattr(api.Api, "_request", request)
-    monkeypatch.setattr(drain, "_quorum_obstacle", no_obstacle)
-    model.save_node(host.system, replace(model.load_node(host.system), etcd_data="first"))
     with pytest.raises(MachineError, match="connection refused"):
         drain.before_reboot(host.system, 300)
     host.ready["status"] = "Unknown"
