@@ -123,13 +123,12 @@ class _Agent:
         if system.path(CONFIG_TRIAL).exists() or not kubernetes.is_enabled(system):
             report("waiting until the configuration is confirmed")
             return None
-        network.check_address(model.read_networks(system), joined.address)
-        report("waiting for an invitation from a control plane")
         if node := await self._ask(None, joined, shared):
             return node
         if etcd_settings.is_member(system) and await shared.get(invitations.FOUNDER) is None:
             self._first_asked = min(self._first_asked, system.monotonic())
             await founding.take_turn(system, joined, shared, system.monotonic() - self._first_asked)
+        report("waiting for an invitation from a control plane")
         return None
 
     async def _ask(self, node: Node | None, joined: Answer, shared: Etcd) -> Node | None:
@@ -141,6 +140,8 @@ class _Agent:
         )
         if invitation is None:
             return None
+        if node is None:
+            network.check_address(invitation.node.networks, joined.address)
         if node is None and invitation.version != model.installed_minor(self._system):
             from proa.machine.kubernetes import upgrade  # large, and rarely needed
 

@@ -21,6 +21,7 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
 _ETC = "/etc/kubernetes"
+_KUBELET_CONFIG = "/var/lib/kubelet/config.yaml"
 _ISSUED = f"{model.DIRECTORY}/issued.json"
 _SERVICE = "/etc/proa/services/kubernetes"
 _KUBECONFIGS = ("admin.conf", "super-admin.conf", "controller-manager.conf", "scheduler.conf")
@@ -59,13 +60,22 @@ def _reject(system: System, added: Additions, problem: str) -> Additions | None:
 def _configure_with(system: System, node: Node, added: Additions) -> bool:
     configuration = kubeadm.documents_with(system, node, added)
     # Only new ones: a key that a later version has dropped must not stop that version.
-    if added and added != additions.load_record(system).accepted:
-        kubeadm.validate(system, configuration)
+    if added != additions.load_record(system).accepted:
+        _check_domain(system, configuration)
+        if added:
+            kubeadm.validate(system, configuration)
     if node.is_control_plane:
         _configure_control_plane(system, node, configuration)
     elif system.path(f"{model.PKI}/ca.key").exists():
         _remove_control_plane(system)
     return _configure_kubelet(system, node, configuration)
+
+
+def _check_domain(system: System, configuration: Documents) -> None:
+    """CoreDNS would keep the old domain. Only new pods would fail, so no trial would notice."""
+    used = json.loads(system.text(_KUBELET_CONFIG, "{}")).get("clusterDomain")
+    if used and used != configuration[settings.KUBELET]["clusterDomain"]:
+        raise MachineError(Code.UNEXPECTED, f"the cluster's domain must stay {used}")
 
 
 @contextlib.contextmanager
@@ -112,7 +122,7 @@ def _configure_kubelet(system: System, node: Node, configuration: Documents) -> 
     )
     flags = settings.kubelet_flags(node, configuration["InitConfiguration"])
     files = {
-        "/var/lib/kubelet/config.yaml": json.dumps(configuration[settings.KUBELET], indent=1),
+        _KUBELET_CONFIG: json.dumps(configuration[settings.KUBELET], indent=1),
         "/var/lib/kubelet/kubeadm-flags.env": f'KUBELET_KUBEADM_ARGS="{flags}"\n',
         model.KUBELET_CONF: json.dumps(kubeconfig, indent=1),
     }

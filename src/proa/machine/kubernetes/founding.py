@@ -10,7 +10,7 @@ from collections.abc import Sequence
 
 from proa.machine.cluster import members
 from proa.machine.cluster.etcd import Etcd
-from proa.machine.kubernetes import invitations, kubeadm, model, store
+from proa.machine.kubernetes import invitations, kubeadm, model, network, store
 from proa.machine.kubernetes.invitations import Invitation, Request
 from proa.machine.kubernetes.model import Node, Overview
 from proa.machine.system.machine import System
@@ -49,6 +49,8 @@ def _invitations(
 ) -> dict[Request, Invitation]:
     peers = {model.node_name(request.machine): request.address for request in requests}
     networks = model.read_networks(system)
+    for address in peers.values():
+        network.check_address(networks, address)
     nodes = [
         Node(name, address, networks, size, etcd_peers=peers, etcd_data=model.FIRST_DATA)
         for name, address in peers.items()

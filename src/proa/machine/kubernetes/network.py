@@ -38,10 +38,10 @@ COMMIT"""
 
 
 def check_address(networks: Networks, address: str) -> None:
-    """Raise :class:`MachineError` if the rules would take this machine for a pod or a service."""
+    """Raise :class:`MachineError` if the rules would take a machine for a pod or a service."""
     for key, network in (("pods", networks.pods), ("services", networks.services)):
         if IPv4Address(address) in IPv4Network(network):
-            message = f"its address {address} is in {network}; change proa.kubernetes.{key}"
+            message = f"the address {address} is in the cluster's network for {key}, {network}"
             raise MachineError(Code.UNEXPECTED, message)
 
 

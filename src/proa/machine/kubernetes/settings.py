@@ -26,6 +26,7 @@ _RESERVED = {
         "localAPIEndpoint",
         "nodeRegistration.criSocket",
         "nodeRegistration.name",
+        "nodeRegistration.taints",
     ),
     "ClusterConfiguration": (
         "certificateValidityPeriod",
@@ -37,7 +38,7 @@ _RESERVED = {
         "networking.serviceSubnet",
     ),
 }
-"""With another value for one of these keys, a node would lose its data, its name or its updates."""
+"""With these keys, a node would lose its data, its name or its updates, or would ignore them."""
 
 Document = dict[str, Any]
 
@@ -50,8 +51,8 @@ def documents(node: Node, version: str, owners: Iterable[Any]) -> dict[str, Docu
         kind = document.get("kind") if isinstance(document, dict) else None
         if not isinstance(kind, str) or kind not in by_kind:
             raise ValueError(f"each document needs one of these kinds: {', '.join(by_kind)}")
-        if keys := [key for key in _RESERVED.get(kind, ()) if _at(document, key) is not None]:
-            raise ValueError(f"remove the keys that Proa sets itself: {', '.join(keys)}")
+        if keys := [key for key in _RESERVED.get(kind, ()) if _at(document, key) not in (None, [])]:
+            raise ValueError(f"Proa does not accept these keys: {', '.join(keys)}")
         by_kind[kind] = merged(by_kind[kind], document)
     by_kind[KUBELET] = _kubelet_defaults(node, by_kind) | by_kind[KUBELET]
     return by_kind
@@ -70,7 +71,6 @@ def _kubelet_defaults(node: Node, by_kind: Mapping[str, Document]) -> Document:
     return {
         "clusterDNS": [dns_address(node.networks.services)],
         "clusterDomain": domain or "cluster.local",
-        "registerWithTaints": _at(by_kind, "InitConfiguration.nodeRegistration.taints") or [],
     }
 
 

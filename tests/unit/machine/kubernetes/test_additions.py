@@ -72,6 +72,12 @@ def test_kubeadm_judges_only_settings_that_are_new(system, monkeypatch):
     assert max_pods(system) == 200
 
 
+def test_the_domain_stays_as_it_was_when_the_node_joined(system):
+    assert apply(system, "kind: ClusterConfiguration\nnetworking: {dnsDomain: k8s.example}")
+    assert not apply(system, GOOD)
+    assert "domain must stay k8s.example" in health.of_settings(system).detail
+
+
 def test_other_changes_still_apply_meanwhile(system):
     apply(system, GOOD)
     model.save_node(system, replace(WORKER, address="10.0.0.3"))

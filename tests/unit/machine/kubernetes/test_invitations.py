@@ -2,7 +2,7 @@
 
 import asyncio
 import json
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from datetime import UTC, datetime
 
 import pytest
@@ -157,14 +157,29 @@ def test_no_machine_joins_while_its_setting_can_be_taken_back(new):
 
 
 @pytest.mark.parametrize("key", ["pods", "services"])
-def test_no_machine_joins_with_an_address_in_the_networks_of_kubernetes(new, key):
-    system = new["a"]
+def test_no_cluster_is_founded_with_a_network_that_has_its_machines(new, key):
     keys = Keys()
-    with system.path(KUBERNETES_CONF).open("a") as file:
+    keys.ask(new["a"], "a", has_joined=False)
+    with new["a"].path(KUBERNETES_CONF).open("a") as file:
         file.write(f"\n{key.upper()}=10.0.0.0/16")
-    with pytest.raises(MachineError, match=rf"10\.0\.0\.11 .* change proa\.kubernetes\.{key}"):
-        asyncio.run(agent._Agent(system)._join(joining.joined(system), keys))
-    assert keys == {}
+    with pytest.raises(MachineError, match=f"is in the cluster's network for {key}"):
+        keys.found(new["a"], waited=founding.PATIENCE + 1)
+    assert invitations.FOUNDER not in keys
+
+
+def test_no_machine_joins_such_a_cluster_whatever_its_own_settings_are(tmp_path):
+    system = machine(tmp_path, "new")
+    keys = Keys()
+    joiner = agent._Agent(system)
+    asyncio.run(joiner._join(joining.joined(system), keys))
+    leader = machine(tmp_path, "leader")
+    (request,) = keys.requests(leader)
+    node = replace(NODE, networks=replace(NODE.networks, pods="10.0.0.0/16"))
+    invitation = replace(INVITATION, nonce=request.nonce, node=node)
+    asyncio.run(invitations.send(leader, keys, request, invitation))
+    with pytest.raises(MachineError, match="is in the cluster's network for pods"):
+        asyncio.run(joiner._join(joining.joined(system), keys))
+    assert model.load_node(system) is None
 
 
 def test_all_members_become_control_planes_at_once(new):

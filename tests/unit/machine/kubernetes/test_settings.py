@@ -41,23 +41,18 @@ def test_the_owners_settings_are_merged_into_those_of_proa(tmp_path):
 
 
 def test_entries_without_a_name_are_appended(tmp_path):
-    tainted = "kind: InitConfiguration\nnodeRegistration: {taints: [{key: %s}]}\n---\n"
+    tainted = "kind: KubeletConfiguration\nregisterWithTaints: [{key: %s}]\n---\n"
     found = with_file(tmp_path, tainted % "a" + tainted % "b")
-    assert found["InitConfiguration"]["nodeRegistration"]["taints"] == [{"key": "a"}, {"key": "b"}]
+    assert found["KubeletConfiguration"]["registerWithTaints"] == [{"key": "a"}, {"key": "b"}]
 
 
 def test_an_empty_key_changes_nothing(tmp_path):
     assert with_file(tmp_path, "kind: ClusterConfiguration\netcd:") == with_file(tmp_path, "")
 
 
-def test_kubelet_follows_the_other_documents(tmp_path):
-    kubelet = with_file(
-        tmp_path,
-        "kind: InitConfiguration\nnodeRegistration: {taints: [{key: a}]}\n---\n"
-        "kind: ClusterConfiguration\nnetworking: {dnsDomain: k8s.example}",
-    )["KubeletConfiguration"]
-    assert kubelet["registerWithTaints"] == [{"key": "a"}]
-    assert kubelet["clusterDomain"] == "k8s.example"
+def test_kubelet_gets_the_domain_of_the_cluster(tmp_path):
+    found = with_file(tmp_path, "kind: ClusterConfiguration\nnetworking: {dnsDomain: k8s.example}")
+    assert found["KubeletConfiguration"]["clusterDomain"] == "k8s.example"
 
 
 def test_the_owners_name_server_replaces_coredns(tmp_path):
@@ -81,7 +76,7 @@ def test_add_ons_can_be_turned_off(tmp_path, text, addons):
 
 def test_keys_that_belong_to_proa_are_all_named(tmp_path):
     text = "kind: ClusterConfiguration\nkubernetesVersion: v1.34.3\netcd: {local: {dataDir: /a}}"
-    with pytest.raises(MachineError, match=r"itself: etcd\.local\.dataDir, kubernetesVersion$"):
+    with pytest.raises(MachineError, match=r"keys: etcd\.local\.dataDir, kubernetesVersion$"):
         with_file(tmp_path, text)
 
 
@@ -96,6 +91,7 @@ def test_keys_that_belong_to_proa_are_all_named(tmp_path):
         "kind: KubeletConfiguration\na: 2026-01-01",
         "kind: ClusterConfiguration\n1: a",
         "kind: InitConfiguration\nnodeRegistration: 1",
+        "kind: InitConfiguration\nnodeRegistration: {taints: [{key: a}]}",
         "kind: InitConfiguration\nnodeRegistration: {kubeletExtraArgs: {node-labels: a=b}}",
     ],
 )
