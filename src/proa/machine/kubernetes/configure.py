@@ -73,8 +73,11 @@ def _configure_with(system: System, node: Node, added: Additions) -> bool:
 
 def _check_domain(system: System, configuration: Documents) -> None:
     """CoreDNS would keep the old domain. Only new pods would fail, so no trial would notice."""
-    used = json.loads(system.text(_KUBELET_CONFIG, "{}")).get("clusterDomain")
-    if used and used != configuration[settings.KUBELET]["clusterDomain"]:
+    try:
+        used = json.loads(system.text(_KUBELET_CONFIG))["clusterDomain"]
+    except (KeyError, TypeError, ValueError):
+        return  # the node is new, or somebody has edited the file
+    if used != configuration[settings.KUBELET]["clusterDomain"]:
         raise MachineError(Code.UNEXPECTED, f"the cluster's domain must stay {used}")
 
 

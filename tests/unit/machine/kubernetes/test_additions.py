@@ -78,6 +78,13 @@ def test_the_domain_stays_as_it_was_when_the_node_joined(system):
     assert "domain must stay k8s.example" in health.of_settings(system).detail
 
 
+def test_kubelets_own_file_is_written_again_after_an_edit(system):
+    apply(system, GOOD)
+    model.write(system, "/var/lib/kubelet/config.yaml", "maxPods: 1\n")
+    assert apply(system, BETTER)
+    assert max_pods(system) == 250
+
+
 def test_other_changes_still_apply_meanwhile(system):
     apply(system, GOOD)
     model.save_node(system, replace(WORKER, address="10.0.0.3"))
