@@ -56,9 +56,16 @@ def test_old_certificates_are_renewed(cluster):
         "openssl s_client -connect 127.0.0.1:6443 < /dev/null 2>&1 | openssl x509 -serial -noout"
     )
     old = cluster.run(PLANE, served)
+    pod = f"-n kube-system pod/kube-apiserver-{PLANE}"
+    old_pod = kubectl(cluster, f"get {pod} -o jsonpath={{.metadata.uid}}")
     issued = "/var/lib/proa/kubernetes/issued.json"
     cluster.run(PLANE, f"sudo jq '.time -= 250 * 86400' {issued} > issued; sudo cp issued {issued}")
     wait_for(cluster, PLANE, "serial=", f"{served} | grep -v {old}", PATIENCE)
+    # The old API server reads the new certificate, too, before kubelet replaces it.
+    state = "-o custom-columns=:metadata.uid,:status.containerStatuses[0].ready"
+    wait_for(
+        cluster, PLANE, "true", f"sudo kubectl get {pod} {state} | grep -v {old_pod}", PATIENCE
+    )
     wait_for(cluster, PLANE, "Ready", "sudo kubectl get nodes", PATIENCE)
 
 
