@@ -18,7 +18,7 @@ def device(system: System) -> verity.Device:
 
 def slot_on(disk: Member, usr: verity.Device) -> slot.Slot | None:
     """Return the slot of a disk that has this /usr."""
-    return next((slot for slot in disk.slots.values() if slot.root_hash == usr.root_hash), None)
+    return next((copy for copy in disk.slots.values() if copy.root_hash == usr.root_hash), None)
 
 
 def read_from(system: System, disks: Sequence[Member]) -> None:
@@ -27,7 +27,7 @@ def read_from(system: System, disks: Sequence[Member]) -> None:
     slots = [found for disk in disks if (found := slot_on(disk, usr))]
     used = {path.name for path in slot.partitions_below(system, usr.data)}
     has_lost_one = len(slots) == 1 and usr.data != slots[0].usr.number
-    if not slots or (used == {slot.usr.node.name for slot in slots} and not has_lost_one):
+    if not slots or (used == {copy.usr.node.name for copy in slots} and not has_lost_one):
         return
     mirrors: list[str] = []
 
@@ -43,7 +43,7 @@ def read_from(system: System, disks: Sequence[Member]) -> None:
         return system.output("dmsetup", "info", "-C", "--noheadings", "-o", "devno", name).strip()
 
     try:
-        data, tree = join([slot.usr for slot in slots]), join([slot.verity for slot in slots])
+        data, tree = join([copy.usr for copy in slots]), join([copy.verity for copy in slots])
         table = " ".join((*usr.table[:4], data, tree, *usr.table[6:]))
         system.output("dmsetup", "load", "--readonly", usr.name, "--table", table)
         # In one call: no program can start while /usr is suspended.

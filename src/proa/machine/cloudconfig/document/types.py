@@ -145,7 +145,7 @@ def words_of(item: Type[T]) -> Type[tuple[T, ...]]:
                 value.reject(f"has more than {MAX_WORDS} words; give a list")
             words = [value.part(text) for text in texts[:MAX_WORDS]]
         else:
-            words = [item.part((item.text() or "").strip()) for item in value.items()]
+            words = [entry.part((entry.text() or "").strip()) for entry in value.items()]
         results = (item.read(word) for word in words if word.word)
         return tuple(dict.fromkeys(result for result in results if result is not None))
 
