@@ -77,6 +77,17 @@ def test_the_tunnel_between_nodes_stays_when_the_network_is_set_up_again(machine
     assert machines.run(WORKER, index) == before
 
 
+def test_an_idle_agent_waits_in_a_shell_and_returns_for_work(machines):
+    program = "cat /proc/$(systemctl show -P MainPID proa-kubernetes)/comm"
+    wait_for(machines, WORKER, "sh", program)
+    file = "/var/lib/kubelet/kubeadm-flags.env"
+    machines.run(WORKER, f"sudo rm {file}")
+    wait_for(machines, WORKER, "--node-ip", f"sudo cat {file}", 60)
+    wait_for(machines, WORKER, "sh", program)
+    wait_for(machines, WORKER, "ok", "curl -fs http://127.0.0.1:10248/healthz")
+    assert machines.run(WORKER, "systemctl show -P NRestarts proa-kubernetes") == "0"
+
+
 def test_a_budget_postpones_a_reboot(machines):
     name = kubectl(machines, "get pods -l app=web -o jsonpath={.items[0].spec.nodeName}")
     kubectl(machines, """patch poddisruptionbudget web -p '{"spec": {"minAvailable": 4}}'""")

@@ -14,4 +14,6 @@ not trust what it reads there. The control planes run a separate etcd, with anot
 
 ``configure`` turns a node's saved :class:`model.Node` into files, with the phases of kubeadm. It
 runs before kubelet starts, so a new version, a rollback and a renewal all take the same path.
+
+``agent`` does all this in turns. While it has no work, ``standby`` takes its place.
 """

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import enum
 import functools
 import gc
 import secrets
@@ -13,6 +14,7 @@ from proa.machine.cluster import joining, members
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.cluster.node import Client, report
 from proa.machine.kubernetes import (
+    additions,
     api,
     backup,
     configure,
@@ -20,6 +22,7 @@ from proa.machine.kubernetes import (
     invitations,
     model,
     network,
+    standby,
     store,
 )
 from proa.machine.kubernetes.api import Api, ApiError
@@ -38,21 +41,63 @@ _REPAIR_SECONDS = 300.0
 """After so long, the network is set up again, because other programs may have changed it."""
 
 
-async def run(system: System) -> None:
-    """Run until the service is stopped."""
+class _Outcome(enum.Enum):
+    """What a turn expects of the next one."""
+
+    CHANGED = enum.auto()
+    """This node has another role now."""
+    JOINING = enum.auto()
+    BUSY = enum.auto()
+    """More work is expected soon."""
+    WATCHING = enum.auto()
+    """Work may come that ``standby`` would not notice."""
+    SETTLED = enum.auto()
+    """There is no work until an input of ``standby`` changes, or a repair is due."""
+
+
+async def run(system: System, *, is_resumed: bool) -> list[str]:
+    """Take turns until no work is left. Return the command that waits for more."""
     gc.set_threshold(2000)  # Python's default; the launcher's suits programs that end soon
-    agent = _Agent(system)
+    agent = _Agent(system, is_resumed=is_resumed)
     while True:
         try:
-            await agent.take_turn()
+            outcome = await agent.take_turn()
+            pause = _pause(system, outcome)
+            if outcome is _Outcome.SETTLED:
+                # Only a turn that begins after the fingerprint has seen everything in it.
+                inputs = standby.read_inputs(system, model.require_node(system))
+                if await agent.take_turn() is _Outcome.SETTLED:
+                    return standby.prepare(system, inputs, pause=pause, limit=_REPAIR_SECONDS)
         except (MachineError, EtcdError, OSError) as error:
-            report(str(error))
-            await asyncio.sleep(_SHORT_PAUSE)
+            agent.report(str(error))
+            pause = _SHORT_PAUSE
+        await asyncio.sleep(pause)
+
+
+def _pause(system: System, outcome: _Outcome) -> float:
+    """Return the seconds until the next turn."""
+    match outcome:
+        case _Outcome.CHANGED:
+            return 0
+        case _Outcome.JOINING:
+            return _SHORT_PAUSE / 2
+        case _Outcome.BUSY:
+            return _SHORT_PAUSE
+    # The overview grows with the cluster.
+    return max(_PAUSE, len(model.load_overview(system).addresses) / 20)
+
+
+def _role(node: Node) -> str:
+    return f"{'control plane' if node.is_control_plane else 'worker'} {node.name}"
 
 
 class _Agent:
-    def __init__(self, system: System) -> None:
+    def __init__(self, system: System, *, is_resumed: bool = False) -> None:
         self._system = system
+        self._has_started_kubelet = is_resumed
+        node = model.load_node(system) if is_resumed else None
+        self._status = _role(node) if node else ""
+        """What was reported last, also before a standby."""
         self._shared: Client | None = None
         self._nonce = ""
         """That of the open request for an invitation, or ""."""
@@ -63,8 +108,13 @@ class _Agent:
         self._checked = float("-inf")
         self._has_certificate = False
 
-    async def take_turn(self) -> None:
-        """Do what is due, and wait for the next turn."""
+    def report(self, status: str) -> None:
+        if status != self._status:
+            report(status)
+            self._status = status
+
+    async def take_turn(self) -> _Outcome:
+        """Do what is due."""
         system = self._system
         joined = joining.joined(system)
         if joined is None:
@@ -75,8 +125,7 @@ class _Agent:
         shared = self._shared = self._shared or Client(system, joined)
         node = model.load_node(system) or await self._join(joined, shared)
         if node is None:
-            await asyncio.sleep(_SHORT_PAUSE / 2)
-            return
+            return _Outcome.JOINING
         if not node.is_control_plane and node.address != joined.address:
             node = self._save(replace(node, address=joined.address))
         if configure.configure(system):
@@ -88,13 +137,18 @@ class _Agent:
             is_busy = await self._be_control_plane(node, joined, shared)
         else:
             is_busy = await self._be_worker(node, joined, shared)
-        if model.load_node(system) != node:  # it has another role now
-            return
+        if model.load_node(system) != node:
+            return _Outcome.CHANGED
         overview = self._follow_overview(node)
         if is_busy or overview is None or node.name not in overview.addresses:
-            await asyncio.sleep(_SHORT_PAUSE)
-        else:  # the overview grows with the cluster
-            await asyncio.sleep(max(_PAUSE, len(overview.addresses) / 20))
+            return _Outcome.BUSY
+        has_open_work = (
+            self._leader is not None
+            or self._nonce != ""
+            or overview.upgrading == node.name
+            or additions.load_record(system).rejected is not None  # the cause may pass
+        )
+        return _Outcome.WATCHING if has_open_work else _Outcome.SETTLED
 
     def _save(self, node: Node) -> Node:
         model.save_node(self._system, node)
@@ -103,8 +157,9 @@ class _Agent:
     def _repair(self) -> None:
         """Look at what rarely changes."""
         system = self._system
-        if self._network is None:  # only once: the owner may have stopped it since
+        if not self._has_started_kubelet:  # only once: the owner may have stopped it since
             members.systemctl(system, "start", "kubelet.service")
+            self._has_started_kubelet = True
         self._has_certificate = configure.has_kubelet_certificate(system)
         self._network = None
         self._checked = system.monotonic()
@@ -121,14 +176,14 @@ class _Agent:
         system = self._system
         # Reverting a trial removes the setting, but cannot undo a join.
         if system.path(CONFIG_TRIAL).exists() or not kubernetes.is_enabled(system):
-            report("waiting until the configuration is confirmed")
+            self.report("waiting until the configuration is confirmed")
             return None
         if node := await self._ask(None, joined, shared):
             return node
         if etcd_settings.is_member(system) and await shared.get(invitations.FOUNDER) is None:
             self._first_asked = min(self._first_asked, system.monotonic())
             await founding.take_turn(system, joined, shared, system.monotonic() - self._first_asked)
-        report("waiting for an invitation from a control plane")
+        self.report("waiting for an invitation from a control plane")
         return None
 
     async def _ask(self, node: Node | None, joined: Answer, shared: Etcd) -> Node | None:
@@ -213,7 +268,7 @@ class _Agent:
         try:
             stored = client.get(f"{api.CONFIG_MAPS}/{api.OVERVIEW}")
         except ApiError as error:
-            report(f"waiting for {error}")
+            self.report(f"waiting for {error}")
             return None
         overview = model.parse_overview(stored["data"]["overview"])
         was_known = node.name in model.load_overview(system).addresses
@@ -226,7 +281,7 @@ class _Agent:
             from proa.machine.kubernetes import upgrade  # large, and rarely needed
 
             upgrade.take_turn(system, client, node, overview.version)
-        report(f"{'control plane' if node.is_control_plane else 'worker'} {node.name}")
+        self.report(_role(node))
         return overview
 
 

@@ -20,8 +20,10 @@ from proa.machine.system import NAMES_ADDRESS, CommandFailed, kubernetes, progra
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
+KUBELET_CONFIG = "/var/lib/kubelet/config.yaml"
+KUBELET_FLAGS = "/var/lib/kubelet/kubeadm-flags.env"
+
 _ETC = "/etc/kubernetes"
-_KUBELET_CONFIG = "/var/lib/kubelet/config.yaml"
 _ISSUED = f"{model.DIRECTORY}/issued.json"
 _SERVICE = "/etc/proa/services/kubernetes"
 _KUBECONFIGS = ("admin.conf", "super-admin.conf", "controller-manager.conf", "scheduler.conf")
@@ -74,7 +76,7 @@ def _configure_with(system: System, node: Node, added: Additions) -> bool:
 def _check_domain(system: System, configuration: Documents) -> None:
     """CoreDNS would keep the old domain. Only new pods would fail, so no trial would notice."""
     try:
-        used = json.loads(system.text(_KUBELET_CONFIG))["clusterDomain"]
+        used = json.loads(system.text(KUBELET_CONFIG))["clusterDomain"]
     except (KeyError, TypeError, ValueError):
         return  # the node is new, or somebody has edited the file
     if used != configuration[settings.KUBELET]["clusterDomain"]:
@@ -125,8 +127,8 @@ def _configure_kubelet(system: System, node: Node, configuration: Documents) -> 
     )
     flags = settings.kubelet_flags(node, configuration["InitConfiguration"])
     files = {
-        _KUBELET_CONFIG: json.dumps(configuration[settings.KUBELET], indent=1),
-        "/var/lib/kubelet/kubeadm-flags.env": f'KUBELET_KUBEADM_ARGS="{flags}"\n',
+        KUBELET_CONFIG: json.dumps(configuration[settings.KUBELET], indent=1),
+        KUBELET_FLAGS: f'KUBELET_KUBEADM_ARGS="{flags}"\n',
         model.KUBELET_CONF: json.dumps(kubeconfig, indent=1),
     }
     # Unlike the file of systemd-resolved, this server knows the names of the cluster's services.

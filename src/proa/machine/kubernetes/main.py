@@ -13,9 +13,11 @@ from proa.machine.system.machine import System, system_from_environment
 def main() -> int:
     """Do the job that the first argument names."""
     system = system_from_environment()
+    job, *arguments = sys.argv[1:]
     try:
-        if kubernetes.is_enabled(system):
-            _run(system, sys.argv[1], sys.argv[2:])
+        # When the setting is removed, kubelet keeps running until the reboot. So does the agent.
+        if kubernetes.is_enabled(system) or job == "resume":
+            _run(system, job, arguments)
     except (MachineError, CommandFailed, OSError) as error:
         print(error, file=sys.stderr)
         return 1
@@ -24,12 +26,13 @@ def main() -> int:
 
 def _run(system: System, job: str, arguments: list[str]) -> None:
     # Most jobs run at each health check, so each imports only its own modules.
-    if job == "agent":
+    if job in ("agent", "resume"):
         import asyncio
 
         from proa.machine.kubernetes import agent
 
-        asyncio.run(agent.run(system))
+        standby = asyncio.run(agent.run(system, is_resumed=job == "resume"))
+        os.execv(standby[0], standby)  # noqa: S606
     elif job == "configure":
         from proa.machine.kubernetes import configure
 

@@ -17,8 +17,9 @@ KUBELET = "KubeletConfiguration"
 
 _KUBEADM = "kubeadm.k8s.io/v1beta4"
 _SOCKET = f"unix://{kubernetes.CONTAINERD_STATE}/containerd.sock"
-# By default, a program in Go lets its heap double before it collects garbage.
-_SMALL_HEAP = {"GOGC": "50"}
+# By default, a program in Go lets its heap double before it collects garbage, and keeps a profile
+# of its allocations.
+_SMALL_HEAP = {"GOGC": "40", "GODEBUG": "memprofilerate=0"}
 
 _RESERVED = {
     "InitConfiguration": (
