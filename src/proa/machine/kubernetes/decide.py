@@ -131,14 +131,20 @@ def open_control_planes(nodes: Iterable[NodeState]) -> set[str]:
     return {node.name for node in nodes if node.is_labelled and node.takes_pods}
 
 
-def dns_pod_to_move(pods: Iterable[api.Document], planes: set[str]) -> api.Document | None:
-    """Return one of CoreDNS's pods if all are on one node, and another of ``planes`` is free."""
+def dns_pod_to_move(
+    pods: Iterable[api.Document], nodes: Sequence[NodeState]
+) -> api.Document | None:
+    """Return a pod of CoreDNS for a free control plane: from a worker, or from the only host."""
     staying = [
         pod for pod in pods if "deletionTimestamp" not in pod["metadata"] and not api.has_ended(pod)
     ]
-    hosts = {pod["spec"].get("nodeName") for pod in staying}
-    is_crowded = len(staying) > 1 and len(hosts) == 1 and None not in hosts
-    return staying[-1] if is_crowded and planes - hosts else None
+    by_host = {pod["spec"].get("nodeName"): pod for pod in staying}
+    if None in by_host or open_control_planes(nodes) <= by_host.keys():
+        return None
+    if len(staying) > 1 and len(by_host) == 1:
+        return staying[-1]
+    workers = (node.name for node in nodes if not node.is_labelled)
+    return next((by_host[name] for name in workers if name in by_host), None)
 
 
 # --- Upgrades -----------------------------------------------------------------------------------

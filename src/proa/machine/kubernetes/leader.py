@@ -66,7 +66,7 @@ class Leader:
         self._publish(admin, overview_of(node, record, planes, nodes))
         _label(admin, nodes, planes)
         await self._install_addons(node, record, planes, nodes, own)
-        self._spread_dns(admin, decide.open_control_planes(nodes))
+        self._spread_dns(admin, nodes)
         if failure:
             raise failure
         await self._forget_lost_nodes(admin, nodes, shared)
@@ -200,17 +200,21 @@ class Leader:
             await store.change(own, addons=fingerprint)
             print(f"installed the add-ons of {version}", flush=True)
 
-    def _spread_dns(self, admin: Api, planes: set[str]) -> None:
-        """Do not leave all of CoreDNS on the first machine. The scheduler never moves a pod.
+    def _spread_dns(self, admin: Api, nodes: Sequence[NodeState]) -> None:
+        """Do not leave CoreDNS on the nodes that were Ready first. The scheduler moves no pod.
 
-        It is tried once for each change of ``planes``, because the owner may have pinned the pods.
+        It is tried once for each change of the control planes: the owner may have pinned the pods.
         """
+        planes = decide.open_control_planes(nodes)
         if planes == self._dns_planes:
             return
         with contextlib.suppress(ApiError):  # its budget refuses while another pod is not ready
-            if pod := decide.dns_pod_to_move(admin.items(api.DNS_PODS), planes):
-                admin.evict(pod, dry_run=False)
-                print(f"moving {api.name_of(pod)} to another control plane", flush=True)
+            pods = admin.items(api.DNS_PODS)
+            if not pods or not all("nodeName" in pod["spec"] for pod in pods):
+                return  # the scheduler has not decided yet
+            if misplaced := decide.dns_pod_to_move(pods, nodes):
+                admin.evict(misplaced, dry_run=False)
+                print(f"moving {api.name_of(misplaced)} to a free control plane", flush=True)
             self._dns_planes = planes
 
     async def _forget_lost_nodes(

@@ -115,9 +115,18 @@ def dns_pod(name, node, phase="Running", **metadata):
     ],
 )
 def test_dns_leaves_a_single_node_only_for_a_free_control_plane(second, other_node, is_moved):
-    planes = decide.open_control_planes([NodeState("a", is_labelled=True), other_node])
-    moved = decide.dns_pod_to_move([dns_pod("1", "a"), second], planes)
+    both = [NodeState("a", is_labelled=True), other_node]
+    moved = decide.dns_pod_to_move([dns_pod("1", "a"), second], both)
     assert moved == (second if is_moved else None)
+
+
+def test_dns_leaves_a_worker_but_no_control_plane_that_is_updating():
+    pods = [dns_pod("1", "c"), dns_pod("2", "a")]
+    planes = [NodeState(name, is_labelled=True) for name in "ab"]
+    assert decide.dns_pod_to_move(pods, [*planes, NodeState("c")]) == pods[0]
+    assert decide.dns_pod_to_move(pods, [planes[0], NodeState("c")]) is None
+    updating = NodeState("c", is_labelled=True, is_ready=False)
+    assert decide.dns_pod_to_move(pods, [*planes, updating]) is None
 
 
 def test_an_upgrade_stops_at_a_node_that_does_not_become_ready():
