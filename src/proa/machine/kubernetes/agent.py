@@ -271,10 +271,14 @@ class _Agent:
             self.report(f"waiting for {error}")
             return None
         overview = model.parse_overview(stored["data"]["overview"])
-        was_known = node.name in model.load_overview(system).addresses
+        previous = model.load_overview(system)
         model.save_overview(system, overview)
         self._set_up_network(node, overview)
-        if was_known and node.name not in overview.addresses:
+        is_new_cluster = node.is_founder and not previous.version
+        if is_new_cluster and not _has_announced_etcd(client, node):
+            # kubelet has asked the API server too early, and would wait for up to 90 seconds.
+            members.systemctl(system, "restart", "kubelet.service")
+        if node.name in previous.addresses and node.name not in overview.addresses:
             # Its node was deleted, and kubelet registers it only when it starts.
             members.systemctl(system, "restart", "kubelet.service")
         if overview.upgrading == node.name:
@@ -283,6 +287,11 @@ class _Agent:
             upgrade.take_turn(system, client, node, overview.version)
         self.report(_role(node))
         return overview
+
+
+def _has_announced_etcd(client: Api, node: Node) -> bool:
+    """Return whether the API server knows the pod that a control plane starts first."""
+    return f"kube-system/etcd-{node.name}" in map(api.name_of, client.pods_on(node.name))
 
 
 @functools.lru_cache(maxsize=1)  # skips a text that repeats the last one

@@ -1,4 +1,4 @@
-"""A worker becomes a control plane while its kubelet starts, and keeps its new keys."""
+"""A node gets its role while its kubelet starts, and loses neither its new keys nor time."""
 
 import fcntl
 from concurrent.futures import ThreadPoolExecutor, wait
@@ -69,3 +69,16 @@ def test_a_control_plane_that_becomes_a_worker_keeps_no_key(system):
     model.save_node(system, WORKER)
     start_kubelet(system)
     assert [file.name for file in system.path(model.PKI).iterdir()] == ["ca.crt"]
+
+
+@pytest.mark.parametrize(("pod", "restarts"), [("etcd-b", 0), ("kube-apiserver-b", 1)])
+def test_a_founder_restarts_a_kubelet_that_was_too_early_once(system, monkeypatch, pod, restarts):
+    pods = [{"metadata": {"namespace": "kube-system", "name": pod}}]
+    commands = []
+    monkeypatch.setattr(agent.Api, "get", lambda *_: {"data": {"overview": '{"version": "1.34"}'}})
+    monkeypatch.setattr(agent.Api, "pods_on", lambda *_: pods)
+    monkeypatch.setattr(agent.network, "set_up", lambda *_: None)
+    monkeypatch.setattr(agent.members, "systemctl", lambda _, *words: commands.append(words))
+    for _ in range(2):
+        agent._Agent(system)._follow_overview(replace(PLANE, etcd_data=model.FIRST_DATA))
+    assert commands == [("restart", "kubelet.service")] * restarts

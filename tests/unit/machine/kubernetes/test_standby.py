@@ -187,6 +187,7 @@ def test_of_the_control_planes_only_the_leader_stays_awake(system, server, units
     monkeypatch.setattr(model, "installed_minor", lambda _: "1.34")
     model.write(system, f"{model.PKI}/ca.key", "")
     model.save_node(system, PLANE)
+    model.save_overview(system, OVERVIEW)
     assert run(system)[0] == "/bin/sh"
     server.leader = "2"
     with pytest.raises(StaysAwake):
