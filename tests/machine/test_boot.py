@@ -8,13 +8,11 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab.tours import tour, updates
+from proa.lab.tours import tour
 from proa.lab.tours.tour import Step, Tour
 from support import steps
 
 pytestmark = pytest.mark.machine
-
-STEPS = ("build-1.0.0", "boot-1.0.0", "read-only-usr", "idle")
 
 
 @pytest.fixture(scope="module")
@@ -23,9 +21,7 @@ def stage() -> Iterator[Tour]:
         yield new_tour
 
 
-@pytest.mark.parametrize(
-    "step", [step for step in updates.STEPS if step.name in STEPS], ids=lambda step: str(step.name)
-)
+@steps.of_updates("build-1.0.0", "boot-1.0.0", "read-only-usr", "idle")
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 

@@ -1,4 +1,4 @@
-"""All steps of the tour work on emulated hardware, with UEFI and BIOS."""
+"""The tour on emulated hardware: a machine updates, and two bad releases roll back."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab.tours import tour, updates
+from proa.lab.tours import tour
 from proa.lab.tours.tour import Step, Tour
 from support import steps
 
@@ -20,8 +20,14 @@ def stage() -> Iterator[Tour]:
         yield new_tour
 
 
-@pytest.mark.parametrize(
-    "step", [*updates.STEPS, *updates.BIOS_STEPS], ids=lambda step: str(step.name)
+@steps.of_updates(
+    "build-1.0.0",
+    "boot-1.0.0",
+    "container",
+    "build-1.1.0",
+    "update-1.1.0",
+    "bad-health-1.2.0",
+    "cannot-boot-1.2.1",
 )
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)

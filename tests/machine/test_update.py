@@ -9,13 +9,11 @@ import pytest
 from proa import paths
 from proa.lab import up
 from proa.lab.machines import machine
-from proa.lab.tours import actions, tour, updates
+from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Step, Tour
 from support import steps
 
 pytestmark = pytest.mark.machine
-
-STEPS = ("build-1.0.0", "boot-1.0.0", "container", "build-1.1.0")
 
 
 @pytest.fixture(scope="module")
@@ -24,9 +22,7 @@ def stage() -> Iterator[Tour]:
         yield new_tour
 
 
-@pytest.mark.parametrize(
-    "step", [step for step in updates.STEPS if step.name in STEPS], ids=lambda step: str(step.name)
-)
+@steps.of_updates("build-1.0.0", "boot-1.0.0", "container", "build-1.1.0")
 def test_step(stage: Tour, step: Step) -> None:
     steps.check(stage, step)
 

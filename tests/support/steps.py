@@ -4,8 +4,15 @@ from __future__ import annotations
 
 import pytest
 
-from proa.lab.tours import tour
+from proa.lab.tours import tour, updates
 from proa.lab.tours.tour import Step, Tour
+
+UPDATES = {step.name: step for step in (*updates.STEPS, *updates.BIOS_STEPS)}
+
+
+def of_updates(*names: str) -> pytest.MarkDecorator:
+    """Give a test these steps of the tour of updates, as its parameter ``step``."""
+    return pytest.mark.parametrize("step", [UPDATES[name] for name in names], ids=names)
 
 
 def check(shared: Tour, step: Step) -> None:
