@@ -7,6 +7,7 @@ import functools
 import gc
 import os
 import random
+import shutil
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
@@ -48,7 +49,7 @@ ORDER = (
     *(f"machine/test_{n}.py" for n in ("random_faults", "tour", "platforms", "groups", "cluster")),
     *(f"machine/test_{n}.py" for n in ("takeover", "workload", "power_cuts", "health_tour")),
     *(f"machine/test_{n}.py" for n in ("quiet", "copies", "extensions", "container_faults")),
-    *(f"machine/test_{n}.py" for n in ("released", "update", "boot")),
+    *(f"machine/test_{n}.py" for n in ("tour_end", "released", "update", "boot")),
     "integration/test_tour.py",
     "unit/test_static.py",
     "unit/server/fleet/test_year.py",
@@ -193,16 +194,29 @@ def small_repository(tmp_path_factory):
     return fleet.make_repository(tmp_path_factory.mktemp("repository"))
 
 
+@pytest.fixture(scope="session")
+def new_sqlite_file(tmp_path_factory):
+    """Return the database of a new server. To copy it is faster than to create the tables."""
+    from proa.server.store.database import Store
+
+    file = tmp_path_factory.mktemp("sqlite") / "server.db"
+    Store(file).close()
+    return file
+
+
 @pytest.fixture(params=["sqlite", "postgresql"])
 def database(request, in_memory):
     """Return the location of a new server database of each kind.
 
     It is empty, unless the test uses ``update_server``, which would create the tables anyway.
     """
+    needs_tables = "update_server" in request.fixturenames
     if request.param == "sqlite":
+        if needs_tables:
+            shutil.copy(request.getfixturevalue("new_sqlite_file"), in_memory / "server.db")
         return in_memory / "server.db"
     postgres = request.getfixturevalue("postgres")
-    if "update_server" in request.fixturenames:
+    if needs_tables:
         return postgres.new_database_with_tables()
     return postgres.new_database()
 
