@@ -1,9 +1,11 @@
 """Run parts of `./proa test --all`, and keep the last result of each in results/parts.txt.
 
-    sudo python3 -m benchmarks.parts               # all parts that have no record of a pass
+    sudo python3 -m benchmarks.parts               # those that have not passed with this source
     sudo python3 -m benchmarks.parts quiet boot
+    python3 -m benchmarks.parts --list
 
-All parts together take hours, so each result is saved at once. To start over, delete the file.
+All parts together take hours, so each result is saved at once. A pass counts until src/, os/, the
+libraries or the part's own test files change.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ from pathlib import Path
 CHECKOUT = Path(__file__).resolve().parents[1]
 RESULTS = CHECKOUT / "benchmarks/results/parts.txt"
 PARTS = CHECKOUT / "tests/parts.toml"
+SOURCE = ("src", "os", "proa", "requirements.lock")
 
 
 def read_results() -> dict[str, list[str]]:
@@ -34,6 +37,17 @@ def save_result(part: str, columns: list[str]) -> None:
         rows = [("part", ["result", "minutes", "commit"]), *sorted(results.items())]
         lines = ("{:22} {:8}{:>7}  {}\n".format(name, *values) for name, values in rows)
         RESULTS.write_text("".join(lines))
+
+
+def has_passed(part: str, test_files: list[str]) -> bool:
+    """Return whether a part has passed with the source and the test files of this checkout."""
+    results = read_results()
+    if part not in results:
+        return False
+    result, _, commit = results[part]
+    paths = [*SOURCE, *(f"tests/{file}" for file in test_files)]
+    compare = ["git", "-C", CHECKOUT, "diff", "--quiet", commit, "--", *paths]
+    return result == "passed" and subprocess.run(compare, capture_output=True).returncode == 0
 
 
 def run(part: str) -> bool:
@@ -52,12 +66,16 @@ def main() -> int:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("parts", nargs="*", metavar="PART")
-    named = parser.parse_args().parts
+    parser.add_argument("--list", action="store_true", help="only print which parts would run")
+    args = parser.parse_args()
     known = tomllib.loads(PARTS.read_text())
-    if unknown := [part for part in named if part not in known]:
+    if unknown := [part for part in args.parts if part not in known]:
         parser.error(f"there is no part {unknown[0]!r}; choose from: {', '.join(known)}")
-    passed = {part for part, (result, *_) in read_results().items() if result == "passed"}
-    results = [run(part) for part in named or known if named or part not in passed]
+    chosen = args.parts or [part for part, files in known.items() if not has_passed(part, files)]
+    if args.list:
+        print(*chosen, sep="\n")
+        return 0
+    results = [run(part) for part in chosen]
     return 0 if all(results) else 1
 
 

@@ -1,7 +1,12 @@
-"""The parts of `proa test --all` together include every test."""
+"""The parts of `proa test --all` together include every test, and their results are kept."""
 
+import shutil
+import subprocess
 import tomllib
 from pathlib import Path
+
+import pytest
+from benchmarks import parts as runner
 
 from proa.cli import main
 
@@ -21,3 +26,31 @@ def test_an_unknown_part_is_refused_with_the_names_of_the_others(capsys, monkeyp
     monkeypatch.setattr("proa.cli.host.missing", lambda _: [])
     assert main.main(["test", "--part", "loud"]) == 2
     assert "quiet" in capsys.readouterr().err
+
+
+@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+@pytest.mark.parametrize(
+    ("result", "commit", "changed", "counts"),
+    [
+        ("passed", "HEAD", "docs/code.md", True),
+        ("passed", "HEAD", "tests/test_other.py", True),
+        ("passed", "HEAD", "tests/test_boot.py", False),
+        ("passed", "HEAD", "src/main.py", False),
+        ("passed", "HEAD", "os/recipe.toml", False),
+        ("passed", "0123abcd", "docs/code.md", False),
+        ("failed", "HEAD", "docs/code.md", False),
+    ],
+)
+def test_a_pass_counts_until_the_source_or_the_part_changes(
+    tmp_path, monkeypatch, result, commit, changed, counts
+):
+    monkeypatch.setattr(runner, "CHECKOUT", tmp_path)
+    monkeypatch.setattr(runner, "RESULTS", tmp_path / "parts.txt")
+    (tmp_path / changed).parent.mkdir()
+    (tmp_path / changed).touch()
+    git = ["git", "-C", tmp_path, "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    for command in ("init", "commit --allow-empty --no-gpg-sign -m empty", "add ."):
+        subprocess.run([*git, *command.split()], check=True)
+    assert not runner.has_passed("boot", ["test_boot.py"])
+    runner.save_result("boot", [result, "9", commit])
+    assert runner.has_passed("boot", ["test_boot.py"]) is counts
