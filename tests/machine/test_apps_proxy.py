@@ -22,6 +22,17 @@ mount --bind /var/tmp/caddy /usr/bin/caddy
 rm /run/proa/proxy-image
 systemctl restart proa-apps-boot.service
 '"""
+# The proxy starts as after months without power. No renewal can replace the copy for "unused".
+LONG_PAUSE = f"""
+docker stop proa-proxy
+cd /var/lib/proa/proxy/data/hello
+rm -f last_clean.json
+cd certificates/*/{DOMAIN}
+openssl req -x509 -key {DOMAIN}.key -out {DOMAIN}.crt -subj /CN={DOMAIN} \\
+  -addext subjectAltName=DNS:{DOMAIN} -not_before 20200101000000Z -not_after 20200401000000Z
+install -D {DOMAIN}.crt ../unused/unused.crt
+docker start proa-proxy
+"""
 PROXIES = "sudo docker ps --all --filter name=proa-proxy --format '{{.Names}} {{.Image}}'"
 
 
@@ -78,3 +89,9 @@ def test_another_caddy_takes_over_without_a_failed_request(lab):
     assert before[1] not in lab.machines.run(
         "web-1", "sudo docker images --format '{{.Repository}}:{{.Tag}}'"
     )
+
+
+def test_long_expired_certificates_are_renewed_and_not_deleted(lab):
+    lab.machines.shells["web-2"].run("sudo sh -e", stdin=LONG_PAUSE.encode())
+    hosting.wait_for_certificate(lab.server(DOMAIN, "web-2"), 50)
+    assert lab.machines.run("web-2", "sudo find /var/lib/proa/proxy -name unused.crt")

@@ -85,7 +85,8 @@ def configuration(sites: Sequence[Site]) -> Json:
         "storage": {"module": "file_system", "root": "/data/.caddy"},
         "apps": {
             "http": {"servers": servers, "grace_period": f"{WAIT_SECONDS}s"},
-            "tls": {"automation": automation},
+            # Caddy's cleaning can delete a certificate that it is issuing or renewing.
+            "tls": {"automation": automation, "disable_storage_clean": True},
             "pki": {"certificate_authorities": {"local": {"install_trust": False}}},
         },
     }
