@@ -39,12 +39,13 @@ def save_result(part: str, columns: list[str]) -> None:
         RESULTS.write_text("".join(lines))
 
 
-def has_passed(part: str, test_files: list[str]) -> bool:
+def has_passed(part: str, tests: list[str]) -> bool:
     """Return whether a part has passed with the source and the test files of this checkout."""
     results = read_results()
     if part not in results:
         return False
     result, _, commit = results[part]
+    test_files = [test.partition("::")[0] for test in tests]
     paths = [*SOURCE, *(f"tests/{file}" for file in test_files)]
     compare = ["git", "-C", CHECKOUT, "diff", "--quiet", commit, "--", *paths]
     return result == "passed" and subprocess.run(compare, capture_output=True).returncode == 0
@@ -71,7 +72,7 @@ def main() -> int:
     known = tomllib.loads(PARTS.read_text())
     if unknown := [part for part in args.parts if part not in known]:
         parser.error(f"there is no part {unknown[0]!r}; choose from: {', '.join(known)}")
-    chosen = args.parts or [part for part, files in known.items() if not has_passed(part, files)]
+    chosen = args.parts or [part for part, tests in known.items() if not has_passed(part, tests)]
     if args.list:
         print(*chosen, sep="\n")
         return 0

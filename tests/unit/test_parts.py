@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+import sys
 import tomllib
 from pathlib import Path
 
@@ -11,15 +12,24 @@ from benchmarks import parts as runner
 from proa.cli import main
 
 TESTS = Path(__file__).parents[1]
+PARTS = tomllib.loads((TESTS / "parts.toml").read_text())
+ENTRIES = [entry for part in PARTS.values() for entry in part]
+SINGLE_TESTS = [entry for entry in ENTRIES if "::" in entry]
+SPLIT_FILES = {TESTS / test.partition("::")[0] for test in SINGLE_TESTS}
 
 
-def test_each_test_file_is_in_exactly_one_part():
-    parts = tomllib.loads((TESTS / "parts.toml").read_text())
-    files = []
-    for part in parts.values():
-        for path in map(TESTS.joinpath, part):
-            files += path.rglob("test_*.py") if path.is_dir() else [path]
+def test_each_test_file_is_split_or_in_exactly_one_part():
+    files = list(SPLIT_FILES)
+    for path in (TESTS / entry for entry in ENTRIES if entry not in SINGLE_TESTS):
+        files += path.rglob("test_*.py") if path.is_dir() else [path]
     assert sorted(files) == sorted(TESTS.rglob("test_*.py"))
+
+
+def test_each_test_of_a_split_file_is_in_exactly_one_part():
+    collect = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1"]
+    output = subprocess.check_output([*collect, "-p", "no:cacheprovider", *SPLIT_FILES], text=True)
+    collected = [line.removeprefix("tests/") for line in output.splitlines() if "::" in line]
+    assert sorted(SINGLE_TESTS) == sorted(collected)
 
 
 def test_an_unknown_part_is_refused_with_the_names_of_the_others(capsys, monkeypatch):
@@ -54,3 +64,4 @@ def test_a_pass_counts_until_the_source_or_the_part_changes(
     assert not runner.has_passed("boot", ["test_boot.py"])
     runner.save_result("boot", [result, "9", commit])
     assert runner.has_passed("boot", ["test_boot.py"]) is counts
+    assert runner.has_passed("boot", ["test_boot.py::test_bios"]) is counts
