@@ -181,7 +181,7 @@ class Table:
         return part
 
     def print_log(self):
-        command = "sudo journalctl -b -n 20 -t proactl -t before-reboot"
+        command = "sudo journalctl -n 40 -t proactl -t before-reboot"
         with contextlib.suppress(ShellError):  # the machine may be rolling back
             print(self.stage.run(command, check=False))
 

@@ -119,13 +119,22 @@ class Watch:
         """Return a condition with the recorded names, and with what earlier ones have shown."""
         before = self._before or {}
         last = self._last
+        # If the engine forgets a removed container, a similar one must not be mistaken for it.
+        ended = {
+            seen.label or part: seen
+            for part, seen in last.items()
+            if part in before and _has_ended(part, seen)
+        }
+        now = {**ended, **now}
         # A unit with a generated name is stopped under that name.
         stopped = {
             part: replace(now[seen.label], label=seen.label)
             for part, seen in last.items()
             if part in before and seen.label in now and now[seen.label].stopped_by_owner
         }
-        found = dict(health.follow(before, {**now, **stopped}))
+        taken = {finding.label for finding in stopped.values()}
+        others = {name: finding for name, finding in now.items() if name not in taken}
+        found = dict(health.follow(before, {**others, **stopped}))
         for part in found.keys() & last.keys():
             if found[part].state is State.UNKNOWN and last[part].is_down:
                 found[part] = replace(found[part], state=last[part].state)
@@ -200,6 +209,12 @@ class Watch:
         if Kind.of(part) is Kind.CHECK and self._change is Change.RELEASE:
             return part not in (self._before or {})  # nothing says that it can ever pass
         return part in now and now[part].state is State.FAILED
+
+
+def _has_ended(part: str, finding: Finding) -> bool:
+    """Return whether a part is a container that has been removed, or stopped by the owner."""
+    is_removed = not finding.run and not finding.is_up
+    return Kind.of(part) is Kind.CONTAINER and (is_removed or finding.stopped_by_owner)
 
 
 def _has_forgotten_stop(part: str, last: Finding, now: Finding) -> bool:

@@ -68,6 +68,28 @@ def test_docker_rm_does_not_become_a_crash_when_docker_forgets_the_command(host)
         host.events[:1] = []
 
 
+@pytest.mark.parametrize(
+    ("is_stopped", "other", "expected"),
+    [(True, {"Status": "exited", "ExitCode": 1}, []), (False, {}, [WEB])],
+    ids=["stopped beside a broken one", "crashed beside a running one"],
+)
+def test_a_container_that_docker_has_forgotten_is_not_mistaken_for_another(
+    host, is_stopped, other, expected
+):
+    host.unit("start.service", started=20, ready=25, **JOB)
+    host.container("web", policy="no", started=22)
+    before = host.condition()
+    watch = observe.Watch(before, 600, change=Change.RELEASE, returned=False)
+    host.containers.clear()
+    host.container("generated_name", policy="no", started=23, **other)
+    if is_stopped:
+        host.event("web", "kill", 121, signal="15")
+    host.event("web", "die", 122, exitCode="143", execDuration="100")
+    for _ in range(3):
+        assert list(health.judge(before, watch.follow(host.condition())).worse) == expected
+        host.events.clear()
+
+
 @pytest.mark.parametrize(("is_attached", "expected"), [(True, []), (False, [WEB])])
 def test_the_end_of_a_container_in_the_foreground_is_left_to_its_unit(host, is_attached, expected):
     host.container("web", policy="no")

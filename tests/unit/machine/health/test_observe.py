@@ -85,3 +85,13 @@ def test_a_port_may_close_again_if_it_comes_and_goes_or_its_program_is_restarted
     for _ in range(2):
         now = watch.follow({"unit shop.service": replace(shop, run=run)})
         assert bool(judge(before, now).worse) is counts
+
+
+def test_a_container_that_the_owner_has_stopped_does_not_excuse_a_similar_one():
+    running = Finding(State.RUNNING, role=Role.PERMANENT, aliases=("shop of its job",), run="1")
+    stopped = replace(running, state=State.STOPPED, stopped_by_owner=True)
+    before = {"container first": running, "container second": running}
+    watch = observe.Watch(before, 600, change=Change.RELEASE, returned=False)
+    for finding in (running, stopped, stopped):
+        now = watch.follow({"container generated": finding})
+        assert list(judge(before, now).worse) == ["container second"]
