@@ -22,9 +22,12 @@ BATCHES = {
     "units": ("attached", "declared", "service", "transient", "user"),
     "extensions": ("compose", "podman", "quadlet", "rootless"),
 }
+SIDE_BY_SIDE = [
+    pytest.param(batch, marks=pytest.mark.xdist_group(f"verdicts-{batch}")) for batch in BATCHES
+]
 
 
-@pytest.fixture(scope="module", params=BATCHES)
+@pytest.fixture(scope="module", params=SIDE_BY_SIDE)
 def table(request):
     with tour.stage(paths.cache_dir(), keep=False) as stage:
         releases.make_keys(stage.site)
