@@ -8,7 +8,7 @@ from proa.machine.health import checks
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.wire import health
-from proa.wire.findings import Condition, Finding, Kind, Role, State
+from proa.wire.findings import Cause, Condition, Finding, Kind, Role, State
 from proa.wire.health import Change
 from proa.wire.record import replace
 
@@ -118,7 +118,7 @@ class Watch:
     def follow(self, now: Condition) -> Condition:
         """Return a condition with the recorded names, and with what earlier ones have shown."""
         before = self._before or {}
-        last = self._last
+        last = {**self._last, **_removed_by_owner(self._last, now)}
         # If the engine forgets a removed container, a similar one must not be mistaken for it.
         ended = {
             seen.label or part: seen
@@ -209,6 +209,36 @@ class Watch:
         if Kind.of(part) is Kind.CHECK and self._change is Change.RELEASE:
             return part not in (self._before or {})  # nothing says that it can ever pass
         return part in now and now[part].state is State.FAILED
+
+
+def _removed_by_owner(last: Condition, now: Condition) -> Condition:
+    """Return the containers that the owner has removed since the last look, by their absence.
+
+    A busy Docker may forget the events in that time. But a container with a restart policy cannot
+    have ``--rm``, so only a command removes it.
+    """
+    existing_ids = {finding.aliases[:1] for finding in now.values()}
+    removed = {}
+    for part, seen in last.items():
+        is_gone = (seen.label or part) not in now and seen.aliases[:1] not in existing_ids
+        if Kind.of(part) is not Kind.CONTAINER or not is_gone:
+            continue
+        has_restart_policy = seen.role is Role.PERMANENT and not seen.started_by_unit
+        had_no_problem = seen.is_up or seen.cause is Cause.STOPPED
+        if has_restart_policy and had_no_problem and _is_same_docker(last, now, seen.parent):
+            removed[part] = replace(
+                seen, state=State.STOPPED, cause=Cause.STOPPED, age=None, stopped_by_owner=True
+            )
+    return removed
+
+
+def _is_same_docker(last: Condition, now: Condition, unit: str) -> bool:
+    """Return whether Docker answers, and has run since the last look."""
+    from proa.machine.containers.engines import DOCKER  # not at every boot
+
+    if DOCKER.name in now or unit not in last or unit not in now:
+        return False
+    return now[unit].is_up and now[unit].run == last[unit].run
 
 
 def _has_ended(part: str, finding: Finding) -> bool:

@@ -69,6 +69,56 @@ def test_docker_rm_does_not_become_a_crash_when_docker_forgets_the_command(host)
 
 
 @pytest.mark.parametrize(
+    ("container", "expected"),
+    [
+        ({}, []),
+        ({"Status": "removing", "ExitCode": 137}, []),
+        ({"Status": "restarting", "ExitCode": 1, "restarts": 15}, [WEB]),
+        ({"Status": "exited", "started": -100}, [WEB]),
+        ({"policy": "no"}, [WEB]),
+    ],
+    ids=["running", "being removed", "broken", "not started", "perhaps with --rm"],
+)
+def test_a_container_is_removed_and_docker_forgets_that_before_the_next_look(
+    host, container, expected
+):
+    host.unit("start.service", started=20, ready=25, **JOB)
+    host.container("web", policy=container.get("policy", "always"), started=22, ports=[(80, 80)])
+    before = host.condition()
+    watch = observe.Watch(before, 600, change=Change.RELEASE, returned=False)
+    host.container("web", **{"started": 22, **container})
+    watch.follow(host.condition())
+    host.containers.clear()
+    for _ in range(3):
+        assert list(health.judge(before, watch.follow(host.condition())).worse) == expected
+
+
+def test_a_container_that_is_renamed_during_a_trial_still_counts(host):
+    host.container("web")
+    before = host.condition()
+    watch = observe.Watch(before, 600, change=Change.RELEASE, returned=False)
+    watch.follow(before)
+    host.container("web", Status="exited", ExitCode=1)["Name"] = "/shop"
+    assert list(health.judge(before, watch.follow(host.condition())).worse) == [WEB]
+
+
+@pytest.mark.parametrize("problem", ["restart", "no answer"])
+def test_a_container_that_docker_has_lost_was_not_removed_by_the_owner(host, problem):
+    host.container("web")
+    before = host.condition()
+    watch = observe.Watch(before, 600, change=Change.RELEASE, returned=False)
+    watch.follow(before)
+    host.containers.clear()
+    if problem == "restart":
+        host.units["docker.service"]["InvocationID"] = "another"
+    else:
+        host.failing = ("docker",)
+    for _ in range(3):
+        assert WEB in health.judge(before, watch.follow(host.condition())).worse
+        host.failing = ()
+
+
+@pytest.mark.parametrize(
     ("is_stopped", "other", "expected"),
     [(True, {"Status": "exited", "ExitCode": 1}, []), (False, {}, [WEB])],
     ids=["stopped beside a broken one", "crashed beside a running one"],
