@@ -6,7 +6,6 @@ import hashlib
 import json
 import os
 import subprocess
-import tarfile
 from dataclasses import replace
 from datetime import UTC, datetime
 from pathlib import Path
@@ -97,9 +96,8 @@ def test_google_cloud_needs_a_file_disk_raw_of_whole_gibibytes(
 def test_an_ova_begins_with_its_description_and_the_hashes(
     images: Path, release: Path, tmp_path: Path, hypervisor: str
 ) -> None:
-    with tarfile.open(images / f"proa-1.1.0-{hypervisor}.ova") as tar:
-        names = tar.getnames()
-        tar.extractall(tmp_path, filter="data")
+    unpack = ["tar", "-C", tmp_path, "-xvf", images / f"proa-1.1.0-{hypervisor}.ova"]
+    names = subprocess.check_output(unpack, text=True).splitlines()
     description, hashes, disk = (tmp_path / name for name in names)
     assert (description.suffix, hashes.suffix, disk.suffix) == (".ovf", ".mf", ".vmdk")
     for path in (description, disk):
