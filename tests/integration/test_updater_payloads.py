@@ -15,6 +15,7 @@ from tuf.ngclient import Updater
 
 from proa.factory.signing import repository, targets
 from proa.machine.system.errors import Code
+from proa.machine.system.machine import size_words
 from proa.machine.update import payload as machine_payload
 from proa.machine.update import progress, stage
 from proa.machine.update.state import MAX_DEATHS, Store
@@ -62,13 +63,20 @@ def count_requests(world: World, end: str) -> int:
     return sum(path.endswith(end) for _, path, _ in world.wire.requests)
 
 
+def printed_sizes(pair: Pair) -> tuple[str, str]:
+    """Return the sizes of the delta and of the release. Both depend on the host's libzstd."""
+    written = sum(map(len, pair.new.content.values()))
+    return size_words(len(pair.delta.data)), size_words(written)
+
+
 def test_a_machine_can_update_with_a_delta(world: World, pair: Pair, output: Output) -> None:
     ship(world, pair)
+    size, written = printed_sizes(pair)
     assert world.proactl("update", "--check") == 0
-    assert "a 56.4 kB delta from 1.0.0 (246 kB to write)" in output.readouterr().out
+    assert f"a {size} delta from 1.0.0 ({written} to write)" in output.readouterr().out
     assert count_requests(world, ".payload") == 0
     assert world.proactl("update") == 0
-    assert "delta from 1.0.0: 56.4 kB downloaded, 246 kB written" in output.readouterr().err
+    assert f"delta from 1.0.0: {size} downloaded, {written} written" in output.readouterr().err
     assert count_requests(world, "usr.erofs") == 0
     assert world.machine.boot().version == "1.1.0"
 
@@ -112,6 +120,7 @@ def test_a_delta_that_kills_the_updater_is_skipped_with_a_reason(
     world: World, pair: Pair, output: Output, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ship(world, pair)
+    size, written = printed_sizes(pair)
 
     def killed(*_: object) -> NoReturn:
         raise payload_machine.Stop
@@ -120,7 +129,8 @@ def test_a_delta_that_kills_the_updater_is_skipped_with_a_reason(
         patch.setattr(machine_payload, "unpack", killed)
         for death in range(MAX_DEATHS):
             assert world.proactl("update", "--check") == 0
-            assert "a 56.4 kB delta from 1.0.0 (246 kB to write)" in output.readouterr().out, death
+            out = output.readouterr().out
+            assert f"a {size} delta from 1.0.0 ({written} to write)" in out, death
             with pytest.raises(payload_machine.Stop):
                 world.proactl("update")
     assert world.proactl("update", "--check") == 0
@@ -130,7 +140,7 @@ def test_a_delta_that_kills_the_updater_is_skipped_with_a_reason(
     assert world.proactl("update") == 0
     assert world.proactl("status") == 0
     out = output.readouterr().out
-    assert re.search("Download  1.1.0 as a [0-9.]+ kB full image, 246 kB written in ", out)
+    assert re.search(f"Download  1.1.0 as a [0-9.]+ kB full image, {written} written in ", out)
     assert f"; not using the delta from 1.0.0: the updater was killed {MAX_DEATHS} times" in out
     assert world.machine.boot().version == "1.1.0"
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from uuid import UUID
 
 from proa.wire import manifest
-from proa.wire.payload import format, verity
+from proa.wire.payload import erofs, format, verity
 from proa.wire.payload.codec import Codec
 from proa.wire.version import parse
 from support import cpio as cpio_archive
@@ -29,6 +29,7 @@ DATA = Path(__file__).parents[1] / "unit/data"
 CLUSTER = 8192
 _TIME, _UUID = 1_700_000_000, "c0ffee00-0000-4000-8000-000000000002"
 _SALT = bytes(range(32))
+_KERNEL = "lib/modules/1/vmlinuz"
 VERSIONS = ("1.0.0", "1.0.1")
 
 
@@ -131,7 +132,7 @@ def files(new: bool) -> dict[str, bytes]:
     }
     tree["share/only-new" if new else "share/only-old"] = _text(f"only {new}", 7000)
     tree |= {f"many/{n:02}": b"%d %d\n" % (n, new and n % 9 == 0) for n in range(40)}
-    tree["lib/modules/1/vmlinuz"] = _kernel(new)
+    tree[_KERNEL] = _kernel(new)
     return tree
 
 
@@ -152,6 +153,18 @@ def _kernel(new: bool) -> bytes:
     return bytes(setup) + frame + _noise("unpacker", 500)
 
 
+def _kernel_in_image(new: bool) -> bytes:
+    """Return the kernel in /usr. The host's libzstd may compress a new one to other bytes."""
+    data = image(new)
+
+    def read(offset: int, size: int) -> bytes:
+        return data[offset : offset + size]
+
+    usr = erofs.Image(read, len(data))
+    (inode,) = (entry.inode for entry in usr.walk() if entry.path == _KERNEL)
+    return erofs.PlainFile(read, usr.extents(inode), Codec()).read(0, inode.size)
+
+
 def _cpio(entries: dict[str, bytes]) -> bytes:
     return cpio_archive.newc(entries)
 
@@ -164,7 +177,7 @@ def _uki(new: bool) -> bytes:
     sections = {
         b".text": _noise("stub", 1500),
         b".osrel": VERSIONS[new].encode(),
-        b".linux": tree["lib/modules/1/vmlinuz"],
+        b".linux": _kernel_in_image(new),
         b".initrd": _frame(_cpio(entries)),
     }
     headers = bytearray(512)

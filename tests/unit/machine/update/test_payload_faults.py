@@ -328,7 +328,9 @@ def test_the_raw_image_is_used_if_both_payloads_are_corrupt(
 ) -> None:
     release = serve(network, pair)
     corrupt(network, "delta", 0 if "head" in also else pair.delta.blob(1)[0])
-    corrupt(network, "full", 0 if "head" in also else pair.full.blob(3)[0])
+    # The full image continues after what the delta has written.
+    last_group = len(pair.full.head.usr.groups) - 1
+    corrupt(network, "full", 0 if "head" in also else pair.full.blob(last_group)[0])
     transfer = stage_release(machine, release)
     assert transfer.way == "raw image"
     assert boots(machine, pair)
