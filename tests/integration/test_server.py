@@ -368,6 +368,13 @@ def test_half_open_connections_do_not_block_others(
             assert check is not None and check.status == "ok"
 
 
+def test_the_server_starts_with_a_python_that_was_built_for_an_old_linux(site, monkeypatch):
+    option = getattr(socket, "TCP_NOTSENT_LOWAT", 25)  # linux/tcp.h
+    monkeypatch.delattr(socket, "TCP_NOTSENT_LOWAT", raising=False)
+    with run.create(site.settings, print) as (_, listener):
+        assert listener.getsockopt(socket.IPPROTO_TCP, option) == 64 << 10
+
+
 def test_two_servers_cannot_listen_on_one_port(site: Site, url: str) -> None:
     port = int(url.rpartition(":")[2])
     other = replace(site.settings, database=site.path / "other.db", port=port)

@@ -41,6 +41,7 @@ from proa.wire.errors import ErrorKind, UserError
 MAX_CONNECTIONS = 4096
 STALLED_SECONDS = 120
 _UNSENT_BYTES = 64 << 10
+_LINUX_TCP_NOTSENT_LOWAT = 25  # conda's Python is built with headers that lack it
 _ANY = ("0.0.0.0", "::")  # noqa: S104 - only compared
 
 
@@ -246,7 +247,8 @@ def _listen(host: str, port: int) -> socket.socket:
         if hasattr(socket, "TCP_USER_TIMEOUT"):  # only Linux has it
             listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, STALLED_SECONDS * 1000)
         # It then also buffers little for such a client.
-        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
+        unsent_limit = getattr(socket, "TCP_NOTSENT_LOWAT", _LINUX_TCP_NOTSENT_LOWAT)
+        listener.setsockopt(socket.IPPROTO_TCP, unsent_limit, _UNSENT_BYTES)
         listener.bind((host, port))
     except OSError as error:
         listener.close()

@@ -86,7 +86,7 @@ def connect(path: Path, timeout: float) -> sqlite3.Connection:
     """Connect to an existing file. It is never created."""
     address = f"{path.absolute().as_uri()}?mode=rw"
     return sqlite3.connect(
-        address, timeout, isolation_level=None, check_same_thread=False, uri=True
+        address, timeout=timeout, isolation_level=None, check_same_thread=False, uri=True
     )
 
 
