@@ -58,7 +58,7 @@ lib=$PWD/usr/lib/$(uname -m)-linux-gnu
 SYSTEMD_NSPAWN_API_VFS_WRITABLE=network exec "$lib"/ld-linux-*.so.? \
   --library-path "$lib:$lib/systemd" usr/bin/systemd-nspawn -q -D root -M "$name" --register=no \
   --keep-unit --network-namespace-path="$PWD/net" --timezone=off --resolv-conf=off \
-  --console=read-only --system-call-filter='add_key keyctl bpf' \
+  --console=read-only --link-journal=no --system-call-filter='add_key keyctl bpf' \
   --capability=CAP_NET_ADMIN,CAP_IPC_LOCK,CAP_BPF --drop-capability=CAP_AUDIT_CONTROL -b < /dev/null
 """
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab import up
+from proa.lab import process, up
 from proa.lab.machines import machine
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.nspawn import Machine
@@ -41,6 +41,21 @@ def test_only_the_disk_remains_after_a_power_cut(web: tuple[Machine, Shell], sit
     guest.start(Emulator.from_cache(site.cache, print), die_with_parent=True)
     assert up.wait_for_boot(guest, remote, print) != first
     assert remote.run("cat /etc/motd") == "kept"
+
+
+def test_a_machine_boots_on_a_host_without_a_machine_id(site, release, tmp_path, monkeypatch):
+    """In containers, /etc/machine-id is empty or missing."""
+    empty = tmp_path / "machine-id"
+    empty.touch()
+    hide = '[ ! -e /etc/machine-id ] || mount --bind "$0" /etc/machine-id; exec "$@"'
+    start = process.start
+
+    def start_without_id(command, **options):
+        return start(["unshare", "--mount", "sh", "-ec", hide, str(empty), *command], **options)
+
+    monkeypatch.setattr(process, "start", start_without_id)
+    with started(site, release, tmp_path / "web") as (_, remote):
+        assert remote.run("sudo journalctl --quiet --lines=1")
 
 
 def test_messages_of_ssh_are_not_part_of_the_output(web: tuple[Machine, Shell]) -> None:

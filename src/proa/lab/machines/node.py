@@ -90,6 +90,7 @@ def cgroup(directory: Path) -> str:
 
 
 # Does the initrd's work, then runs the release's own nspawn with the release's own libraries.
+# To link the journals, it would need the host's machine ID, which containers do not have.
 _BOOT = r"""
 base=$1 name=$2 usr=$3 cgroup=/sys/fs/cgroup/proa-lab/$4; shift 4
 mount -t erofs -o ro "$usr" "$base/usr"
@@ -104,7 +105,7 @@ export SYSTEMD_NSPAWN_API_VFS_WRITABLE=network
 lib=$base/usr/lib/$(uname -m)-linux-gnu
 exec "$lib"/ld-linux-*.so.? --library-path "$lib:$lib/systemd" \
   "$base/usr/bin/systemd-nspawn" -q -D "$base/root" -M "$name" --register=no --keep-unit \
-  --network-namespace-path="$base/net" --timezone=off --console=read-only \
+  --network-namespace-path="$base/net" --timezone=off --console=read-only --link-journal=no \
   --system-call-filter='add_key keyctl bpf' "$@" -b < /dev/null
 """
 
