@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import shutil
 import tarfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -25,6 +26,8 @@ SYSTEM: Mapping[str, bytes | str] = {
 
 def archive(path: Path, files: Mapping[str, bytes | str], prefix: str = "./") -> Path:
     """Write a tar archive. Texts are the targets of links."""
+    if not shutil.which("xz"):
+        pytest.skip("needs xz, which `proa test` installs unless it has --quick")
     with tarfile.open(path, "w:xz") as tar:
         for name, content in files.items():
             entry = tarfile.TarInfo(f"{prefix}{name}")
