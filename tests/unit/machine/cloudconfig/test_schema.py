@@ -7,7 +7,6 @@ import re
 from pathlib import Path
 from typing import Any
 
-import jsonschema  # type: ignore[import-untyped]
 import pytest
 import yaml
 from hypothesis import given, settings
@@ -28,9 +27,14 @@ SCHEMA = json.loads((DOCS / "cloud-config.schema.json").read_text())
 KNOWN = {path: tuple(section.rows) for path, section in SECTIONS.items() if section.rows}
 
 
+def validator():
+    import jsonschema  # this takes seconds, and only one of pytest's workers needs it
+
+    return jsonschema.Draft7Validator(SCHEMA)
+
+
 def schema_errors(document: str) -> list[str]:
-    checker = jsonschema.Draft7Validator(SCHEMA)
-    return [error.message for error in checker.iter_errors(yaml.safe_load(document))]
+    return [error.message for error in validator().iter_errors(yaml.safe_load(document))]
 
 
 def test_the_schema_in_the_docs_is_up_to_date() -> None:
@@ -41,7 +45,7 @@ def test_the_schema_in_the_docs_is_up_to_date() -> None:
 
 
 def test_the_command_prints_a_valid_schema(capsys: pytest.CaptureFixture[str]) -> None:
-    jsonschema.Draft7Validator.check_schema(SCHEMA)
+    validator().check_schema(SCHEMA)
     assert cli.main(["config", "schema"]) == 0
     assert json.loads(capsys.readouterr().out) == SCHEMA
 
