@@ -1,9 +1,11 @@
-"""Where the `proa` command is, and where it keeps its files: never in the checkout."""
+"""Where `proa` is, where it keeps its files (never in the checkout), and whether one exists."""
 
 from __future__ import annotations
 
+import errno
 import os
 import re
+import stat
 from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parent
@@ -52,6 +54,36 @@ def fleet_data_dir() -> Path:
     if found := re.search(rb'"id"\s*:\s*"([0-9a-f]{12})"', file.read_bytes()):
         return data_dir() / "fleets" / found[1].decode()
     raise OSError(None, "it is damaged; restore it from git", str(file))
+
+
+def exists(path: Path) -> bool:
+    """Return whether a path exists. Raises OSError if that is unknown.
+
+    Since Python 3.14, pathlib answers False after a read error, and a caller could replace data.
+    """
+    return _mode(path) != 0
+
+
+def is_file(path: Path) -> bool:
+    """Return whether a path is a regular file. Raises OSError if that is unknown."""
+    return stat.S_ISREG(_mode(path))
+
+
+def is_dir(path: Path) -> bool:
+    """Return whether a path is a directory. Raises OSError if that is unknown."""
+    return stat.S_ISDIR(_mode(path))
+
+
+def _mode(path: Path) -> int:
+    """Return the type and permissions of a file, or 0 if no file has this path."""
+    try:
+        return path.stat().st_mode
+    except ValueError:  # it has a null byte
+        return 0
+    except OSError as error:
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+            return 0
+        raise
 
 
 def _base(own: str, xdg: str, fallback: str) -> Path:

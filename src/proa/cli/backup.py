@@ -65,11 +65,11 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    if args.file.exists() and not args.file.is_file():
+    if paths.exists(args.file) and not paths.is_file(args.file):
         raise UserError(
             f"{args.file} is not a regular file", hint="Choose another name.", kind=ErrorKind.USAGE
         )
-    if not args.file.parent.is_dir():
+    if not paths.is_dir(args.file.parent):
         raise UserError(f"there is no directory {args.file.parent}", kind=ErrorKind.USAGE)
     with publishing.connect(args) as server:
         releases = not args.no_releases

@@ -81,16 +81,16 @@ def _hold(text: str) -> tuple[str, str]:
 def check(args: argparse.Namespace) -> None:
     lock_file.make_request(_options(args))
     options.writable_directory(args.out.absolute().parent)
-    if args.out.exists() and not _is_replaceable(args.out):
+    if paths.exists(args.out) and not _is_replaceable(args.out):
         raise UserError(f"{args.out} exists and is not a lock file", hint="choose another --out")
-    if args.out.name == lock.FILE and args.out.with_name("manifest.json").exists():
+    if args.out.name == lock.FILE and paths.exists(args.out.with_name("manifest.json")):
         raise UserError(
             f"{args.out} belongs to a release", hint="releases never change: choose another --out"
         )
 
 
 def _is_replaceable(file: Path) -> bool:
-    if not file.is_file():
+    if not paths.is_file(file):
         return False
     with file.open("rb") as content:
         start = content.read(200)

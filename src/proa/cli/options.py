@@ -87,8 +87,8 @@ def writable_directory(path: Path) -> None:
     existing = next(
         ancestor for ancestor in (path, *path.absolute().parents) if os.path.lexists(ancestor)
     )
-    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
-        problem = "writable" if existing.is_dir() else "a directory"
+    if not paths.is_dir(existing) or not os.access(existing, os.W_OK | os.X_OK):
+        problem = "writable" if paths.is_dir(existing) else "a directory"
         message = f"cannot write to {path}: {existing} is not {problem}"
         raise UserError(message, hint="choose another directory")
 
@@ -97,7 +97,7 @@ def output_directory(path: Path) -> None:
     """Raise :class:`UserError` unless a finished directory can be moved to ``path``."""
     writable_directory(path)
     writable_directory(path.absolute().parent)
-    if path.exists() and any(path.iterdir()):
+    if paths.exists(path) and any(path.iterdir()):
         hint = "choose another directory, or remove this one"
         raise UserError(f"{path} exists and is not empty", hint=hint)
     if path.is_symlink() or path.is_mount():

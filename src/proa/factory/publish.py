@@ -12,6 +12,7 @@ import os
 from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 
+from proa import paths
 from proa.factory.payload import compressor, file
 from proa.factory.payload import make as payload
 from proa.factory.payload.make import Release, Report
@@ -40,7 +41,7 @@ class Route:
 
 def listed(repo: Path) -> list[Listed]:
     """Return the versions in a repository, which need not exist yet."""
-    return repository.list_versions(repo) if (repo / "metadata/timestamp.json").exists() else []
+    return repository.list_versions(repo) if paths.exists(repo / "metadata/timestamp.json") else []
 
 
 def without_lost_files(

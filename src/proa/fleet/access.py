@@ -11,6 +11,7 @@ import socket
 import time
 from collections.abc import Iterator
 
+from proa import paths
 from proa.client import http, logins
 from proa.factory.takeover.remote import Remote
 from proa.fleet import transfer
@@ -65,7 +66,7 @@ def log_in(fleet: Fleet, first: Remote) -> str:
     """Get a token from the first machine and save it. Return its name."""
     fleet.private.mkdir(mode=0o700, parents=True, exist_ok=True)
     name_file = fleet.private / "login-name"
-    if not name_file.exists():  # another person may have the same names
+    if not paths.exists(name_file):  # another person may have the same names
         computer = re.sub(r"[^a-z0-9-]", "", socket.gethostname().lower().partition(".")[0])
         name_file.write_text(f"{user_name()}-{computer[:24]}-{secrets.token_hex(2)}")
     name = name_file.read_text()
@@ -75,7 +76,7 @@ def log_in(fleet: Fleet, first: Remote) -> str:
     certificate = fleet.private / "server.crt"
     certificate.write_text(fleet.installed_server.certificate)
     logins.add_login(fleet.url, json.loads(created)["token"], certificate)
-    if not fleet.keys.exists():  # the public roots, with which releases are verified
+    if not paths.exists(fleet.keys):  # the public roots, with which releases are verified
         transfer.receive(first, "/var/lib/proa-builder/home/keys", ["roots"], fleet.keys, print)
     return name
 

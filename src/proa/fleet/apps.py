@@ -8,6 +8,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from proa import paths
 from proa.autopilot import deployed
 from proa.autopilot.apps import harmless_options
 from proa.factory.progress import Report
@@ -53,7 +54,7 @@ def load(fleet: Fleet, name: str) -> Project:
 
 def is_from_here(fleet: Fleet, name: str) -> bool:
     """Return whether this computer has deployed an application. Others may lack its secrets."""
-    return _last_sent(fleet, name).exists()
+    return paths.exists(_last_sent(fleet, name))
 
 
 def has_changed(fleet: Fleet, found: Project) -> bool:

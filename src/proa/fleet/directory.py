@@ -129,7 +129,7 @@ class Fleet:
 
     def _ssh_options(self) -> dict[str, Sequence[str]]:
         file = self.private / "ssh.json"
-        return json.loads(file.read_bytes()) if file.exists() else {}
+        return json.loads(file.read_bytes()) if paths.exists(file) else {}
 
     @contextlib.contextmanager
     def changing(self) -> Iterator[None]:
@@ -171,8 +171,8 @@ def load() -> Fleet:
 def load_or_start() -> Fleet:
     """Return the fleet, or an unsaved one for a directory from `proa init`."""
     directory = Path(os.environ.get("PROA_FLEET") or ".").absolute()
-    has_file = (directory / paths.FLEET_FILE).exists()
-    if (directory / "autopilot.toml").exists() and not has_file:
+    has_file = paths.exists(directory / paths.FLEET_FILE)
+    if paths.exists(directory / "autopilot.toml") and not has_file:
         return Fleet(directory, secrets.token_hex(6))
     if has_file or paths.fleet_file():
         return load()

@@ -66,15 +66,18 @@ def collect(directory: Path) -> Inputs:
     for file in plan.source_files(plan.extensions):
         used += filter(None, map(file.local_file, ARCHITECTURES.values()))
     directories = {"source": _own_source()}
-    if (directory / ENVIRONMENT).exists():  # it is not in git, so another person may lack it
+    if paths.exists(directory / ENVIRONMENT):  # it is not in git, so another person may lack it
         values = _environment(directory / ENVIRONMENT)
         text = "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items())
         directories["settings"] = {"environment": text.encode()}
     used += directory.glob("*.gpg")  # for PROA_MIRROR_KEYRING
     files: dict[str, Path] = {}
-    for path in filter(Path.exists, used):
+    for path in filter(paths.exists, used):
         name = _relative(path, directory)
-        files |= transfer.files_in(path, f"{name}/") if path.is_dir() else {name: path.resolve()}
+        if paths.is_dir(path):
+            files |= transfer.files_in(path, f"{name}/")
+        else:
+            files[name] = path.resolve()
     directories["fleet"] = files
     return Inputs(chosen, plan, _relative(chosen.recipe, directory), directories)
 

@@ -17,6 +17,7 @@ from pathlib import Path
 
 from tuf.api.metadata import Targets
 
+from proa import paths
 from proa.factory import atomic
 from proa.factory import publish as published
 from proa.factory.remote.directory import DirectoryLink
@@ -82,7 +83,7 @@ class NewServer:
         if self.fleet.server is None:
             signing.create(self.fleet, self.keys)
         done = self._work / "inputs"
-        if done.exists() and done.read_text() == self._fingerprint(variants):
+        if paths.exists(done) and done.read_text() == self._fingerprint(variants):
             signed.refresh(self.repository, self.fleet.keys / "online", datetime.now(UTC))
             return
         self.discard()

@@ -6,6 +6,7 @@ import shutil
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from proa import paths
 from proa.factory.signing import builder, keys, secureboot
 from proa.factory.takeover.remote import Remote
 from proa.fleet import access, transfer
@@ -33,7 +34,7 @@ def require_offline_keys(fleet: Fleet) -> None:
 
 def create(fleet: Fleet, owner: Keys) -> None:
     """Create those keys of a new fleet that are missing."""
-    if not fleet.keys.exists():
+    if not paths.exists(fleet.keys):
         keys.init(fleet.keys, datetime.now(UTC), passphrase=owner.passphrase)
     if fleet.signing == MANUAL or not is_automatic(fleet):
         builder.revoke(fleet.keys, datetime.now(UTC), passphrase=owner.passphrase)
@@ -71,7 +72,7 @@ def catch_up(fleet: Fleet, first: Remote) -> None:
         path = f"{access.SERVER_HOME}/repository/metadata/{name}"
         return transfer.read(first, path).encode() or None
 
-    if fleet.keys.exists():
+    if paths.exists(fleet.keys):
         builder.adopt_roots(fleet.keys, read)
 
 
@@ -91,7 +92,7 @@ def has_online_keys(fleet: Fleet) -> bool:
 def for_builds(fleet: Fleet) -> dict[str, Path]:
     """Return the public roots, and the key for Secure Boot if there is one."""
     names = ("root.json", secureboot.KEY, secureboot.CERTIFICATE)
-    files = {name: fleet.keys / name for name in names if (fleet.keys / name).exists()}
+    files = {name: fleet.keys / name for name in names if paths.exists(fleet.keys / name)}
     return files | transfer.files_in(fleet.keys / "roots", "roots/")
 
 

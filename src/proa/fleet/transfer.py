@@ -12,6 +12,7 @@ import tempfile
 from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
+from proa import paths
 from proa.factory.progress import Report
 from proa.factory.takeover.remote import Remote
 from proa.wire.errors import UserError
@@ -33,7 +34,7 @@ rm -rf "$work"
 
 def files_in(directory: Path, prefix: str = "") -> dict[str, Path]:
     """Return the files and links below a directory."""
-    found = (path for path in directory.rglob("*") if path.is_symlink() or path.is_file())
+    found = (path for path in directory.rglob("*") if path.is_symlink() or paths.is_file(path))
     return {prefix + path.relative_to(directory).as_posix(): path for path in found}
 
 

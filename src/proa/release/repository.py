@@ -141,7 +141,7 @@ class DirectoryRepository(Repository):
         storage.current_state(self.path)  # raises an error if there is no repository
         database = choose_database(self._database)
         is_default = not (self._database or os.environ.get("PROA_DB"))
-        if is_default and not Path(database).exists():
+        if is_default and not paths.exists(Path(database)):
             raise NoDatabase(
                 f"cannot tell which releases are in use: there is no database {database}",
                 hint="Pass --server or --db. To keep only the newest releases, pass --keep N.",

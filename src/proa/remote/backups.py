@@ -16,6 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from proa import paths
 from proa.remote import deploy
 from proa.remote.deploy import Listener, Result
 from proa.remote.machines import Machine
@@ -51,7 +52,7 @@ class Vault:
         for file in (self._file, *sorted(self._file.parent.glob("*.json"))):
             if credentials := _read(file).get(repository):
                 return app_backups.as_keys(repository, credentials)
-        if self.password_file.exists():
+        if paths.exists(self.password_file):
             return app_backups.as_keys("", {PASSWORD: self.password_file.read_text().strip()})
         return {}
 
@@ -61,7 +62,7 @@ class Vault:
         known.pop(repository, None)
         _write(self._file, json.dumps({**known, repository: dict(credentials)}, indent=1))
         text = f"{credentials[PASSWORD]}\n"
-        if self.password_file.exists():
+        if paths.exists(self.password_file):
             earlier = self.password_file.read_text()
             if earlier == text:
                 return False

@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from proa import paths
 from proa.remote.dockerignore import Ignored
 from proa.remote.project import Project, Reference
 from proa.wire import words
@@ -41,8 +42,8 @@ def pack(project: Project, archive: Path, note: Callable[[str], None]) -> Bundle
                 raise
             note(f"{_shown(reference.path, project)} is not sent: cannot read {error.filename}")
     # Also for paths that do not exist, so that no `..` leads out of the machine's directory.
-    paths = [*entries, *(reference.path for reference in project.references)]
-    root = Path(os.path.commonpath([path.parent for path in paths]))
+    used = [*entries, *(reference.path for reference in project.references)]
+    root = Path(os.path.commonpath([path.parent for path in used]))
     for path in list(entries):
         parents = (parent for parent in path.parents if root in parent.parents)
         entries |= {parent: parent.stat() for parent in parents}  # directories, even if links
@@ -103,14 +104,14 @@ def _entries(
 
 def _walk(reference: Reference) -> Iterator[tuple[Path, os.stat_result]]:
     """Yield a reference and what it contains. Only the reference itself is followed if a link."""
-    if not reference.path.exists():
+    if not paths.exists(reference.path):
         return
     ignored = Ignored("")
     if (dockerfile := reference.dockerfile) is not None:
         own_rules = dockerfile.with_name(f"{dockerfile.name}.dockerignore")
-        rules = own_rules if own_rules.is_file() else reference.path / ".dockerignore"
-        ignored = Ignored(decode(rules.read_bytes()) if rules.is_file() else "")
-        yield from ((path, path.stat()) for path in (dockerfile, rules) if path.is_file())
+        rules = own_rules if paths.is_file(own_rules) else reference.path / ".dockerignore"
+        ignored = Ignored(decode(rules.read_bytes()) if paths.is_file(rules) else "")
+        yield from ((path, path.stat()) for path in (dockerfile, rules) if paths.is_file(path))
     pending = [(reference.path, reference.path.stat())]
     while pending:
         path, status = pending.pop()

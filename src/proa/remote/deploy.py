@@ -12,6 +12,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
+from proa import paths
 from proa.remote import machines as connections
 from proa.remote.bundle import Bundle
 from proa.remote.machines import Lost, Machine, Report
@@ -62,8 +63,8 @@ def task_for(project: Project, bundle: Bundle, options: Mapping[str, Any]) -> Ta
 
 
 def _named_files(project: Project) -> tuple[str, ...]:
-    paths = (reference.path for reference in project.references)
-    files = (path for path in paths if path.is_file() and path not in project.files)
+    referenced = (reference.path for reference in project.references)
+    files = (path for path in referenced if paths.is_file(path) and path not in project.files)
     return tuple(dict.fromkeys(os.path.relpath(file, project.files[0].parent) for file in files))
 
 
@@ -142,7 +143,8 @@ def without_bulk(project: Project) -> Project:
     references = (
         reference
         for reference in project.references
-        if reference.dockerfile is None and not (reference.is_writable and reference.path.is_dir())
+        if reference.dockerfile is None
+        and not (reference.is_writable and paths.is_dir(reference.path))
     )
     return replace(project, references=tuple(references))
 

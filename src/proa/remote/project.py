@@ -11,6 +11,7 @@ from typing import Any
 
 import yaml
 
+from proa import paths
 from proa.remote import variables
 from proa.wire.apps import check_name
 from proa.wire.errors import ErrorKind, UserError
@@ -74,16 +75,16 @@ def load(
 ) -> Project:
     """Return the project in Compose files, or in a directory as `docker compose` finds it."""
     first = _join(Path.cwd(), str(given[0]))
-    directory = first if first.is_dir() else first.parent
+    directory = first if paths.is_dir(first) else first.parent
     allowed = {key: value for key, value in environment.items() if not _NOT_SENT.fullmatch(key)}
     if profiles:
         allowed["COMPOSE_PROFILES"] = ",".join(profiles)
     env_files = [_join(Path.cwd(), str(path)) for path in env_files]
     for file in env_files:
-        if not file.is_file():
+        if not paths.is_file(file):
             raise UserError(f"there is no file {file}", kind=ErrorKind.USAGE)
     reader = _Reader(env_files or [directory / ".env"], allowed)
-    files = _default_files(directory, reader.values) if first.is_dir() else [first]
+    files = _default_files(directory, reader.values) if paths.is_dir(first) else [first]
     files += [_join(Path.cwd(), str(path)) for path in given[1:]]
     documents = [reader.read(file, files[0].parent) for file in files]
     names = [reader.text(document.get("name")) for document in reversed(documents)]
@@ -109,9 +110,9 @@ def _default_files(directory: Path, values: Mapping[str, str]) -> list[Path]:
     if listed := values.get("COMPOSE_FILE"):
         return [_join(directory, name) for name in listed.split(os.pathsep)]
     for name in _DEFAULT_NAMES:
-        if (file := directory / name).exists():
+        if paths.exists(file := directory / name):
             overrides = (file.with_suffix(f".override.{suffix}") for suffix in ("yaml", "yml"))
-            return [file, *[path for path in overrides if path.exists()][:1]]
+            return [file, *[path for path in overrides if paths.exists(path)][:1]]
     raise UserError(f"{directory} has no compose.yaml", kind=ErrorKind.USAGE)
 
 
@@ -183,7 +184,7 @@ class _Reader:
         return document
 
     def _read_env_file(self, file: Path) -> None:
-        if file.is_file():
+        if paths.is_file(file):
             content = file.read_bytes()
             self.references.append(Reference(file))
             self.values = variables.read_env_file(content, self.values)
@@ -191,7 +192,7 @@ class _Reader:
 
     def _read_include(self, entry: Mapping[str, Any], base: Path) -> None:
         files = [_join(base, self.text(path)) for path in _entries(entry.get("path"))]
-        if not files or not all(file.is_file() for file in files):
+        if not files or not all(paths.is_file(file) for file in files):
             return  # the machine's Compose says what is missing
         own = self.text(entry.get("project_directory"))
         directory = _join(base, own) if own else files[0].parent
@@ -221,7 +222,7 @@ class _Reader:
         extends = service.get("extends")
         if isinstance(extends, dict) and "file" in extends:
             other = _join(base, self.text(extends["file"]))
-            if other.is_file():
+            if paths.is_file(other):
                 self.read(other, other.parent, str(extends.get("service")))
         elif extends is not None:
             self.read(file, base, str(_mapping(extends).get("service", extends)))
@@ -245,7 +246,7 @@ class _Reader:
         for text in filter(_is_relative, (context, *map(self.text, others))):
             directory = _join(base, text)
             dockerfile = _join(directory, self.text(build.get("dockerfile")) or "Dockerfile")
-            if text != context or dockerfile.exists() or "dockerfile_inline" in build:
+            if text != context or paths.exists(dockerfile) or "dockerfile_inline" in build:
                 self.references.append(Reference(directory, dockerfile=dockerfile))
 
     def _add(self, base: Path, value: object, *, is_writable: bool = False) -> None:

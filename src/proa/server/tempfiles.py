@@ -15,6 +15,8 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
+from proa import paths
+
 _PREFIX = ".proa-temporary-"
 _DIRECTORY = ".d"
 
@@ -65,7 +67,7 @@ def _create_locked(parent: Path) -> tuple[int, Path]:
         descriptor, name = tempfile.mkstemp(dir=parent, prefix=_PREFIX)
         with contextlib.suppress(OSError):  # where locks do not work, nothing is deleted either
             fcntl.flock(descriptor, fcntl.LOCK_EX)
-        if Path(name).exists():
+        if paths.exists(Path(name)):
             return descriptor, Path(name)
         os.close(descriptor)  # another process has deleted it before it was locked
 

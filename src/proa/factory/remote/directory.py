@@ -6,6 +6,7 @@ import shutil
 from dataclasses import dataclass
 from pathlib import Path
 
+from proa import paths
 from proa.factory import atomic
 from proa.factory.remote.transfer import Progress
 from proa.factory.signing.errors import damaged
@@ -25,7 +26,7 @@ class DirectoryLink:
         progress(source.stat().st_size)
 
     def has(self, path: str) -> bool:
-        return (self.repository / path).is_file()
+        return paths.is_file(self.repository / path)
 
     def read(self, path: str) -> bytes | None:
         return (self.repository / path).read_bytes() if self.has(path) else None

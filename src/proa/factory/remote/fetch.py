@@ -9,6 +9,7 @@ from pathlib import Path
 
 from tuf.api.metadata import Targets
 
+from proa import paths
 from proa.factory import atomic, cache, publish
 from proa.factory.image import assemble
 from proa.factory.progress import Report
@@ -77,7 +78,7 @@ def fetch(source: Source, version: str, out: Path, cache_dir: Path, report: Repo
             assemble.complete(variant_directory(work, part.other), part.manifest)
         atomic.sweep(work)
         files = {
-            file.name: file.stat().st_size for file in sorted(work.iterdir()) if file.is_file()
+            file.name: file.stat().st_size for file in sorted(work.iterdir()) if paths.is_file(file)
         }
         atomic.move_directory(work, out)
         cache.remove(work)

@@ -17,6 +17,7 @@ from typing import Protocol, TypeVar
 
 from tuf.api.metadata import Metadata, TargetFile, Targets
 
+from proa import paths
 from proa.factory import atomic, cache, publish
 from proa.factory.progress import Report
 from proa.factory.remote.transfer import Transport
@@ -163,7 +164,7 @@ class Mirror:
 
     def _check_not_older(self, extension: str, number: int) -> None:
         seen = publish.part(self.directory, extension) / "seen"
-        if seen.exists() and number < int(seen.read_text()):
+        if paths.exists(seen) and number < int(seen.read_text()):
             raise PublishError(
                 f"the repository on {self.server.name} is older than when you last used it",
                 hint="If you have restored a backup, run `proa repo resign --after-restore`.",
@@ -180,13 +181,13 @@ class Mirror:
     def provide_manifests(self, extension: str) -> None:
         """Download the manifests of all published releases."""
         published = self.targets(extension).targets
-        paths = [path for path in published if variant.file_of(path) == MANIFEST]
-        self._provide(extension, paths, lambda _: None)
+        wanted = [path for path in published if variant.file_of(path) == MANIFEST]
+        self._provide(extension, wanted, lambda _: None)
 
     def provide_release(self, extension: str, name: str, report: Report, other: str = "") -> None:
         """Download what a delta needs of a published release, or of its ``other`` variant."""
-        paths = {variant.path(name, other, file) for file in (MANIFEST, *PAYLOAD_FILES)}
-        self._provide(extension, sorted(paths & self.targets(extension).targets.keys()), report)
+        wanted = {variant.path(name, other, file) for file in (MANIFEST, *PAYLOAD_FILES)}
+        self._provide(extension, sorted(wanted & self.targets(extension).targets.keys()), report)
 
     def payload_file(self, release: Path, origin: str) -> Path:
         """Return where a payload is kept until it is published, so that its upload can resume."""
@@ -208,9 +209,9 @@ class Mirror:
         state = self._states[extension]
         return state.targets if state else Targets()
 
-    def _provide(self, extension: str, paths: Iterable[str], report: Report) -> None:
+    def _provide(self, extension: str, wanted: Iterable[str], report: Report) -> None:
         part = publish.part(self.directory, extension)
-        for target in (self.targets(extension).targets[path] for path in paths):
+        for target in (self.targets(extension).targets[path] for path in wanted):
             file = target_path(part, target)
             sha256 = target.hashes["sha256"]
             local = target_path(publish.part(self.local, extension), target)
@@ -340,7 +341,8 @@ def prefix(extension: str) -> str:
 
 def matches(file: Path, size: int, sha256: str) -> bool:
     """Return whether a file exists and has this content."""
-    return file.is_file() and file.stat().st_size == size and atomic.digest(file).sha256 == sha256
+    has_size = paths.is_file(file) and file.stat().st_size == size
+    return has_size and atomic.digest(file).sha256 == sha256
 
 
 def _find(receipt: Receipt, part: Path, sources: Sequence[Path]) -> Iterator[tuple[Upload, Path]]:

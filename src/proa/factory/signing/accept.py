@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tuf.api.metadata import Metadata, MetaFile, Root, TargetFile, Targets
 
+from proa import paths
 from proa.factory import atomic
 from proa.factory.signing import drafts, keys, parts, sweep
 from proa.factory.signing.errors import PublishError
@@ -131,7 +132,7 @@ class Publisher:
         path = self._upload(target)
         if _is_intact(path, target):
             return True
-        if path.exists() and path.stat().st_size >= target.length:
+        if paths.exists(path) and path.stat().st_size >= target.length:
             path.unlink()
         return False
 
@@ -145,7 +146,7 @@ def _with_revocation(receipt: Receipt, state: State | None, root: Root) -> Recei
 
 
 def _has_size(path: Path, target: TargetFile) -> bool:
-    return path.is_file() and path.stat().st_size == target.length
+    return paths.is_file(path) and path.stat().st_size == target.length
 
 
 def _is_intact(path: Path, target: TargetFile) -> bool:

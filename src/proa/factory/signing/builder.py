@@ -11,6 +11,7 @@ from collections.abc import Callable
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from proa import paths
 from proa.factory import atomic
 from proa.factory.signing import drafts, keys, secureboot
 from proa.factory.signing.keys import BUILDER_FIELD, BUILDER_FILE, ROOT_LIFETIME, KeysError
@@ -33,7 +34,7 @@ def create(
     With ``unattended``, it gets a new signing key, which a new root in both directories lists.
     """
     keys.roots(directory)
-    if out.is_symlink() or out.is_mount() or out.is_file() or any(out.glob("*")):
+    if out.is_symlink() or out.is_mount() or paths.is_file(out) or any(out.glob("*")):
         message = f"cannot create {out}: it exists and is not an empty directory"
         raise KeysError(message, hint="Choose another --out.")
     with keys.reporting_errors(out):

@@ -37,6 +37,7 @@ from tuf.api.exceptions import RepositoryError as TufError
 from tuf.api.metadata import Metadata, Root, Snapshot, Targets, Timestamp
 from tuf.api.serialization.json import JSONSerializer
 
+from proa import paths
 from proa.factory import atomic
 from proa.wire.errors import ErrorKind, UserError
 
@@ -80,7 +81,7 @@ def init(
     The directory must be missing or empty. It is created as a whole or not at all. A
     ``passphrase`` encrypts the offline keys.
     """
-    if directory.is_dir() and any(directory.iterdir()):
+    if paths.is_dir(directory) and any(directory.iterdir()):
         raise KeysError(
             f"cannot create keys in {directory}: the directory is not empty",
             hint="If it contains keys, use them. To create others, choose another --dir.",
@@ -155,7 +156,7 @@ def builder_id(root: Root) -> str | None:
 
 def is_builder(directory: Path) -> bool:
     """Return whether ``directory`` is that of a build machine, which has no offline keys."""
-    return not any(_key_file(directory, role).exists() for role in OFFLINE)
+    return not any(paths.exists(_key_file(directory, role)) for role in OFFLINE)
 
 
 def can_sign(directory: Path, passphrase: bytes | None = None) -> bool:
@@ -172,13 +173,13 @@ def can_sign(directory: Path, passphrase: bytes | None = None) -> bool:
 
 def roots(directory: Path) -> list[Metadata[Root]]:
     """Return all roots of ``directory``, oldest first, each verified against the previous one."""
-    if not (directory / "roots").is_dir():
+    if not paths.is_dir(directory / "roots"):
         raise KeysError(
             f"there are no keys in {directory}",
             hint="Create them with `proa keys init`, or set the directory with --keys.",
         )
     found: list[Metadata[Root]] = []
-    while (path := _root_file(directory, len(found) + 1)).exists():
+    while paths.exists(path := _root_file(directory, len(found) + 1)):
         found.append(load_root(path, found[-1].signed if found else None))
     if not found:
         raise KeysError(
@@ -212,14 +213,14 @@ def describe(directory: Path) -> list[KeyInfo]:
     builder = builder_id(root)
     own = directory / BUILDER_FILE
     found = [
-        KeyInfo(role, key_id, file if file.exists() else None)
+        KeyInfo(role, key_id, file if paths.exists(file) else None)
         for role in ROLES
         for key_id in root.roles[role].keyids
         for file in [_key_file(directory, role)]
         if key_id != builder
     ]
     if builder:
-        is_here = own.exists() and _id_of(own) == builder
+        is_here = paths.exists(own) and _id_of(own) == builder
         found.append(KeyInfo("targets", builder, own if is_here else None, builder=True))
     return found
 
@@ -254,7 +255,7 @@ def _no_key(directory: Path, role: str, files: list[Path]) -> KeysError:
             f"cannot sign: the build machine's key {files[0]} was revoked",
             hint="Create a new one with `proa keys builder --unattended` on the owner's computer.",
         )
-    if not files and (directory / "roots").is_dir() and is_builder(directory):
+    if not files and paths.is_dir(directory / "roots") and is_builder(directory):
         hints = {
             "root": "Run this command on the computer that has the offline keys.",
             "targets": "Sign on the computer that has the offline keys.",
@@ -304,11 +305,11 @@ def _complete_rotation(directory: Path, passphrase: bytes | None) -> Root:
     for role in ROLES:
         new_file = _next_key_file(directory, role)
         current = _key_file(directory, role)
-        if not new_file.exists():
+        if not paths.exists(new_file):
             continue
         key_id = CryptoSigner(_load(new_file, passphrase)).public_key.keyid
         if key_id in newest.signed.roles[role].keyids:
-            if current.exists():
+            if paths.exists(current):
                 (current.parent / "retired").mkdir(0o700, exist_ok=True)
                 name = f"{role}-before-root-{newest.signed.version}.pem"
                 atomic.rename(current, current.parent / "retired" / name)
@@ -321,7 +322,7 @@ def write_root(directory: Path, metadata: Metadata[Root]) -> None:
     """Save a root in a key directory, as its newest one."""
     data = dump(metadata)
     for path in (_root_file(directory, metadata.signed.version), directory / "root.json"):
-        if not path.exists() or path.read_bytes() != data:
+        if not paths.exists(path) or path.read_bytes() != data:
             atomic.write(path, data)
 
 
@@ -371,10 +372,10 @@ def _candidates(directory: Path, role: str) -> list[Path]:
     for file in (_key_file(directory, role), directory / f"{role}.pem"):
         retired = sorted((file.parent / "retired").glob(f"{role}-*.pem"), reverse=True)
         candidates = (file, file.with_suffix(".pem.next"), *retired)
-        if existing := [candidate for candidate in candidates if candidate.exists()]:
+        if existing := [candidate for candidate in candidates if paths.exists(candidate)]:
             return existing
     builder = directory / BUILDER_FILE
-    return [builder] if role == "targets" and builder.exists() else []
+    return [builder] if role == "targets" and paths.exists(builder) else []
 
 
 def add_key(root: Root, role: str, path: Path, passphrase: bytes | None) -> str:

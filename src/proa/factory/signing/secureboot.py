@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.serialization import pkcs7
 
+from proa import paths
 from proa.factory import atomic
 from proa.factory.debian.sdk import Sdk
 from proa.factory.signing import keys
@@ -81,12 +82,12 @@ class SecureBoot:
 
 def find(directory: Path) -> SecureBoot | None:
     """Return the key in a key directory, or None if its owner does not use Secure Boot."""
-    return SecureBoot(directory) if (directory / KEY).exists() else None
+    return SecureBoot(directory) if paths.exists(directory / KEY) else None
 
 
 def create(directory: Path, now: datetime) -> SecureBoot:
     """Create the key in an existing key directory."""
-    if (directory / KEY).exists():
+    if paths.exists(directory / KEY):
         hint = "Machines that trust it would reject releases that are signed with another one."
         raise KeysError(f"{directory} already has a key for Secure Boot", hint=hint)
     key = rsa.generate_private_key(public_exponent=65537, key_size=2048)

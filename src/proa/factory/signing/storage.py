@@ -18,6 +18,7 @@ from tuf.api.metadata import (
     Timestamp,
 )
 
+from proa import paths
 from proa.factory import atomic
 from proa.factory.signing import keys
 from proa.factory.signing.errors import PublishError, damaged
@@ -40,7 +41,7 @@ class State:
 @contextlib.contextmanager
 def locked(repository: Path, seconds: float = 30, *, must_exist: bool = False) -> Iterator[None]:
     # Locking creates the directory.
-    if must_exist and not (repository / "metadata").is_dir():
+    if must_exist and not paths.is_dir(repository / "metadata"):
         raise _missing(repository)
     busy = PublishError(
         f"another command is changing {repository}",
@@ -65,7 +66,7 @@ def load_state(repository: Path, trusted: Sequence[Metadata[Root]] | None) -> St
     """
     folder = repository / "metadata"
     root: Root | None = None
-    while (path := folder / f"{root.version + 1 if root else 1}.root.json").exists():
+    while paths.exists(path := folder / f"{root.version + 1 if root else 1}.root.json"):
         root = keys.load_root(path, root).signed
         if trusted is not None and (
             len(trusted) < root.version or trusted[root.version - 1].signed != root
@@ -75,7 +76,7 @@ def load_state(repository: Path, trusted: Sequence[Metadata[Root]] | None) -> St
                 hint="Pass the keys that it was created with (--keys), or choose another --repo.",
                 kind=ErrorKind.OTHER_REPOSITORY,
             )
-    if not (folder / "timestamp.json").exists():
+    if not paths.exists(folder / "timestamp.json"):
         return None
     if root is None:
         raise damaged(folder / "1.root.json", "it is missing")
@@ -143,7 +144,7 @@ def copy_target(source: Path, target: TargetFile, repository: Path) -> None:
     expected = target.hashes["sha256"]
     path = target_path(repository, target)
     path.parent.mkdir(parents=True, exist_ok=True)
-    if path.exists() and atomic.digest(path).sha256 == expected:
+    if paths.exists(path) and atomic.digest(path).sha256 == expected:
         return
 
     def accept(copied: atomic.Digest) -> None:

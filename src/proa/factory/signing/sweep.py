@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+from proa import paths
 from proa.factory.signing import retention
 from proa.factory.signing.storage import State, current_state, locked, target_path
 from proa.wire import removed, variant
@@ -63,7 +64,7 @@ def remove_empty(directory: Path) -> None:
 
 
 def _parts(repository: Path) -> Iterator[tuple[str, Path]]:
-    if (repository / "metadata/timestamp.json").exists():
+    if paths.exists(repository / "metadata/timestamp.json"):
         yield "", repository
     yield from ((name, repository / EXTENSIONS / name) for name in extensions(repository))
 

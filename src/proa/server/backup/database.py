@@ -12,6 +12,7 @@ from pathlib import Path
 import sqlalchemy as sa
 from sqlalchemy import Connection
 
+from proa import paths
 from proa.server import tempfiles
 from proa.server.backup import archive
 from proa.server.store import database, settings, sqlite, tables
@@ -56,7 +57,7 @@ def _check_schema(name: str, schema: int | None) -> None:
 
 def _dump_sqlite(source: Path, target: Path) -> None:
     # Not through Store, which would upgrade the schema of an older server.
-    if not source.is_file():
+    if not paths.is_file(source):
         hint = "Set its path with --db, or run `proa login URL`."
         raise Unavailable(f"there is no server database {source}", hint)
     if cause := sqlite.loss(source):
@@ -222,7 +223,7 @@ def _replace_file(path: Path, source: Path, keep_as: Path | None) -> None:
     path.parent.mkdir(parents=True, exist_ok=True)
     with archive.replacing(path, archive.read(source), 0o600):
         for suffix in ("-wal", ""):
-            if keep_as and (old := Path(f"{path}{suffix}")).exists():
+            if keep_as and paths.exists(old := Path(f"{path}{suffix}")):
                 _keep_file(old, Path(f"{keep_as}{suffix}"))
         # The old write-ahead log must never be applied to the new file.
         for suffix in ("-wal", "-shm"):

@@ -9,6 +9,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from proa import paths
 from proa.server.backup import archive
 from proa.server.backup.archive import ONLINE, REPOSITORY, Archive
 from proa.server.repository import metadata
@@ -29,20 +30,20 @@ def of_repository(repository: Path, releases: bool) -> Iterator[tuple[str, Path 
     for part in metadata.parts(repository).values():
         prefix = REPOSITORY / part.directory.relative_to(repository)
         yield from ((f"{prefix}/metadata/{name}", data) for name, data in part.files.items())
-        paths = [path for path in part.targets if releases or variant.file_of(path) == MANIFEST]
-        files = [part.file(path) for path in paths]
+        wanted = [path for path in part.targets if releases or variant.file_of(path) == MANIFEST]
+        files = [part.file(path) for path in wanted]
         files += [part.file(f"{name}/{MANIFEST}", sha) for name, sha in part.retired.items()]
         records = ("*.lock", f"*.{CHANGELOGS}", f"*.*.{MANIFEST}")  # the last are of variants
         for name in part.retired:
             kept = metadata.children(part.directory / "targets" / name)
             files += (file for file in kept if any(map(file.match, records)))
-        for file in filter(Path.is_file, files):
+        for file in filter(paths.is_file, files):
             yield f"{REPOSITORY}/{file.relative_to(repository)}", file
 
 
 def of_keys(directory: Path) -> Iterator[tuple[str, bytes]]:
     """Yield the online keys in a directory, or in its subdirectory ``online``."""
-    folder = directory / "online" if (directory / "online").is_dir() else directory
+    folder = directory / "online" if paths.is_dir(directory / "online") else directory
     for file in (*metadata.children(folder), *metadata.children(folder / "retired")):
         if _ONLINE_KEY.fullmatch(file.name):
             yield f"{ONLINE}/{file.relative_to(folder)}", file.read_bytes()
@@ -62,7 +63,7 @@ def check_same_keys(saved: dict[str, Current], repository: Path) -> None:
     for name, part in saved.items():
         for file, data in part.files.items():
             path = _part(repository, name) / "metadata" / file
-            if file.endswith(".root.json") and path.exists() and path.read_bytes() != data:
+            if file.endswith(".root.json") and paths.exists(path) and path.read_bytes() != data:
                 raise UserError(
                     f"{repository} has other keys than the backup: {path} differs",
                     hint="Move that directory away, or choose another --repo. Nothing was changed.",
@@ -99,12 +100,12 @@ def _versions(part: Current) -> tuple[int, ...]:
 
 def restore_keys(backup: Archive, directory: Path) -> None:
     """Add the backup's online keys. A different key in the directory may be newer, and stays."""
-    if (directory / "online").is_dir():
+    if paths.is_dir(directory / "online"):
         directory /= "online"
     for name in sorted(backup.below(ONLINE), key=lambda name: name.count("/")):
         path = directory / Path(name).relative_to(ONLINE)
         data = b"".join(backup.chunks(name))
-        if path.exists() and path.read_bytes() != data:
+        if paths.exists(path) and path.read_bytes() != data:
             # Signing finds keys by their ID, also among the retired ones.
             role = re.split(r"[.-]", path.name)[0]
             path = directory / "retired" / f"{role}-backup-{backup.created:%Y%m%d%H%M%S}.pem"
@@ -130,7 +131,7 @@ def _part(repository: Path, extension: str) -> Path:
 
 
 def _digest(path: Path) -> str:
-    if not path.is_file():
+    if not paths.is_file(path):
         return ""
     with path.open("rb") as file:
         return hashlib.file_digest(file, "sha256").hexdigest()

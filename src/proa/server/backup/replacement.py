@@ -8,6 +8,7 @@ import sqlite3
 import tarfile
 from pathlib import Path
 
+from proa import paths
 from proa.server import tempfiles
 from proa.server.backup import earlier_releases
 from proa.server.backup.archive import DATABASE, REPOSITORY
@@ -21,7 +22,7 @@ def objection(old: Path, new: Path) -> str:
         old_database = directory / "old.db"
         new_database = directory / "new.db"
         had_repository = _unpack(old, old_database)
-        if not old_database.exists():
+        if not paths.exists(old_database):
             return ""
         has_repository = _unpack(new, new_database)
         if not _is_same(old_database, new_database):

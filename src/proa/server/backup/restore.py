@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from proa import paths
 from proa.server import tempfiles
 from proa.server.backup import archive, database, files
 from proa.server.backup.archive import DATABASE, Archive
@@ -88,7 +89,7 @@ def _copy_name(places: DataLocations, now: datetime) -> Path:
     path = places.database if isinstance(places.database, Path) else places.home / DATABASE
     while True:
         copy = path.with_name(f"{path.name}.before-restore-{now:%Y%m%d-%H%M%S}")
-        if not copy.exists() and not Path(f"{copy}-wal").exists():
+        if not paths.exists(copy) and not paths.exists(Path(f"{copy}-wal")):
             return copy
         now += timedelta(seconds=1)
 

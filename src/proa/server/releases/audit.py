@@ -10,6 +10,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
+from proa import paths
 from proa.server.context import RequestContext
 from proa.server.repository import contents, metadata
 from proa.server.repository.metadata import Current
@@ -97,7 +98,7 @@ def _choose(parts: Mapping[str, Current], running: Collection[Build]) -> _Releas
     return _Releases(
         audited=audited,
         published=newer,
-        manifests=frozenset(file for file in files if file and file.exists()),
+        manifests=frozenset(file for file in files if file and paths.exists(file)),
         parts=parts,
     )
 

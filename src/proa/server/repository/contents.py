@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from proa import paths
 from proa.server.repository.metadata import REPAIR, Current, Unreadable
 from proa.wire import changelogs, manifest, variant
 from proa.wire.changelogs import Changelogs, ChangelogsError
@@ -82,7 +83,7 @@ def published(parts: Mapping[str, Current], version: str) -> Contents:
     others = {}
     for name, listed in system.variants.items():
         file = parts[""].file(variant.path(version, name, MANIFEST), listed.sha256)
-        if file.exists():  # an older Proa publishes only the default variant
+        if paths.exists(file):  # an older Proa publishes only the default variant
             other = _load(file, "Publish the release again.", ErrorKind.REPOSITORY)
             others[name] = Contents(other, {}, _files(parts[""], other, name))
     return Contents(

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from proa import paths
 from proa.wire import layout, removed
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.layout import TIMESTAMP as TIMESTAMP
@@ -96,7 +97,7 @@ def extensions(repository: Path) -> list[str]:
         return [
             path.name
             for path in children(repository / EXTENSIONS)
-            if path.is_dir() and size_of(path / "metadata" / TIMESTAMP) is not None
+            if paths.is_dir(path) and size_of(path / "metadata" / TIMESTAMP) is not None
         ]
     except OSError as error:
         raise Unreadable(repository, error, REPAIR) from None

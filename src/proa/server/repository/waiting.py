@@ -22,6 +22,7 @@ from pathlib import Path
 
 import pydantic
 
+from proa import paths
 from proa.server.model import Rules
 from proa.server.repository import metadata
 from proa.server.repository.metadata import Current, Unreadable
@@ -156,14 +157,14 @@ def missing(repository: Path, candidate: Candidate) -> tuple[Upload, ...]:
             continue
         kept.unlink(missing_ok=True)
         if not _is_intact(upload, file):
-            if upload.exists() and upload.stat().st_size >= file.size:
+            if paths.exists(upload) and upload.stat().st_size >= file.size:
                 upload.unlink()
             absent.append(Upload(f"{candidate.version}/{file.name}", file.sha256, file.size))
     return tuple(absent)
 
 
 def _is_intact(path: Path, file: CandidateFile) -> bool:
-    if not path.is_file() or path.stat().st_size != file.size:
+    if not paths.is_file(path) or path.stat().st_size != file.size:
         return False
     with path.open("rb") as content:
         return hashlib.file_digest(content, "sha256").hexdigest() == file.sha256
@@ -187,7 +188,7 @@ def documents(repository: Path, candidate: Candidate) -> dict[str, str]:
 def keep_files(repository: Path, candidate: Candidate) -> None:
     """Move the uploads of a candidate to where they are not deleted after a day."""
     for sha256 in {file.sha256 for file in candidate.files}:
-        if not (kept := repository / _FILES / sha256).exists():
+        if not paths.exists(kept := repository / _FILES / sha256):
             (repository / UPLOADS / sha256).replace(kept)
             _sync(kept)
     _sync(repository / _FILES)
@@ -209,12 +210,13 @@ def save(repository: Path, new: Sequence[WaitingEntry]) -> None:
 
 def provide(repository: Path, wanted: Iterable[Upload]) -> bool:
     """Turn kept files into uploads, for a signed draft. Return whether there were any."""
-    found = [kept for upload in wanted if (kept := repository / _FILES / upload.sha256).is_file()]
+    files = (repository / _FILES / upload.sha256 for upload in wanted)
+    found = [file for file in files if paths.is_file(file)]
     if not found:
         return False
     with locked(repository):
         (repository / UPLOADS).mkdir(exist_ok=True)
-        for kept in filter(Path.exists, found):
+        for kept in filter(paths.exists, found):
             upload = repository / UPLOADS / kept.name
             upload.unlink(missing_ok=True)
             try:

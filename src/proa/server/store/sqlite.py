@@ -13,6 +13,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 from sqlalchemy.exc import OperationalError
 
+from proa import paths
 from proa.server import tempfiles
 from proa.server.store.errors import Damaged, Unavailable
 
@@ -22,7 +23,7 @@ def prepare(path: Path, fill: Callable[[Connection], None] | None) -> None:
     try:
         with contextlib.suppress(FileNotFoundError):
             path.stat()  # exists() would hide a loop of symbolic links
-        if not path.exists() and not has_log(path):
+        if not paths.exists(path) and not has_log(path):
             if fill is None:
                 hint = (
                     "Start `proa serve` to create it, set its path with --db, "
@@ -30,7 +31,7 @@ def prepare(path: Path, fill: Callable[[Connection], None] | None) -> None:
                 )
                 raise Unavailable(f"there is no server database {path}", hint)
             _create(path.resolve(), fill)
-        if path.exists() and not path.is_file():
+        if paths.exists(path) and not paths.is_file(path):
             raise OSError(None, "Not a regular file")
         # SQLite would take it for a new database, and delete its write-ahead log.
         if cause := loss(path):
@@ -77,7 +78,7 @@ def _create(path: Path, fill: Callable[[Connection], None]) -> None:
         try:
             path.hardlink_to(new)
         except OSError:  # another process was faster, or the file system has no links
-            if not path.exists():
+            if not paths.exists(path):
                 new.rename(path)
     tempfiles.sync_directory(path.parent)
 
@@ -137,7 +138,7 @@ def exclude_others(db: Connection) -> bool:
 
 def has_server(path: Path) -> bool:
     """Return whether a server runs, even if its file was lost meanwhile."""
-    if not _lock_file(path).exists():
+    if not paths.exists(_lock_file(path)):
         return False
     with contextlib.closing(FirstServer(path)) as lock:
         return not lock.acquire()

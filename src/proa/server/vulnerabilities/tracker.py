@@ -20,6 +20,7 @@ from email.utils import parsedate_to_datetime
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from proa import paths
 from proa.server.vulnerabilities import entries
 from proa.server.vulnerabilities.entries import SourceRecord
 from proa.wire.debian import is_backport
@@ -144,7 +145,7 @@ def _read(path: str, old: _Copy | None, now: datetime) -> _Copy:
     with Path(path).open("rb") as file:
         info = os.fstat(file.fileno())
         validators = {"file": f"{info.st_ino} {info.st_size} {info.st_ctime_ns}"}
-        if old and old.validators == validators and Path(path).is_file():
+        if old and old.validators == validators and paths.is_file(Path(path)):
             return old
         content = gzip.GzipFile(fileobj=file) if file.peek(2)[:2] == b"\x1f\x8b" else file
         packed = entries.reduce(iter(lambda: content.read(_CHUNK), b""))

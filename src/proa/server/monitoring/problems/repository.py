@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from proa import paths
 from proa.server.fleet import waves
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems.snapshot import FleetSnapshot
@@ -61,7 +62,7 @@ def _parts(repository: Path) -> Parts:
     states = []
     for directory in (repository, *directories):
         path = directory / "metadata" / metadata.TIMESTAMP
-        if path.exists():
+        if paths.exists(path):
             info = path.stat()
             states.append((info.st_ino, info.st_ctime_ns, info.st_size))
     return _read_parts(repository, tuple(states))
