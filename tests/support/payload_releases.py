@@ -49,7 +49,7 @@ _LIBRARY = _noise("library", 20_000) + text("library", 120_000)
 _KERNEL = _noise("kernel", 50_000)
 _SAME = {f"share/doc/{n:02}": text(f"doc {n}", 500 * n) for n in range(1, 17)}
 # With these, the delta has several groups and chunks, whichever version of libzstd the host has.
-_ADDED = {f"share/fonts/{number}": _noise(f"font {number}", 12_000) for number in range(3)}
+ADDED = {f"share/fonts/{number}": _noise(f"font {number}", 12_000) for number in range(3)}
 
 TREES: dict[str, dict[str, bytes]] = {
     "1.0.0": {
@@ -62,7 +62,7 @@ TREES: dict[str, dict[str, bytes]] = {
     },
     "1.1.0": {
         **_SAME,
-        **_ADDED,
+        **ADDED,
         "lib/os-release": b"VERSION_ID=1.1.0\n",
         "lib/libthing.so.1.1": _patched(_LIBRARY, 3000),
         "lib/modules/6.1.1/vmlinuz": _patched(_KERNEL, 300),

@@ -37,6 +37,7 @@ from support.payload_machine import (
     serve,
     stage_release,
 )
+from support.payload_releases import ADDED
 
 
 @pytest.fixture
@@ -241,7 +242,9 @@ def test_the_delta_is_tried_first_and_is_the_smallest(
     messages: list[str] = []
     transfer = stage_release(machine, release, messages)
     assert (transfer.way, transfer.fetched) == ("delta from 1.0.0", len(pair.delta.data))
-    assert network.fetched == len(pair.delta.data) < len(pair.full.data) / 2
+    assert network.fetched == len(pair.delta.data)
+    added = sum(map(len, ADDED.values()))  # both payloads must contain these
+    assert len(pair.delta.data) - added < (len(pair.full.data) - added) / 2
     assert boots(machine, pair)
 
 
