@@ -21,20 +21,11 @@ from proa.factory.platforms.table import PLATFORMS
 from proa.factory.signing import keys, secureboot, ssh
 from proa.lab.machines.emulator import Emulator
 from proa.wire.errors import UserError
-from support import effort
 from support.machine import make_release
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 OVF = "{http://schemas.dmtf.org/ovf/envelope/1}"
-
-
-@pytest.fixture(scope="module", autouse=True)
-def smaller_disks():
-    """Without --all, disks have a quarter of their size. Hashing them takes most of the time."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(make, "_DISK_BYTES", effort.cases(make._DISK_BYTES))
-        yield
 
 
 @pytest.fixture(scope="module")

@@ -69,6 +69,11 @@ def printed_sizes(pair: Pair) -> tuple[str, str]:
     return size_words(len(pair.delta.data)), size_words(written)
 
 
+def test_sizes_are_printed_with_three_digits() -> None:
+    assert size_words(56_400) == "56.4 kB"
+    assert size_words(246_000) == "246 kB"
+
+
 def test_a_machine_can_update_with_a_delta(world: World, pair: Pair, output: Output) -> None:
     ship(world, pair)
     size, written = printed_sizes(pair)

@@ -14,7 +14,7 @@ from support import fleet
 from support.releases import make_release
 
 # The code that manages the owner's data: keys, repositories, backups, fleets and applications.
-CAREFUL = (
+DATA_MODULES = (
     "cli/backup.py",
     "cli/lock.py",
     "cli/options.py",
@@ -67,11 +67,12 @@ def test_a_read_error_does_not_let_a_release_replace_all_others(tmp_path, monkey
     assert repository.list_versions(published) == before
 
 
-@pytest.mark.parametrize("pattern", CAREFUL)
+@pytest.mark.parametrize("pattern", DATA_MODULES)
 def test_code_that_manages_data_does_not_ask_pathlib(pattern):
-    allowed = ("paths", "sa", "own", "reader", "self")  # also SQL queries and the catalogue
+    allowed = ("paths", "sa", "reader", "self")  # also SQL queries and the catalogue
     files = list(paths.PACKAGE.glob(pattern))
     assert files
     for file in files:
-        for call in re.finditer(r"(\w*)\.(exists|is_file|is_dir)\b", file.read_text()):
+        code = file.read_text().replace(".where(own.exists())", "")  # a subquery
+        for call in re.finditer(r"(\w*)\.(exists|is_file|is_dir)\b", code):
             assert call[1] in allowed, f"{file}: use paths.{call[2]} instead of {call[0]}"

@@ -420,7 +420,7 @@ def test_the_download_rate_is_limited(
     url, _ = net.mirror(pair.delta.data, Mirror.send_range)
     release = serve(Network(), pair)
     release = replace(release, payloads=[replace(release.payloads[0], urls=(url,))])
+    monkeypatch.setattr(downloads, "CHUNK", 256)  # the delta's ranges are small
     stage_release(machine, release, patience=Patience(rate=rate))
-    # There is no pause after the last chunk of a range, which has up to 1024 bytes.
-    ranges = 1 + len(pair.delta.head.usr.groups) + len(pair.delta.head.uki.groups)
-    assert len(pair.delta.data) - 1024 * ranges <= now * rate <= len(pair.delta.data)
+    # There is no pause after the last chunk of a range.
+    assert now == pytest.approx(len(pair.delta.data) / rate, rel=0.04)

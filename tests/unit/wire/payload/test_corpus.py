@@ -12,9 +12,5 @@ def test_the_corpus_causes_no_unexpected_errors() -> None:
         assert any(
             result.startswith(f"{reader}: ") and result.endswith("Error") for result in results
         )
-        # A valid blob needs the version of libzstd that has made it.
-        assert f"{reader}: read" in results or reader == "_blob"
-
-
-def test_the_seeds_have_a_valid_blob() -> None:
-    assert "_blob: read" in map(readers.run_input, readers.seeds())
+        # The corpus has one valid blob for libzstd 1.5.4, and one for 1.5.5 and 1.5.7.
+        assert f"{reader}: read" in results
