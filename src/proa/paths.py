@@ -1,8 +1,9 @@
-"""Where `proa` is, where it keeps its files (never in the checkout), and whether one exists."""
+"""Where `proa` is, where it keeps its files (never in the checkout), and which ones exist."""
 
 from __future__ import annotations
 
 import errno
+import fnmatch
 import os
 import re
 import stat
@@ -10,6 +11,8 @@ from pathlib import Path
 
 PACKAGE = Path(__file__).resolve().parent
 FLEET_FILE = "proa-fleet.json"
+
+_MISSING = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
 
 
 def checkout() -> Path | None:
@@ -74,6 +77,44 @@ def is_dir(path: Path) -> bool:
     return stat.S_ISDIR(_mode(path))
 
 
+def glob(directory: Path, pattern: str) -> list[Path]:
+    """Return the paths that match a pattern without ``**``, in order.
+
+    Raises OSError for a directory that cannot be read, which pathlib treats as empty.
+    """
+    first, _, rest = pattern.partition("/")
+    if not re.search(r"[*?[]", first):
+        names = [first] if exists(directory / first) else []
+    else:
+        names = fnmatch.filter(_names_in(directory), first)
+    if not rest:
+        return [directory / name for name in names]
+    return [path for name in names for path in glob(directory / name, rest)]
+
+
+def below(directory: Path) -> list[Path]:
+    """Return all paths below a directory, in order. Links in it are not followed.
+
+    Raises OSError for a directory that cannot be read, which pathlib treats as empty.
+    """
+    found = []
+    for path in glob(directory, "*"):
+        found.append(path)
+        if stat.S_ISDIR(path.lstat().st_mode):
+            found += below(path)
+    return found
+
+
+def _names_in(directory: Path) -> list[str]:
+    try:
+        with os.scandir(directory) as entries:
+            return sorted(entry.name for entry in entries)
+    except OSError as error:
+        if error.errno in _MISSING:
+            return []
+        raise
+
+
 def _mode(path: Path) -> int:
     """Return the type and permissions of a file, or 0 if no file has this path."""
     try:
@@ -81,7 +122,7 @@ def _mode(path: Path) -> int:
     except ValueError:  # it has a null byte
         return 0
     except OSError as error:
-        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ELOOP):
+        if error.errno in _MISSING:
             return 0
         raise
 

@@ -1,17 +1,21 @@
-"""A file that cannot be examined is not missing, with any version of Python."""
+"""What cannot be read is neither missing nor empty, with any version of Python."""
 
 import errno
 import os
+import random
 import re
 from pathlib import Path
 
 import pytest
 
 from proa import paths
-from proa.factory.signing import repository
+from proa.factory import digest, publish
+from proa.factory.signing import repository, sweep
+from proa.fleet import transfer
 from proa.wire.errors import UserError
 from support import fleet
 from support.releases import make_release
+from support.unreadable import unreadable
 
 # The code that manages the owner's data: keys, repositories, backups, fleets and applications.
 DATA_MODULES = (
@@ -76,3 +80,52 @@ def test_code_that_manages_data_does_not_ask_pathlib(pattern):
         code = file.read_text().replace(".where(own.exists())", "")  # a subquery
         for call in re.finditer(r"(\w*)\.(exists|is_file|is_dir)\b", code):
             assert call[1] in allowed, f"{file}: use paths.{call[2]} instead of {call[0]}"
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_listings_are_those_of_pathlib(tmp_path, seed):
+    chance = random.Random(seed)
+    directories = [tmp_path]
+    for _ in range(60):
+        path = chance.choice(directories) / chance.choice(["a", "a-b", "a.json", ".a", "B", "[a]"])
+        if path.exists():
+            continue
+        if chance.random() < 0.6:
+            path.mkdir()
+            directories.append(path)
+        else:
+            path.touch()
+    (tmp_path / "link").symlink_to(".")
+    (tmp_path / "dangling").symlink_to("missing")
+    for pattern in ("*", "a", "a/*", "*/a", "*/*/*.json", "[!.]*/a.json", "?/?", "missing/*"):
+        assert paths.glob(tmp_path, pattern) == sorted(tmp_path.glob(pattern)), pattern
+    assert paths.below(tmp_path) == sorted(tmp_path.rglob("*"))
+    assert paths.below(tmp_path / "missing") == []
+
+
+@pytest.mark.parametrize(
+    ("read", "directory"),
+    [
+        (transfer.files_in, "files/etc"),
+        (digest.of_tree, "files/etc"),
+        (publish.extensions, "extensions"),
+        (sweep.revisions, "extensions"),
+        (sweep.revisions, "metadata"),
+    ],
+)
+def test_an_unreadable_directory_is_not_left_out(tmp_path, read, directory):
+    for name in ("files/etc", "extensions", "metadata"):
+        (tmp_path / name).mkdir(parents=True)
+    (tmp_path / "metadata/timestamp.json").touch()
+    with unreadable(tmp_path / directory), pytest.raises(PermissionError, match=directory):
+        read(tmp_path)
+
+
+def test_a_renewal_that_cannot_reach_the_extensions_fails(tmp_path):
+    published = fleet.make_repository(tmp_path)
+    (published / "extensions").mkdir(exist_ok=True)
+    timestamp = published / "metadata/timestamp.json"
+    before = timestamp.read_bytes()
+    with unreadable(published / "extensions"), pytest.raises(PermissionError):
+        repository.refresh(published, tmp_path / "keys", fleet.START, force=True)
+    assert timestamp.read_bytes() != before  # machines still get updates of the system

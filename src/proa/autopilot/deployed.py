@@ -9,6 +9,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
+from proa import paths
 from proa.lab.trial import TrialMachine
 from proa.remote.bundle import Bundle
 from proa.wire import apps
@@ -44,7 +45,7 @@ def _why_suspended(home: Path) -> str:
 
 
 def _directories(home: Path) -> list[Path]:
-    return sorted(path.parent for path in home.glob(f"{DIRECTORY}/[!.]*/{TASK}"))
+    return [path.parent for path in paths.glob(home, f"{DIRECTORY}/[!.]*/{TASK}")]
 
 
 def _deploy(machine: TrialMachine, directory: Path) -> str:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import yaml
 
+from proa import paths
 from proa.autopilot import apps
 from proa.autopilot.settings import MachineSettings
 from proa.factory.progress import Report
@@ -100,10 +101,10 @@ def _replaces_settings(source: Path) -> UserError:
 
 def uses_extensions(test: MachineSettings) -> bool:
     """Return whether the test machine gets extensions, which may need disks or kernel modules."""
-    paths = examine.written_files(examine.content(str(test.config))) if test.config else set()
+    written = examine.written_files(examine.content(str(test.config))) if test.config else set()
     if test.files:
-        paths |= {f"/{path.relative_to(test.files)}" for path in test.files.rglob("*")}
-    return any(path.startswith(_EXTENSIONS) for path in paths)
+        written |= {f"/{path.relative_to(test.files)}" for path in paths.below(test.files)}
+    return any(path.startswith(_EXTENSIONS) for path in written)
 
 
 @contextlib.contextmanager
@@ -225,7 +226,7 @@ def _archive(directory: Path) -> bytes:
     """Return the files of a directory as a tar archive. Its directories would change modes."""
     content = io.BytesIO()
     with tarfile.open(fileobj=content, mode="w") as archive:
-        for path in sorted(directory.rglob("*")):
+        for path in paths.below(directory):
             if path.is_symlink() or not path.is_dir():
                 archive.add(path, str(path.relative_to(directory)))
     return content.getvalue()

@@ -7,6 +7,7 @@ import hashlib
 import os
 from pathlib import Path
 
+from proa import paths
 from proa.wire.errors import UserError
 
 _ZEROS = memoryview(bytes(1 << 20))
@@ -45,7 +46,7 @@ def is_hole(descriptor: int, position: int, length: int) -> bool:
 def of_tree(directory: Path) -> str:
     """Return a sha256 over the names, kinds, modes and contents below ``directory``."""
     total = hashlib.sha256()
-    for path in sorted(directory.rglob("*")):
+    for path in paths.below(directory):
         name = path.relative_to(directory).as_posix()
         if path.is_symlink():
             total.update(f"link {name} {path.readlink()}\n".encode())

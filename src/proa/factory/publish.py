@@ -115,7 +115,7 @@ def tools(release: Release, store: Path, cache: Path) -> payload.Tools:
 
 def extensions(release: Path) -> list[str]:
     """Return the names of the extensions in a release directory."""
-    return sorted(path.parent.name for path in release.glob(f"{EXTENSIONS}/*/{MANIFEST}"))
+    return [path.parent.name for path in paths.glob(release, f"{EXTENSIONS}/*/{MANIFEST}")]
 
 
 def part(directory: Path, extension: str) -> Path:

@@ -70,7 +70,7 @@ def collect(directory: Path) -> Inputs:
         values = _environment(directory / ENVIRONMENT)
         text = "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items())
         directories["settings"] = {"environment": text.encode()}
-    used += directory.glob("*.gpg")  # for PROA_MIRROR_KEYRING
+    used += paths.glob(directory, "*.gpg")  # for PROA_MIRROR_KEYRING
     files: dict[str, Path] = {}
     for path in filter(paths.exists, used):
         name = _relative(path, directory)
@@ -109,7 +109,7 @@ def _relative(path: Path, directory: Path) -> str:
 
 def _own_source() -> Files:
     """Return this Proa in the layout of a checkout."""
-    names = (path.name for path in paths.PACKAGE.glob("[!.]*") if path.name != "os")
+    names = (path.name for path in paths.glob(paths.PACKAGE, "[!.]*") if path.name != "os")
     code = system.code_files(names)
     return {
         **{f"src/proa/{file.relative_to(paths.PACKAGE)}": file.resolve() for file in code},

@@ -34,7 +34,7 @@ rm -rf "$work"
 
 def files_in(directory: Path, prefix: str = "") -> dict[str, Path]:
     """Return the files and links below a directory."""
-    found = (path for path in directory.rglob("*") if path.is_symlink() or paths.is_file(path))
+    found = (path for path in paths.below(directory) if path.is_symlink() or paths.is_file(path))
     return {prefix + path.relative_to(directory).as_posix(): path for path in found}
 
 

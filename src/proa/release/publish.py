@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
+from proa import paths
 from proa.factory import cache
 from proa.factory.progress import Report
 from proa.factory.publish import Route
@@ -130,7 +131,8 @@ class _Publication:
     def _sign_and_push(self, part: Part, payload_files: Sequence[Path]) -> Published:
         with self.progress.step(f"Publishing {part.source}") as step:
             published = self._sign(part, step.report, payload_files)
-            files = [*payload_files, *part.source.iterdir(), *part.source.glob(f"{VARIANTS}/*/*")]
+            variant_files = paths.glob(part.source, f"{VARIANTS}/*/*")
+            files = [*payload_files, *part.source.iterdir(), *variant_files]
             pushed = part.workspace.push(part.extension, files, step.report)
             warnings.report_lost_files(pushed, step.report)
             step.text = _describe_outcome(published, part.extension, pushed)

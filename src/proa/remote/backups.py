@@ -49,7 +49,7 @@ class Vault:
 
         For a new repository, that is only the application's password.
         """
-        for file in (self._file, *sorted(self._file.parent.glob("*.json"))):
+        for file in (self._file, *paths.glob(self._file.parent, "*.json")):
             if credentials := _read(file).get(repository):
                 return app_backups.as_keys(repository, credentials)
         if paths.exists(self.password_file):

@@ -9,6 +9,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from proa import paths
 from proa.remote.machines import Address, Selector
 from proa.wire.apps import known_fields
 from proa.wire.errors import UserError
@@ -38,7 +39,7 @@ class KnownMachines:
 
 def names(home: Path) -> list[str]:
     """Return the applications that this computer has deployed."""
-    return sorted(path.stem for path in (home / "apps").glob("*.json"))
+    return sorted(path.stem for path in paths.glob(home, "apps/*.json"))
 
 
 def load(home: Path, app: str) -> KnownMachines:

@@ -19,6 +19,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from proa import paths
 from proa.factory import atomic, cache
 from proa.factory.debian import lock
 from proa.factory.debian.lock import Lock, Locked
@@ -94,8 +95,12 @@ def prune(directory: Path, now: float | None = None) -> None:
     # Reading all locks takes too long for each build, and nothing can be removed before this.
     if len(files) <= KEEP_LOCKS or all(_is_recent(file.stat().st_mtime, now) for file in files):
         return
+    try:
+        in_use = _in_use(directory)
+    except PermissionError:  # a release in another user's repository may need any lock
+        return
     entries = _entries(directory)
-    staying = needed(entries, _in_use(directory), now)
+    staying = needed(entries, in_use, now)
     for entry in entries:
         if entry not in staying:
             (directory / f"locks/{entry.sha256}.lock").unlink()
@@ -142,9 +147,9 @@ def _is_recent(used: float, now: float) -> bool:
 
 def _in_use(directory: Path) -> set[str]:
     """Return the locks of the users that exist, and of the releases in the repository."""
-    found = directory.parent.glob(f"repository/targets/*/*.{lock.FILE}")
+    found = paths.glob(directory.parent, f"repository/targets/*/*.{lock.FILE}")
     # A removed release keeps its lock file, but not its image.
-    published = (file for file in found if any(file.parent.glob(f"*.{USR}")))
+    published = (file for file in found if paths.glob(file.parent, f"*.{USR}"))
     users = (sha256 for name, sha256 in _users(directory).items() if _may_exist(name))
     return {*users, *(file.name.partition(".")[0] for file in published)}
 

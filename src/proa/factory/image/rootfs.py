@@ -202,7 +202,7 @@ def overlay(source: Path, target: Path) -> None:
 
     Only the executable bit is copied, as in git, so that images do not depend on the umask.
     """
-    for path in sorted(source.rglob("*")):
+    for path in paths.below(source):
         copy = target / path.relative_to(source)
         if path.is_dir() and not path.is_symlink():
             if not copy.is_dir():

@@ -83,7 +83,7 @@ def opened(server: Server, keys_dir: Path, cache_dir: Path, local: Path) -> Iter
         kind=ErrorKind.LOCKED,
     )
     with atomic.lock(directory.with_suffix(".lock"), seconds=30, busy=lambda: busy):
-        for stale in (directory / "metadata", *directory.glob(f"{EXTENSIONS}/*/metadata")):
+        for stale in (directory / "metadata", *paths.glob(directory, f"{EXTENSIONS}/*/metadata")):
             cache.remove(stale)
         mirror = Mirror(server, keys_dir, directory, local, server.destination())
         mirror.follow_roots()
@@ -233,7 +233,8 @@ class Mirror:
         """
         part = publish.part(self.directory, extension)
         state = self._states[extension]
-        newest = max(part.glob("metadata/*.targets.json"), key=lambda p: int(p.name.split(".")[0]))
+        revisions = paths.glob(part, "metadata/*.targets.json")
+        newest = max(revisions, key=lambda file: int(file.name.split(".")[0]))
         roots = tuple(keys.dump(root).decode() for root in keys.roots(self.keys_dir))
         draft = Draft(state.targets.version if state else 0, newest.read_text(), roots)
         (part / "draft.json").write_bytes(publication.dump(draft))

@@ -75,7 +75,7 @@ class Publisher:
     def _check_same_keys(self, roots: Sequence[Metadata[Root]]) -> None:
         """Require all roots that the server has, so that a replaced key cannot add an extension."""
         patterns = ("metadata/*.root.json", f"{EXTENSIONS}/*/metadata/*.root.json")
-        for path in (path for pattern in patterns for path in self.repository.glob(pattern)):
+        for path in (path for pattern in patterns for path in paths.glob(self.repository, pattern)):
             root = Metadata[Root].from_file(str(path)).signed
             if root.version > len(roots) or roots[root.version - 1].signed != root:
                 raise PublishError(

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from tuf.api.metadata import Metadata, Root, Targets
 
+from proa import paths
 from proa.factory.signing import retention
 from proa.factory.signing.errors import PublishError
 from proa.factory.signing.storage import load_state
@@ -40,7 +41,8 @@ def check(
     had = retention.known(old)
     has = retention.known(new)
     added = has.items() - had.items()
-    others = {path.name: path for path in (repository / EXTENSIONS).glob("*")} | {"": repository}
+    others = {path.name: path for path in paths.glob(repository / EXTENSIONS, "*")}
+    others[""] = repository
     for name, path in others.items():
         state = load_state(path, roots) if name != extension and added else None
         if state and added & retention.known(state.targets).items():

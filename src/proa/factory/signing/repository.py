@@ -35,6 +35,7 @@ from tuf.api.metadata import (
     Timestamp,
 )
 
+from proa import paths
 from proa.factory import atomic
 from proa.factory.signing import keys, parts, retention
 from proa.factory.signing.errors import PublishError, damaged
@@ -270,8 +271,8 @@ def skip_ahead(repository: Path, online_keys: Path, now: datetime) -> None:
 
 def _extensions(repository: Path) -> list[Path]:
     """Return the repositories of extensions, which have the same keys."""
-    found = repository.glob(f"{EXTENSIONS}/*/metadata/timestamp.json")
-    return [path.parents[1] for path in sorted(found)]
+    found = paths.glob(repository, f"{EXTENSIONS}/*/metadata/timestamp.json")
+    return [path.parents[1] for path in found]
 
 
 def list_versions(repository: Path) -> list[Listed]:

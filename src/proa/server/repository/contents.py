@@ -103,7 +103,7 @@ def built(directory: Path) -> Contents:
     """Return the release in a directory that ``proa build`` wrote."""
     hint = "Pass the directory that `proa build --out` wrote."
     system = _load(directory / MANIFEST, hint, ErrorKind.NOT_FOUND)
-    found = sorted(directory.glob(f"{EXTENSIONS}/*/{MANIFEST}"))
+    found = paths.glob(directory, f"{EXTENSIONS}/*/{MANIFEST}")
     extensions = {file.parent.name: _load(file, hint, ErrorKind.NOT_FOUND) for file in found}
     others = {name: built(directory / VARIANTS / name) for name in system.variants}
     return Contents(

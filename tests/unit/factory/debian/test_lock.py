@@ -12,6 +12,7 @@ from proa.factory import locks, recipe
 from proa.factory.debian import lock, resolve, store
 from proa.factory.debian.lock import Lock, Locked
 from proa.wire.errors import UserError
+from support.unreadable import unreadable
 
 DAY = 86400
 
@@ -128,5 +129,7 @@ def test_the_packages_of_published_releases_are_kept(tmp_path, monkeypatch) -> N
         for file in directory.glob("locks/*"):
             os.utime(file, (0, 0))
         (targets / f"published/{'0' * 64}.usr.erofs").touch()
+        with unreadable(targets):
+            store.prune(directory)
         store.prune(directory)
     assert {*directory.glob("*.deb")} == {store.path(directory, one) for one in EXAMPLE.everything}
