@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
+from benchmarks.parts import wait_for
+
 RELEASED = "4f5d4ec"
 CHECKOUT = Path(__file__).resolve().parents[1]
 UP = "./proa up"
@@ -56,7 +58,7 @@ def first_test(sources: Path, work: Path, say: Say) -> Figures:
     os.sync()
     started = time.monotonic()
     command = [sys.executable, sources / "proa", "test"]
-    if subprocess.run(command, env=_environment(work), stdout=sys.stderr).returncode:
+    if wait_for(subprocess.Popen(command, env=_environment(work), stdout=sys.stderr)):
         print(f"Tests of {work.name} have failed, which can change their time.")
     seconds = time.monotonic() - started
     say(f"{work.name}: {seconds:.0f} s")

@@ -51,12 +51,21 @@ def has_passed(part: str, tests: list[str]) -> bool:
     return result == "passed" and subprocess.run(compare, capture_output=True).returncode == 0
 
 
+def wait_for(tests: subprocess.Popen[bytes]) -> int:
+    """Return the exit status of `proa test`. After Ctrl-C, let it stop its machines first."""
+    try:
+        return tests.wait()
+    except KeyboardInterrupt:
+        tests.wait()  # subprocess.run would kill it, and leave pytest running
+        raise
+
+
 def run(part: str) -> bool:
     """Run a part, save its result, and return whether it has passed."""
     git = ["git", "-C", CHECKOUT, "rev-parse", "--short", "HEAD"]
     commit = subprocess.check_output(git, text=True).strip()
     started = time.monotonic()
-    passed = subprocess.run([CHECKOUT / "proa", "test", "--part", part]).returncode == 0
+    passed = wait_for(subprocess.Popen([CHECKOUT / "proa", "test", "--part", part])) == 0
     minutes = (time.monotonic() - started) / 60
     save_result(part, ["passed" if passed else "failed", f"{minutes:.0f}", commit])
     return passed
@@ -76,7 +85,10 @@ def main() -> int:
     if args.list:
         print(*chosen, sep="\n")
         return 0
-    results = [run(part) for part in chosen]
+    try:
+        results = [run(part) for part in chosen]
+    except KeyboardInterrupt:
+        return 130
     return 0 if all(results) else 1
 
 
