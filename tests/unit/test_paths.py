@@ -12,7 +12,7 @@ from proa import paths
 from proa.factory import digest, publish
 from proa.factory.signing import repository, sweep
 from proa.fleet import transfer
-from proa.wire.errors import UserError
+from proa.wire.errors import ErrorKind, UserError
 from support import fleet
 from support.releases import make_release
 from support.unreadable import unreadable
@@ -104,20 +104,20 @@ def test_listings_are_those_of_pathlib(tmp_path, seed):
 
 
 @pytest.mark.parametrize(
-    ("read", "directory"),
+    ("read", "directory", "error"),
     [
-        (transfer.files_in, "files/etc"),
-        (digest.of_tree, "files/etc"),
-        (publish.extensions, "extensions"),
-        (sweep.revisions, "extensions"),
-        (sweep.revisions, "metadata"),
+        (transfer.files_in, "files/etc", PermissionError),
+        (digest.of_tree, "files/etc", PermissionError),
+        (publish.extensions, "extensions", PermissionError),
+        (sweep.revisions, "extensions", UserError),
+        (sweep.revisions, "metadata", UserError),
     ],
 )
-def test_an_unreadable_directory_is_not_left_out(tmp_path, read, directory):
+def test_an_unreadable_directory_is_not_left_out(tmp_path, read, directory, error):
     for name in ("files/etc", "extensions", "metadata"):
         (tmp_path / name).mkdir(parents=True)
     (tmp_path / "metadata/timestamp.json").touch()
-    with unreadable(tmp_path / directory), pytest.raises(PermissionError, match=directory):
+    with unreadable(tmp_path / directory), pytest.raises(error, match=directory):
         read(tmp_path)
 
 
@@ -126,6 +126,7 @@ def test_a_renewal_that_cannot_reach_the_extensions_fails(tmp_path):
     (published / "extensions").mkdir(exist_ok=True)
     timestamp = published / "metadata/timestamp.json"
     before = timestamp.read_bytes()
-    with unreadable(published / "extensions"), pytest.raises(PermissionError):
+    with unreadable(published / "extensions"), pytest.raises(UserError) as raised:
         repository.refresh(published, tmp_path / "keys", fleet.START, force=True)
+    assert raised.value.kind == ErrorKind.REPOSITORY
     assert timestamp.read_bytes() != before  # machines still get updates of the system

@@ -18,6 +18,7 @@ from proa.factory.signing.signer import DEFAULT_LIFETIMES, Signer, accepted_root
 from proa.factory.signing.storage import (
     State,
     copy_target,
+    find,
     load_state,
     locked,
     target_path,
@@ -75,7 +76,7 @@ class Publisher:
     def _check_same_keys(self, roots: Sequence[Metadata[Root]]) -> None:
         """Require all roots that the server has, so that a replaced key cannot add an extension."""
         patterns = ("metadata/*.root.json", f"{EXTENSIONS}/*/metadata/*.root.json")
-        for path in (path for pattern in patterns for path in paths.glob(self.repository, pattern)):
+        for path in (path for pattern in patterns for path in find(self.repository, pattern)):
             root = Metadata[Root].from_file(str(path)).signed
             if root.version > len(roots) or roots[root.version - 1].signed != root:
                 raise PublishError(

@@ -34,10 +34,10 @@ def create(
     With ``unattended``, it gets a new signing key, which a new root in both directories lists.
     """
     keys.roots(directory)
-    if out.is_symlink() or out.is_mount() or paths.is_file(out) or paths.glob(out, "*"):
-        message = f"cannot create {out}: it exists and is not an empty directory"
-        raise KeysError(message, hint="Choose another --out.")
     with keys.reporting_errors(out):
+        if out.is_symlink() or out.is_mount() or paths.is_file(out) or paths.glob(out, "*"):
+            message = f"cannot create {out}: it exists and is not an empty directory"
+            raise KeysError(message, hint="Choose another --out.")
         parent = out.absolute().parent
         parent.mkdir(parents=True, exist_ok=True)
         with tempfile.TemporaryDirectory(dir=parent, prefix=f".{out.name}-") as temporary:

@@ -11,10 +11,9 @@ from pathlib import Path
 
 from tuf.api.metadata import Metadata, Root, Targets
 
-from proa import paths
 from proa.factory.signing import retention
 from proa.factory.signing.errors import PublishError
-from proa.factory.signing.storage import load_state
+from proa.factory.signing.storage import find, load_state
 from proa.wire import removed
 from proa.wire.errors import ErrorKind
 from proa.wire.manifest import EXTENSIONS
@@ -41,7 +40,7 @@ def check(
     had = retention.known(old)
     has = retention.known(new)
     added = has.items() - had.items()
-    others = {path.name: path for path in paths.glob(repository / EXTENSIONS, "*")}
+    others = {path.name: path for path in find(repository, f"{EXTENSIONS}/*")}
     others[""] = repository
     for name, path in others.items():
         state = load_state(path, roots) if name != extension and added else None

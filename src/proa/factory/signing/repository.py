@@ -35,7 +35,6 @@ from tuf.api.metadata import (
     Timestamp,
 )
 
-from proa import paths
 from proa.factory import atomic
 from proa.factory.signing import keys, parts, retention
 from proa.factory.signing.errors import PublishError, damaged
@@ -50,6 +49,7 @@ from proa.factory.signing.signer import (
 from proa.factory.signing.storage import (
     copy_target,
     current_state,
+    find,
     load_state,
     locked,
     target_path,
@@ -271,7 +271,7 @@ def skip_ahead(repository: Path, online_keys: Path, now: datetime) -> None:
 
 def _extensions(repository: Path) -> list[Path]:
     """Return the repositories of extensions, which have the same keys."""
-    found = paths.glob(repository, f"{EXTENSIONS}/*/metadata/timestamp.json")
+    found = find(repository, f"{EXTENSIONS}/*/metadata/timestamp.json")
     return [path.parents[1] for path in found]
 
 

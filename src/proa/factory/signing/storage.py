@@ -59,6 +59,18 @@ def locked(repository: Path, seconds: float = 30, *, must_exist: bool = False) -
         ) from None
 
 
+def find(repository: Path, pattern: str) -> list[Path]:
+    """Return the matching paths of a repository. Raises PublishError if some cannot be listed."""
+    try:
+        return paths.glob(repository, pattern)
+    except OSError as error:
+        raise PublishError(
+            f"cannot read the repository {repository}: {error.filename}: {error.strerror}",
+            hint="Check its disk and its permissions, and repeat the command.",
+            kind=ErrorKind.REPOSITORY,
+        ) from None
+
+
 def load_state(repository: Path, trusted: Sequence[Metadata[Root]] | None) -> State | None:
     """Read and verify the current metadata. Return None if nothing was published yet.
 

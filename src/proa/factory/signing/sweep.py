@@ -12,7 +12,7 @@ from pathlib import Path
 
 from proa import paths
 from proa.factory.signing import retention
-from proa.factory.signing.storage import State, current_state, locked, target_path
+from proa.factory.signing.storage import State, current_state, find, locked, target_path
 from proa.wire import removed, variant
 from proa.wire.manifest import BOOT, EXTENSIONS, PAYLOAD_FILES
 from proa.wire.publication import Revision
@@ -26,7 +26,7 @@ _TARGET = re.compile(r"[0-9a-f]{64}\.(.+)")
 
 def extensions(repository: Path) -> list[str]:
     """Return the names of the extensions in a repository."""
-    found = paths.glob(repository, f"{EXTENSIONS}/*/metadata/timestamp.json")
+    found = find(repository, f"{EXTENSIONS}/*/metadata/timestamp.json")
     return sorted(path.parents[1].name for path in found)
 
 
@@ -72,7 +72,7 @@ def _parts(repository: Path) -> Iterator[tuple[str, Path]]:
 def _numbered(part: Path, role: str) -> list[tuple[int, datetime]]:
     """Return the versions of a role's files in order, with the times when they were written."""
     found = []
-    for file in paths.glob(part, f"metadata/*.{role}.json"):
+    for file in find(part, f"metadata/*.{role}.json"):
         with contextlib.suppress(ValueError, FileNotFoundError):
             written = datetime.fromtimestamp(file.stat().st_mtime, UTC)
             found.append((int(file.name.partition(".")[0]), written))
