@@ -11,6 +11,7 @@ from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, VERSION, in_pod, kubectl
 from proa.machine.cluster.members import REPLACE_SECONDS
+from support.kubernetes_nodes import wait_until_connected
 
 pytestmark = pytest.mark.machine
 
@@ -74,5 +75,6 @@ def test_it_becomes_a_control_plane_again_after_a_new_installation(stage, config
     wait_for_own_api(machines, "web", "get deployments")
     for workload in ("deployment/web", "daemonset/shell"):
         kubectl(machines, f"rollout status --timeout=9m {workload}")
+    wait_until_connected(machines, machine=AGAIN, node=new)
     pages = in_pod(machines, new, "for _ in $(seq 12); do wget -qO- -T 5 http://web/; done")
     assert pages.splitlines() == [PAGE] * 12

@@ -9,6 +9,7 @@ from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, VERSION, WORKER, in_pod
 from support import released
 from support.kubernetes_fleet import GUIDE
+from support.kubernetes_nodes import wait_until_connected
 
 pytestmark = pytest.mark.machine
 
@@ -78,5 +79,6 @@ def test_a_new_machine_with_the_old_cloud_config_becomes_a_worker(stage, machine
     kubernetes.start(stage, config, [WORKER])
     wait_for(machines, PLANES[0], "4 of 4 nodes Ready, 3 of 3 control", STATUS, PATIENCE)
     kubernetes.kubectl(machines, "rollout status --timeout=9m daemonset/shell")
+    wait_until_connected(machines, machine=WORKER, node=WORKER)
     assert in_pod(machines, WORKER, "wget -qO- -T 10 http://web/") == PAGE
     assert "applied on 4 of 4" in machines.run(WORKER, GROUP)
