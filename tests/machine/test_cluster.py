@@ -21,6 +21,7 @@ CHECKS = (
     ("etcdctl put greeting hello", "OK"),
     ("getent ahostsv4 ssh.service.internal", "10.0.2.15"),
 )
+JOURNAL = "sudo journalctl -b -o short-monotonic -n 100 -u 'proa-*' -u 'etcd*'"
 
 
 def test_one_machine_is_a_cluster(release: Path, site: Site) -> None:
@@ -54,7 +55,9 @@ def test_one_machine_is_a_cluster(release: Path, site: Site) -> None:
             end = time.monotonic() + 300
             for command, expected in CHECKS:
                 while expected not in (output := ssh.run(command, check=False, timeout=120)):
-                    assert time.monotonic() < end, output
+                    if time.monotonic() >= end:
+                        journal = ssh.run(JOURNAL, check=False, timeout=120)
+                        pytest.fail(f"`{command}` printed {output!r}\n{journal}")
                     time.sleep(2)
     finally:
         guest.remove()
