@@ -341,7 +341,7 @@ def test_the_machine_boots_and_can_finish_the_update(bench: Bench, moment: Momen
         + ("; power-cycled because it hung" if guest.power_cycles > cycles else ""),
         flush=True,
     )
-    assert not failed, failed
+    assert not failed, f"{failed}\n{_journal(bench, failed)}"
     assert first["version"] in moment.boots
     assert first["failed"] == {}
     assert code == 0
@@ -394,6 +394,12 @@ def _wait_for_commit(bench: Bench) -> None:
     up.wait_for_health_check(bench.machine, bench.shell)
     condition = bench.status()["condition"]
     assert condition == "committed", condition
+
+
+def _journal(bench: Bench, failed: str) -> str:
+    """Return the log of the units that ``systemctl --failed`` has listed."""
+    units = shlex.join(f"--unit={line.split()[0]}" for line in failed.splitlines())
+    return bench.shell.run(f"sudo journalctl -b -o short-monotonic -n 100 {units}", check=False)
 
 
 def _describe(state: dict[str, Any], status: dict[str, Any]) -> str:
