@@ -69,8 +69,13 @@ def test_only_a_container_that_holds_old_files_restarts(updated):
 
 
 def test_a_container_that_logs_a_lot_does_not_wait_for_docker(updated):
-    times = map(int, updated[0].run("sudo docker logs talker | cut -c-10").split())
-    assert max(later - earlier for earlier, later in itertools.pairwise(times)) < 10
+    stage, _ = updated
+    times = map(int, stage.run("sudo docker logs talker | cut -c-10").split())
+    pause, start = max((later - earlier, earlier) for earlier, later in itertools.pairwise(times))
+    print(f"The longest pause took {pause} s and began at {start}.")
+    around = f"--since=@{start - 90} --until=@{start + pause + 30}"
+    print(stage.run(f"sudo journalctl --output=short-unix {around}"))
+    assert pause < 10
 
 
 def test_swap_stays_on(updated):
