@@ -57,6 +57,54 @@ resolvectl revert eth0
 systemctl stop provider
 ip address delete 192.0.2.53/32 dev lo
 """
+# Clients like CoreDNS: each keeps its socket, and connects again only if TCP reports the end.
+_WITH_KEPT_SOCKETS = r"""
+import itertools, socket
+from proa.machine.reboot import names, quiet
+
+SERVER = ("169.254.53.1", 53)
+QUERY = b"\1\0\0\1\0\0\0\0\0\0\2ns\10internal\0\0\1\0\1"  # without its ID
+ADDRESS = socket.inet_aton("127.0.0.1")
+ids = itertools.count()
+
+def udp_socket():
+    new = socket.socket(type=socket.SOCK_DGRAM)
+    new.settimeout(10)
+    new.connect(SERVER)
+    return new
+
+def ask(client):
+    query = next(ids).to_bytes(2) + QUERY
+    length = len(query).to_bytes(2) if client.type == socket.SOCK_STREAM else b""
+    try:
+        client.send(length + query)
+        return client.recv(512)
+    except OSError:
+        return b""
+
+def ask_all(when):
+    global tcp
+    if not (answer := ask(tcp)):
+        tcp = socket.create_connection(SERVER, 10)
+        answer = ask(tcp)
+    print(when, "TCP", ADDRESS in answer, "UDP", *(ADDRESS in ask(client) for client in udp))
+
+system = quiet.system_from_environment()
+udp = [udp_socket()]
+tcp = socket.create_connection(SERVER, 10)
+ask_all("before:")
+
+names.stand_in(system)
+try:
+    # As after the zone's server has stopped: systemd-resolved still answers, with errors.
+    system.output("resolvectl", "dns", "names", "127.0.0.1:9")
+    udp.append(udp_socket())
+    ask_all("during:")
+finally:
+    system.output("resolvectl", "dns", "names", "127.0.0.1:1053")
+    names.end(system)
+ask_all("after:")
+"""
 _WITH_RULES = """
 may_forward() {
     python3 -c "from proa.machine.reboot import names, quiet
@@ -153,6 +201,17 @@ def test_containers_resolve_names_while_a_quiet_update_stops_the_services(
     assert answers.split() == ["192.0.2.7", "kept.service.internal", "192.0.2.8", "example.org"]
     assert "quiet" not in machines.run("web-1", "sudo nft list tables")
     machines.run("web-1", f"etcdctl del {key}")
+
+
+def test_clients_that_keep_their_socket_resolve_names_throughout_a_quiet_update(
+    machines: Cluster,
+) -> None:
+    answers = machines.shells["web-1"].run("sudo python3 -", stdin=_WITH_KEPT_SOCKETS.encode())
+    assert answers.splitlines() == [
+        "before: TCP True UDP True",
+        "during: TCP True UDP True True",
+        "after: TCP True UDP True True",
+    ]
 
 
 def test_the_owners_rules_for_dns_apply_to_all_names_but_the_clusters(machines: Cluster) -> None:
