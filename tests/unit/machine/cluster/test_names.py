@@ -9,6 +9,9 @@ import pytest
 from proa.machine.cluster import names, services
 from proa.machine.cluster.etcd import KeyValue
 from proa.machine.cluster.services import Service
+from proa.machine.cluster.tasks import dns
+from proa.machine.system.errors import MachineError
+from proa.machine.system.machine import Completed, System
 
 
 def entries(*instances: tuple[str, object]) -> dict[str, KeyValue]:
@@ -61,3 +64,22 @@ def test_containers_are_found_by_their_label() -> None:
         {"Labels": {"proa.service": "No\nname"}, "Status": "Up 1 second", "Ports": ports},
     ]
     assert set(services.containers(described)) == {Service("web", 8080), Service("db", 5432)}
+
+
+def test_a_name_server_that_keeps_the_earlier_zone_is_an_error(tmp_path) -> None:
+    def run(command, _seconds):
+        return Completed(1, "out of memory") if "reload" in command else Completed(0, "")
+
+    with pytest.raises(MachineError, match="out of memory"):
+        dns.load_zone(System(tmp_path, run=run))
+
+
+def test_a_name_server_that_does_not_start_is_not_reloaded(tmp_path) -> None:
+    actions = []
+
+    def run(command, _seconds):
+        actions.append(command[1])
+        return Completed(1, "failed")
+
+    dns.load_zone(System(tmp_path, run=run))
+    assert actions == ["start"]

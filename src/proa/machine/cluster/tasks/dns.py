@@ -6,6 +6,9 @@ import asyncio
 
 from proa.machine.cluster import names, services
 from proa.machine.cluster.node import Node
+from proa.machine.system.machine import System
+
+_SERVER = "proa-names.service"
 
 
 async def run(node: Node) -> None:
@@ -14,7 +17,12 @@ async def run(node: Node) -> None:
     path.parent.mkdir(mode=0o755, parents=True, exist_ok=True)
     async for entries in node.etcd.follow(services.SERVICES):
         node.system.files.replace(path, names.zone(entries))
-        # systemd drops the reload of a unit that is still starting, perhaps with the earlier zone.
-        for action in ("start", "reload"):
-            command = ["systemctl", action, "proa-names.service"]
-            await asyncio.to_thread(node.system.run, command, 120)
+        await asyncio.to_thread(load_zone, node.system)
+
+
+def load_zone(system: System) -> None:
+    """Let the name server read the zone. Raise MachineError if it keeps the earlier one."""
+    # systemd drops the reload of a unit that is still starting, perhaps with the earlier zone.
+    if system.run(["systemctl", "start", _SERVER], 120).code != 0:
+        return  # it reads the zone when it starts again
+    system.output("systemctl", "reload", _SERVER)
