@@ -36,7 +36,7 @@ from tuf.api.metadata import (
 )
 
 from proa.factory import atomic
-from proa.factory.signing import keys, parts, retention
+from proa.factory.signing import keys, parts, retention, sweep
 from proa.factory.signing.errors import PublishError, damaged
 from proa.factory.signing.signer import (
     DEFAULT_LIFETIMES,
@@ -49,7 +49,6 @@ from proa.factory.signing.signer import (
 from proa.factory.signing.storage import (
     copy_target,
     current_state,
-    find,
     load_state,
     locked,
     target_path,
@@ -271,8 +270,7 @@ def skip_ahead(repository: Path, online_keys: Path, now: datetime) -> None:
 
 def _extensions(repository: Path) -> list[Path]:
     """Return the repositories of extensions, which have the same keys."""
-    found = find(repository, f"{EXTENSIONS}/*/metadata/timestamp.json")
-    return [path.parents[1] for path in found]
+    return [repository / EXTENSIONS / name for name in sweep.extensions(repository)]
 
 
 def list_versions(repository: Path) -> list[Listed]:
