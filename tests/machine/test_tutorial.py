@@ -117,8 +117,11 @@ def test_a_fix_reaches_both_machines_without_a_person(lab):
     lab.mirror.upload("openssl", fixes=["CVE-2099-0001"])
     lab.type("proa ssh web-1 systemctl is-active proa-autopilot.timer")
     lab.machines.run("web-1", "sudo systemctl start --no-block proa-autopilot")  # saves 15 minutes
-    wait_for_version(lab, "web-1", "1.0.1", seconds=2400)
-    wait_for_version(lab, "web-2", "1.0.1")
+    try:
+        wait_for_version(lab, "web-1", "1.0.1", seconds=2400)
+        wait_for_version(lab, "web-2", "1.0.1")
+    finally:
+        lab.type("proa ssh web-1 'sudo journalctl -u proa-autopilot'; proa status", status=None)
     lab.type("proa autopilot", "CVE-2099-0001", "with shop")
     lab.type(f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}", "two")
 
