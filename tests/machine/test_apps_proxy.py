@@ -22,6 +22,14 @@ mount --bind /var/tmp/caddy /usr/bin/caddy
 rm /run/proa/proxy-image
 systemctl restart proa-apps-boot.service
 '"""
+# The next Caddy waits three seconds for a file of the certificate, as on a busy disk.
+SLOW_CERTIFICATE = f"""
+cd /var/lib/proa/proxy/data/hello/certificates/*/{DOMAIN}
+cp {DOMAIN}.json saved
+mkfifo pipe
+mv pipe {DOMAIN}.json
+systemd-run --same-dir sh -c 'exec > {DOMAIN}.json; mv saved {DOMAIN}.json; sleep 3; cat *.json'
+"""
 # The proxy starts as after months without power. No renewal can replace the copy for "unused".
 LONG_PAUSE = f"""
 docker stop proa-proxy
@@ -79,6 +87,7 @@ def test_another_caddy_takes_over_without_a_failed_request(lab):
     server = lab.server(DOMAIN, "web-1")
     hosting.wait_for_certificate(server, 20)
     before = lab.machines.run("web-1", PROXIES).split()
+    lab.machines.shells["web-1"].run("sudo sh -e", stdin=SLOW_CERTIFICATE.encode())
     with visitors.visiting([server] * 3, pause=0, keep_alive=False) as record:
         lab.machines.run("web-1", OTHER_CADDY, timeout=300)
     print(record)

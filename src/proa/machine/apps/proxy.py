@@ -210,7 +210,9 @@ def _check_ports() -> None:
 def _replace(system: System, image: str) -> None:
     """Start Caddy beside the one that runs, if any. Both can listen on the same ports."""
     system.run(["docker", "rm", "--force", _NEXT], 120)
-    if not _runs(_inspect(system, CONTAINER)):
+    if _runs(_inspect(system, CONTAINER)):
+        handover.prefer_current(system, routes.WEB_PORTS)
+    else:
         _check_ports()
     docker.docker(system, "run", "--detach", f"--name={_NEXT}", *_options(image))
     if _wait_for_start(system, _NEXT, image) is None:
