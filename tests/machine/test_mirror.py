@@ -23,6 +23,14 @@ pytestmark = [
 ]
 
 REDIRECTED = "was outdated, and now has the boot files"
+# udev needs 20 seconds for the first array, as on a busy server.
+SLOW_UDEV = b"""\
+mkdir -p /run/udev/rules.d
+cat > /run/udev/rules.d/00-slow.rules <<EOF
+KERNEL=="md*", TEST!="/run/delayed", PROGRAM="/bin/sh -c 'touch /run/delayed; sleep 20'"
+EOF
+udevadm control --reload
+"""
 
 
 @contextlib.contextmanager
@@ -68,14 +76,16 @@ def wait_for(stage, problem):
     stage.machine.wait_until(stage.shell, probe, what=repr(problem), timeout=900)
 
 
-def test_the_installer_mirrors_two_disks(stage):
+def test_the_installer_mirrors_two_disks_although_udev_is_slow(stage):
     with stage.machine.boot(memory=stage.site.release("1.0.0"), firmware=Firmware.BIOS) as shell:
         for options, expected in (
             ("--mirror /dev/vda", "is named twice"),
             ("--mirror /dev/vdb --encrypt", "needs a TPM 2.0"),
         ):
             assert expected in shell.run(f"sudo proa-install /dev/vda {options} 2>&1", check=False)
+        shell.run("sudo sh -e", stdin=SLOW_UDEV)
         shell.run("sudo proa-install /dev/vda --mirror /dev/vdb --yes", timeout=1200)
+        shell.run("test -e /run/delayed")
     boot(stage, "1.0.0", "disk2", "disk1")
     wait_for(stage, "")
     assert [disk["state"] for disk in disks(stage)["members"]] == ["active", "active"]

@@ -32,6 +32,8 @@ def create(system: System, mirror: UUID, partitions: Sequence[Path], smallest: i
         "--assume-clean",  # a new file system reads only what it has written
         *map(str, partitions),
     )
+    # udev creates the link. mdadm waits only a few seconds for it, and then succeeds without it.
+    system.output("udevadm", "wait", "--timeout=180", DEVICE)
 
 
 def assemble(system: System, partitions: Sequence[Path]) -> None:
