@@ -20,6 +20,8 @@ OWN = "/var/lib/proa/own-disks"
 """The UUIDs of what documents have created or reused. No document erases these, even if it has
 another name for the device."""
 _OUTPUT = "/run/proa/cloudinit/program.log"
+_NEW_DEVICE_SECONDS = 45
+"""How long a busy udev may take for a device that has just been created or opened."""
 
 
 @dataclass(frozen=True)
@@ -139,7 +141,7 @@ class Devices:
 
     # Programs.
 
-    def wait(self, path: str, seconds: int = blocks.SETTLE_SECONDS) -> None:
+    def wait(self, path: str, seconds: int = _NEW_DEVICE_SECONDS) -> None:
         """Wait until udev has set up a device."""
         try:
             self.machine.run(("udevadm", "wait", f"--timeout={seconds}", self.node(path)), b"")

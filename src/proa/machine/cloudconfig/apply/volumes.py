@@ -33,7 +33,7 @@ def wait(devices: Devices, volume: Volume) -> None:
         return
     for words in map(str.split, _crypttab(devices.machine)):
         if words[:1] == [volume.name] and len(words) > 1:
-            devices.wait(blocks.link_of(words[1]) or words[1])
+            devices.wait(blocks.link_of(words[1]) or words[1], blocks.SETTLE_SECONDS)
             _start(devices, volume)
 
 
