@@ -17,6 +17,7 @@ from proa.machine.cloudconfig.apply.partitions import TableEntry, lay_out
 from proa.machine.cloudconfig.apply.updated import hold_back
 from proa.machine.cloudconfig.changes import Partition
 from proa.machine.cloudconfig.history import History
+from proa.machine.system import CommandFailed
 from proa.machine.system.files import FileProblem
 from support.cloudconfig import mode_of, plan
 from support.cloudconfig_disks import FakeMachine
@@ -34,6 +35,7 @@ class Disks(FakeMachine):
         super().__init__(root)
         for name in ("vdb", "vdc", "vdd"):
             self.disk(name, size=400 * MIB)
+        self.udev_seconds = 0
         self.react = self.imitate
 
     def imitate(self, command: Sequence[str], _stdin: bytes) -> None:
@@ -44,6 +46,10 @@ class Disks(FakeMachine):
             self.contents[name] = {"TYPE": "ext4", "UUID": f"of-{name}"}
         if "luksFormat" in command:
             self.contents[name] = {"TYPE": "crypto_LUKS", "UUID": f"of-{name}"}
+        if tuple(command[:2]) == ("udevadm", "wait"):
+            timeout = int(command[2].removeprefix("--timeout="))
+            if timeout < self.udev_seconds:
+                raise CommandFailed("udevadm: timed out")
 
     def result(self, body: str) -> tuple[str, str]:
         (result,) = self.boot(body).results
@@ -130,6 +136,20 @@ def test_replace_fs_counts_on_a_table_that_the_document_reuses(fake) -> None:
 def test_a_volume_for_the_tpm_needs_one(fake) -> None:
     assert "has no TPM" in fake.result(LUKS % ", tpm2: true")[1]
     assert fake.writes == []
+
+
+def test_a_new_volume_waits_for_a_busy_udev(fake) -> None:
+    fake.udev_seconds = 30
+    status, note = fake.result(LUKS % "")
+    assert status == "done", note
+
+
+@pytest.mark.parametrize(("body", "device"), [(RAID, "/dev/md/a"), (LUKS % "", "/dev/mapper/a")])
+def test_a_new_device_that_does_not_appear_is_reported(fake, body, device) -> None:
+    fake.udev_seconds = 3600
+    status, note = fake.result(body)
+    assert status == "failed"
+    assert f"{device} has not appeared within 45 s" in note
 
 
 def test_xfs_needs_300_mib(fake) -> None:
