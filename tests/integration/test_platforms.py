@@ -26,6 +26,16 @@ from support.machine import make_release
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 
 OVF = "{http://schemas.dmtf.org/ovf/envelope/1}"
+GIB = 1 << 30
+
+
+@pytest.fixture(scope="module", autouse=True)
+def small_disks():
+    """Hashing empty space is slow. tests/machine/test_platforms.py uses the real size."""
+    with pytest.MonkeyPatch.context() as patch:
+        # The remainder stays, because Google Cloud rejects a disk that has one.
+        patch.setattr(make, "_DISK_BYTES", GIB + make._DISK_BYTES % GIB)
+        yield
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +83,7 @@ def test_the_index_describes_every_file(images: Path) -> None:
     used = {name for platform in index["platforms"].values() for name in platform["files"]}
     assert used == set(index["files"])
     for name, file in index["files"].items():
-        if file["size"] < 1 << 30:
+        if file["size"] < GIB:
             data = (images / name).read_bytes()
             assert (len(data), hashlib.sha256(data).hexdigest()) == (file["size"], file["sha256"])
 
@@ -88,7 +98,7 @@ def test_google_cloud_needs_a_file_disk_raw_of_whole_gibibytes(
 ) -> None:
     subprocess.run(["tar", "-C", tmp_path, "-xzSf", images / "proa-1.1.0-gce.tar.gz"], check=True)
     (disk,) = tmp_path.iterdir()
-    assert (disk.name, disk.stat().st_size % (1 << 30)) == ("disk.raw", 0)
+    assert (disk.name, disk.stat().st_size % GIB) == ("disk.raw", 0)
     assert_same_disk(disk, release)
 
 
