@@ -232,6 +232,8 @@ class Life:
         for host in world.hosts:
             if host.died_at is not None and host.died_at < known:
                 return f"{host.name} is dead"
+            if host.phase is Phase.ON_TRIAL:
+                continue  # it runs the next version, and its health is unknown until the verdict
             is_long_broken = host.is_broken and host.committed_at + 25 * MINUTE < known
             if host.is_running and is_long_broken and host.on_since < known:
                 return f"the workload of {host.name} is down"

@@ -6,7 +6,7 @@ import pytest
 
 from proa.server.model import RolloutState
 from support import world as worlds
-from support.world import DAY, HOUR, Flaw, Habits
+from support.world import DAY, HOUR, MINUTE, Flaw, Habits
 from support.year import INCIDENTS, INTERVAL, Life, Season, Week
 
 SCALING = Habits(mean_life=6 * HOUR)
@@ -68,6 +68,19 @@ def test_machines_do_not_start_what_they_were_offered_before_the_night(tmp_path)
         life.live(Week(hour=1), 16.3 * HOUR)
         life.begin(Season(30, ABRUPT_NIGHTS))
         life.live(Week(hour=18, incident="server restored"), DAY)
+    assert_only_bad_releases_have_needed_the_owner(life.record)
+
+
+@pytest.mark.slow
+def test_a_good_release_repairs_a_fleet_whose_workload_is_down(tmp_path):
+    with worlds.opened(tmp_path, seed=1, interval=INTERVAL) as world:
+        life = Life(world)
+        life.begin(Season(2))
+        world.ship("1.0.1", Flaw.BREAKS_LATER)
+        world.run(4 * HOUR, step=4 * MINUTE)
+        assert all(host.is_broken for host in world.hosts)
+        life.live(Week(hour=12), DAY)
+        assert world.running("1.1.0") == 2
     assert_only_bad_releases_have_needed_the_owner(life.record)
 
 
