@@ -71,6 +71,7 @@ class Host(simulated.Machine):
         self.is_on = True
         self.died_at: float | None = None
         self.committed_at = -math.inf
+        self.added_at = world.seconds
         self.on_since = world.seconds
         self.off_since = -math.inf
         self.resumed = ""

@@ -231,13 +231,24 @@ class Life:
             return "a signature has expired"
         for host in world.hosts:
             if host.died_at is not None and host.died_at < known:
-                return f"{host.name} is dead"
+                if world.seconds < host.died_at + _remembered_for(host.died_at - host.added_at):
+                    return f"{host.name} is dead"
+                continue
             if host.phase is Phase.ON_TRIAL:
                 continue  # it runs the next version, and its health is unknown until the verdict
             is_long_broken = host.is_broken and host.committed_at + 25 * MINUTE < known
             if host.is_running and is_long_broken and host.on_since < known:
                 return f"the workload of {host.name} is down"
         return ""
+
+
+def _remembered_for(life: float) -> float:
+    """Return how long the server must remember a dead machine, by docs/reference/rollouts.md.
+
+    The server counts from the machine's last report, which may be some time before its death.
+    """
+    days = 3 if life < DAY + _NOTICE else 30
+    return days * DAY - _NOTICE
 
 
 def _is_updating(host: Host) -> bool:

@@ -5,6 +5,7 @@ import random
 import pytest
 
 from proa.server.model import RolloutState
+from proa.server.monitoring import status
 from support import world as worlds
 from support.world import DAY, HOUR, MINUTE, Flaw, Habits
 from support.year import INCIDENTS, INTERVAL, Life, Season, Week
@@ -81,6 +82,20 @@ def test_a_good_release_repairs_a_fleet_whose_workload_is_down(tmp_path):
         assert all(host.is_broken for host in world.hosts)
         life.live(Week(hour=12), DAY)
         assert world.running("1.1.0") == 2
+    assert_only_bad_releases_have_needed_the_owner(life.record)
+
+
+@pytest.mark.slow
+def test_a_machine_that_died_on_its_first_day_is_a_problem_for_three_days(tmp_path):
+    """The next release replaces the paused rollout, so the owner never removes the machine."""
+    with worlds.opened(tmp_path, seed=1, interval=INTERVAL) as world:
+        life = Life(world)
+        life.begin(Season(2))
+        world.ship("1.0.1", Flaw.KILLS_AT_BOOT)
+        life.live(Week(hour=12), 3 * DAY)
+        assert status.fleet_status(world.context).missing == 1
+        life.live(Week(hour=1), DAY)
+        assert status.fleet_status(world.context).machines == 1
     assert_only_bad_releases_have_needed_the_owner(life.record)
 
 
