@@ -145,7 +145,10 @@ class Life:
         ids = [host.machine_id for host in hosts]
         self.world.terminate(list(hosts))
         for part in stored_machines.chunks(ids):
-            machines.remove_machines(self.world.context, part)
+            with self.world.store.read() as db:
+                known = list(stored_machines.get(db, part))  # it forgets dead machines
+            if known:
+                machines.remove_machines(self.world.context, known)
 
     # --- Incidents ---
 

@@ -96,6 +96,8 @@ def test_a_machine_that_died_on_its_first_day_is_a_problem_for_three_days(tmp_pa
         assert status.fleet_status(world.context).missing == 1
         life.live(Week(hour=1), DAY)
         assert status.fleet_status(world.context).machines == 1
+        life.begin(Season(3))
+        assert status.fleet_status(world.context).machines == 3
     assert_only_bad_releases_have_needed_the_owner(life.record)
 
 
