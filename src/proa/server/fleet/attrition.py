@@ -1,7 +1,8 @@
 """Test whether machines vanish more often with a new version than without it. Pure functions.
 
 Autoscalers, power cuts and people remove machines all the time. So the machines that are trying the
-version are compared with a control group: the other machines of their channel.
+version are compared with a control group: the other machines of their channel. A machine that
+returns was no loss, so an outage or a night does not excuse later deaths.
 """
 
 from __future__ import annotations
@@ -32,6 +33,9 @@ class Sample:
 
     def __add__(self, other: Sample) -> Sample:
         return Sample(self.vanished + other.vanished, self.seconds + other.seconds)
+
+
+_RETURN = Sample(vanished=-1)
 
 
 @dataclass(frozen=True)
@@ -88,6 +92,28 @@ def with_shutdown(attrition: Attrition) -> Attrition:
     losses, shutdowns = divmod(attrition.shutdowns + 1, _SHUTDOWNS_PER_LOSS)
     earlier = attrition.earlier + Sample(vanished=losses)
     return replace(attrition, earlier=earlier, shutdowns=shutdowns)
+
+
+def without_shutdown(attrition: Attrition) -> Attrition:
+    """Return the record after a machine of the control group has returned from a shutdown."""
+    if attrition.shutdowns or not attrition.earlier.vanished:
+        return replace(attrition, shutdowns=max(attrition.shutdowns - 1, 0))
+    earlier = attrition.earlier + _RETURN
+    return replace(attrition, earlier=earlier, shutdowns=_SHUTDOWNS_PER_LOSS - 1)
+
+
+def without_loss(attrition: Attrition, *, was_trying: bool) -> Attrition:
+    """Return the record after a machine that had vanished has returned.
+
+    The record does not say when a machine has vanished, so this takes back the newest loss.
+    """
+    if was_trying and attrition.trying.vanished:
+        return replace(attrition, trying=attrition.trying + _RETURN)
+    if not was_trying and attrition.control.vanished:
+        return replace(attrition, control=attrition.control + _RETURN)
+    if not was_trying and attrition.earlier.vanished:
+        return replace(attrition, earlier=attrition.earlier + _RETURN)
+    return attrition
 
 
 def for_next_rollout(attrition: Attrition, *, was_good: bool) -> Attrition:

@@ -69,3 +69,20 @@ def observe_shutdown(db: Connection, source: UpdateSource, machine: Machine) -> 
     if not attrition.is_trying(machine, source.current):
         name = source.channel.name
         save(db, name, attrition.with_shutdown(load(db, name)))
+
+
+def observe_returns(db: Connection, returned: Iterable[tuple[UpdateSource, Machine]]) -> None:
+    """Take back the losses of machines that report again. Pass them as they were while missing."""
+    records: dict[str, Attrition] = {}
+    for source, machine in returned:
+        if source.channel is None or machine.trust is Trust.PENDING:
+            continue
+        name = source.channel.name
+        record = records.get(name) or load(db, name)
+        was_trying = attrition.is_trying(machine, source.current)
+        if machine.off and not was_trying:
+            records[name] = attrition.without_shutdown(record)
+        elif not machine.off and (was_trying or attrition.is_control(machine, source.current)):
+            records[name] = attrition.without_loss(record, was_trying=was_trying)
+    for name, record in records.items():
+        save(db, name, record)

@@ -116,6 +116,7 @@ class _Batch:
         ids = {app.machine_id for check in checks for app in check.request.apps[:MAX_APPS]}
         self._stored = machines.get(db, ids)
         self._changed: dict[str, Machine] = {}
+        self._returned: list[Machine] = []
         self._events: list[events.StoredEvent] = []
         self._activity: list[tuple[str, str]] = []
         self._health_reports: dict[str, health_reports.NewReport] = {}
@@ -135,6 +136,9 @@ class _Batch:
     def save(self) -> None:
         """Store the changes, and judge the rollouts in which a machine has failed."""
         self._flush()
+        attrition_records.observe_returns(
+            self._db, ((self._assigner.source(machine), machine) for machine in self._returned)
+        )
         for rollout in self._rollouts_to_judge.values():
             lifecycle.judge(self._db, rollout, self._now)
 
@@ -192,7 +196,9 @@ class _Batch:
         """Record the result of a genuine request, for the next flush."""
         if admitted := self._quota.admit(before, machine):
             self._changed[machine.machine_id] = admitted
-        if app.leaving and before and not before.missing:
+        if before and before.missing:
+            self._returned.append(before)
+        if before and app.leaving:
             attrition_records.observe_shutdown(self._db, self._assigner.source(machine), machine)
         lock_proofs.confirm(self._db, machine, app, self._now)
 

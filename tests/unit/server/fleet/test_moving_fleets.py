@@ -237,6 +237,47 @@ def test_autoscaling_does_not_hide_a_release_that_kills(world):
     assert world.failures[NEW] <= 8
 
 
+def be_away(world, hosts):
+    """Switch machines off until they are missing, and on again."""
+    world.switch_off(hosts)
+    world.run(20 * MINUTE, step=5 * MINUTE)
+    world.switch_on(hosts)
+    world.run(10 * MINUTE, step=5 * MINUTE)
+
+
+@pytest.mark.parametrize("says_goodbye", [True, False])
+def test_machines_that_have_returned_do_not_hide_a_release_that_kills(world, says_goodbye):
+    be_away(world, world.add(60, Habits(says_goodbye=says_goodbye)))
+    world.ship(NEW, Flaw.KILLS_LATER)
+    run_until(world, RolloutState.PAUSED)
+    world.run(HOUR, step=STEP)
+    assert (world.state, world.failures[NEW]) == (RolloutState.PAUSED, 11)
+
+
+def test_a_pause_outlasts_the_nights_of_the_other_machines(world):
+    world.add(1)
+    sleepers = world.add(20, Habits(says_goodbye=False))
+    world.switch_off(sleepers)
+    world.ship(NEW, Flaw.KILLS_AT_BOOT)
+    run_until(world, RolloutState.PAUSED)
+    for _ in range(2):
+        be_away(world, sleepers)
+        world.run(HOUR, step=5 * MINUTE)
+        assert (world.state, world.failures[NEW]) == (RolloutState.PAUSED, 1)
+
+
+def test_machines_that_have_returned_leave_an_autoscalers_losses_on_record(world):
+    world.add(20, Habits(mean_life=2 * HOUR, says_goodbye=False))
+    steady = world.add(20, Habits(says_goodbye=False))
+    world.run(HOUR, step=5 * MINUTE)
+    world.switch_off(steady)
+    world.run(20 * MINUTE, step=5 * MINUTE)
+    world.ship(NEW)
+    world.switch_on(steady)
+    run_until(world, RolloutState.DONE, 8 * HOUR)
+    assert alerts(world) == []
+
+
 @pytest.mark.parametrize(
     ("says_goodbye", "state"), [(True, RolloutState.DONE), (False, RolloutState.PAUSED)]
 )
