@@ -108,8 +108,9 @@ class Life:
                 halted_since = None
         if world.state in _HALTED:
             self._come_and_look()
-        rollout = world.rollout
-        self.record.outcomes[world.flaws[rollout.version], rollout.state] += 1
+        if world.state is not None:  # a restore may have undone the only rollout
+            rollout = world.rollout
+            self.record.outcomes[world.flaws[rollout.version], rollout.state] += 1
         with world.store.write() as db:
             counted = stored_machines.buckets(db)
             stored_machines.recount(db)
