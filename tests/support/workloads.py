@@ -90,7 +90,7 @@ WAYS = {
         "docker ps -q --filter label=$name | xargs -r docker stop;"
         f' script "docker run -d --label $name {RUN}"; restart',
         "docker stop $(docker ps -q --filter label=$name)",
-        r"container [a-z]+_[a-z]+",
+        r"container [a-z]+_[a-z]+[0-9]?",  # Docker adds a digit if the name is taken
     ),
     "attached": Way(
         f'unit {RESTARTS} "ExecStartPre=-docker rm -f $name" "ExecStop=-docker stop $name"'
