@@ -13,6 +13,7 @@ from proa.lab.tours.cluster import NAMES
 
 pytestmark = [pytest.mark.machine, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 
+BOOT_ID = "/proc/sys/kernel/random/boot_id"
 ID = "cat /etc/machine-id"
 HOST_KEY = "cat /etc/ssh/ssh_host_ed25519_key.pub"
 IDENTITY = "sudo proactl identity"
@@ -64,6 +65,13 @@ def start(machines, name):
     wait_for(machines, name, "State=running", "systemctl show --property=SystemState")
 
 
+def change_identity(machines, name, action):
+    """Wait for the next boot: until then, a Docker that is stopping can report "inactive" too."""
+    boot = machines.run(name, f"cat {BOOT_ID}")
+    machines.run(name, f"sudo systemd-run {IDENTITY} {action} --yes")
+    wait_for(machines, name, "rebooted", f"grep -q {boot} {BOOT_ID} || echo rebooted")
+
+
 def address_of(machines, name):
     return machines.run(name, "ip -br -4 address show eth0").split()[2].partition("/")[0]
 
@@ -99,10 +107,10 @@ def test_a_swarm_node_waits_for_its_owner(machines):
 
     machines.run("node", f"{IDENTITY} keep")
     wait_for(machines, "node", swarm, SWARM)
-    machines.run("node", f"sudo systemd-run {IDENTITY} renew --yes")
+    change_identity(machines, "node", "renew")
     wait_for(machines, "node", "inactive", SWARM)
     assert machines.run("node", HOST_KEY) != key
-    machines.run("node", f"sudo systemd-run {IDENTITY} restore --yes")
+    change_identity(machines, "node", "restore")
     wait_for(machines, "node", swarm, SWARM)
     assert machines.run("node", HOST_KEY) == key
     machines.remove("node")
