@@ -66,7 +66,10 @@ def start(machines, name):
 
 
 def change_identity(machines, name, action):
-    """Wait for the next boot: until then, a Docker that is stopping can report "inactive" too."""
+    """Renew or restore the identity, and wait for the reboot.
+
+    The swarm's state does not prove a reboot: Docker can report "inactive" while it stops.
+    """
     boot = machines.run(name, f"cat {BOOT_ID}")
     machines.run(name, f"sudo systemd-run {IDENTITY} {action} --yes")
     wait_for(machines, name, "rebooted", f"grep -q {boot} {BOOT_ID} || echo rebooted")
