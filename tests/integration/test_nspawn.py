@@ -28,19 +28,47 @@ def web(site: Site, release: Path, tmp_path: Path) -> Iterator[tuple[Machine, Sh
         yield web_machine
 
 
+def assert_released(guest: Machine) -> None:
+    end = time.monotonic() + 10  # the kernel removes loop devices a moment later
+    while str(guest.directory) in subprocess.check_output(["losetup", "--list"], text=True):
+        assert time.monotonic() < end, "the machine's loop devices are still there"
+    assert str(guest.directory) not in Path("/proc/self/mountinfo").read_text()
+
+
 def test_only_the_disk_remains_after_a_power_cut(web: tuple[Machine, Shell], site: Site) -> None:
     guest, remote = web
     first = machine.boot_id(remote)
     remote.run("echo kept | sudo tee /etc/motd")
     remote.close()
     guest.cut_power()
-    end = time.monotonic() + 10  # the kernel removes loop devices a moment later
-    while str(guest.directory) in subprocess.check_output(["losetup", "--list"], text=True):
-        assert time.monotonic() < end, "the machine's loop devices are still there"
-    assert str(guest.directory) not in Path("/proc/self/mountinfo").read_text()
+    assert_released(guest)
     guest.start(Emulator.from_cache(site.cache, print), die_with_parent=True)
     assert up.wait_for_boot(guest, remote, print) != first
     assert remote.run("cat /etc/motd") == "kept"
+
+
+@pytest.mark.parametrize("kind", ["xfs", "ext4"])
+def test_an_own_root_file_system_loses_only_unsynced_data(kind, site, release, tmp_path):
+    options = {"root_filesystem": kind, "root_size": 1 << 30}
+    with started(site, release, tmp_path / "web", **options) as (guest, remote):
+        assert remote.run("findmnt --noheadings --output FSTYPE /") == kind
+        copied = remote.run("cp --reflink=always .bashrc copy && echo yes", check=False)
+        assert (copied == "yes") == (kind == "xfs")
+
+        first = machine.boot_id(remote)
+        with contextlib.suppress(ShellError):  # the connection ends
+            remote.run("sudo systemctl reboot")
+        remote.close()
+        up.wait_for_health_check(guest, remote, not_boot=first)
+
+        remote.run("echo kept > synced; sync . synced; echo lost > unsynced")
+        assert (guest.root / "home/core/unsynced").read_text() == "lost\n"
+        remote.close()
+        guest.cut_power()
+        guest.start(Emulator.from_cache(site.cache, print), die_with_parent=True)
+        up.wait_for_boot(guest, remote, print)
+        assert remote.run("cat synced unsynced 2>/dev/null", check=False) == "kept"
+    assert_released(guest)
 
 
 def test_a_machine_boots_on_a_host_without_a_machine_id(site, release, tmp_path, monkeypatch):

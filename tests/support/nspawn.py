@@ -27,7 +27,9 @@ def drop(machines: Cluster, name: str, *packets: str) -> None:
 
 
 @contextlib.contextmanager
-def started(site: Site, release: Path, directory: Path) -> Iterator[tuple[Machine, Shell]]:
+def started(
+    site: Site, release: Path, directory: Path, **options
+) -> Iterator[tuple[Machine, Shell]]:
     """Start a machine that runs ``release``; remove it afterwards."""
     emulator = Emulator.from_cache(site.cache, print)
     key = shell.make_key(site.ssh_key)
@@ -40,6 +42,7 @@ def started(site: Site, release: Path, directory: Path) -> Iterator[tuple[Machin
         disk=disk,
         ssh_keys=[key],
         user_data=user_data,
+        **options,
     )
     try:
         with guest.shell(site.ssh_key) as remote:

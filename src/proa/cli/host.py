@@ -32,6 +32,8 @@ _SSH = {"openssh-client": "ssh"}
 _TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk", "mmdebstrap": "mmdebstrap"}
 _TEST |= {"postgresql": "/usr/lib/postgresql", "chromium": "chromium", "npm": "npm"}
 _TEST |= {"nftables": "nft", "xz-utils": "xz"}
+# For the root file systems of test machines.
+_MKFS = {"xfsprogs": "mkfs.xfs", "e2fsprogs": "mkfs.ext4"}
 NEEDS = {
     "apps": _SSH,
     "autopilot": _BUILD | _SSH,
@@ -43,8 +45,8 @@ NEEDS = {
     "kubeconfig": _SSH,
     "lock": _LOCK,
     "ssh": _SSH,
-    "test": _BUILD | _SSH | _TEST,
-    "tour": _BUILD | _SSH,
+    "test": _BUILD | _SSH | _TEST | _MKFS,
+    "tour": _BUILD | _SSH | _MKFS,
     "try": _BUILD | _SSH,
     "up": _BUILD | _SSH,
 }

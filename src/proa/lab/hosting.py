@@ -20,6 +20,7 @@ import yaml
 from proa import paths
 from proa.factory.progress import Report
 from proa.lab import up
+from proa.lab.machines import root_disk
 from proa.lab.machines.cluster import Cluster
 from proa.lab.machines.machine import free_port
 from proa.lab.services import pebble, registry
@@ -77,15 +78,23 @@ class Hosting:
     registry: Registry
     workstation: Workstation
 
-    def start(self, names: Sequence[str], settings: Mapping[str, object] | None = None) -> None:
+    def start(
+        self,
+        names: Sequence[str],
+        settings: Mapping[str, object] | None = None,
+        *,
+        root_filesystem: root_disk.FileSystem | None = None,
+        root_size: int = root_disk.DEFAULT_SIZE,
+    ) -> None:
         """Start new machines with more keys of a cloud-config, and wait until they are healthy."""
         files = (self.authority.certificate, self.authority.root, self.registry.certificate)
         document = {
             "ca_certs": {"trusted": [file.read_text() for file in files]},
             **(settings or {}),
         }
+        user_data = f"#cloud-config\n{yaml.safe_dump(document)}"
         for name in names:
-            self.machines.add(name, f"#cloud-config\n{yaml.safe_dump(document)}")
+            self.machines.add(name, user_data, root_filesystem=root_filesystem, root_size=root_size)
             self.machines.start(name)
             self.point(name, [name])
         for name in names:

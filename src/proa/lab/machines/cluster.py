@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from proa.factory.debian import sdk
-from proa.lab.machines import nspawn, shell
+from proa.lab.machines import nspawn, root_disk, shell
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.network import Network
 from proa.lab.machines.nspawn import Machine
@@ -26,8 +26,16 @@ class Cluster:
     machines: dict[str, Machine] = field(default_factory=dict)
     shells: dict[str, Shell] = field(default_factory=dict)
 
-    def add(self, name: str, user_data: str, address: str = "") -> None:
-        """Create a machine, by default with a new address."""
+    def add(
+        self,
+        name: str,
+        user_data: str,
+        address: str = "",
+        *,
+        root_filesystem: root_disk.FileSystem | None = None,
+        root_size: int = root_disk.DEFAULT_SIZE,
+    ) -> None:
+        """Create a machine, by default with a new address and its files in a host directory."""
         guest = nspawn.create(
             self.site.machines / name,
             nspawn.new_record(name),
@@ -37,6 +45,8 @@ class Cluster:
             user_data=user_data,
             network=self.network,
             address=address,
+            root_filesystem=root_filesystem,
+            root_size=root_size,
         )
         self.machines[name] = guest
         self.shells[name] = guest.shell(self.site.ssh_key)

@@ -20,7 +20,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
-from proa.lab.machines import machine, network
+from proa.lab.machines import machine, network, root_disk
 from proa.lab.machines.emulator import Emulator
 from proa.machine.boot import gpt, grub
 
@@ -114,6 +114,7 @@ exec "$lib"/ld-linux-*.so.? --library-path "$lib:$lib/systemd" \
 _LOOP_CONFIGURE = 0x4C0A
 _LOOP_CTL_GET_FREE = 0x4C82
 _AUTOCLEAR = 4
+_DIRECT_IO = 16
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -131,6 +132,8 @@ def main(arguments: Sequence[str]) -> int:
         network.plug_in(Emulator(sdk), name, namespace)
     with contextlib.ExitStack() as open_devices:
         loops = _attach(base / DISK, open_devices)
+        if (base / root_disk.FILE).exists():
+            root_disk.mount(_attach_root(base / root_disk.FILE, open_devices), base / ROOT)
         while True:
             slot = _choose_slot(base / BOOT)
             usr = _describe_disk(base, loops, slot)
@@ -166,9 +169,19 @@ def _attach(disk: Path, stack: contextlib.ExitStack) -> dict[str, Path]:
     return loops
 
 
-def _loop(file: BinaryIO, offset: int, size: int, stack: contextlib.ExitStack) -> Path:
+def _attach_root(path: Path, stack: contextlib.ExitStack) -> Path:
+    """Return a loop device for the machine's own root file system."""
+    file = stack.enter_context(path.open("r+b", buffering=0))
+    # The loop device of the previous start holds this lock until the kernel has detached it.
+    fcntl.flock(file, fcntl.LOCK_EX)
+    return _loop(file, 0, path.stat().st_size, stack, _DIRECT_IO)
+
+
+def _loop(
+    file: BinaryIO, offset: int, size: int, stack: contextlib.ExitStack, flags: int = 0
+) -> Path:
     """Return a loop device for a part of ``file``. The kernel detaches it after the last close."""
-    numbers = (0, 0, 0, offset, size, 0, 0, 0, _AUTOCLEAR)
+    numbers = (0, 0, 0, offset, size, 0, 0, 0, _AUTOCLEAR | flags)
     info = struct.pack("5Q4I64s64s32s2Q", *numbers, b"proa", b"", b"", 0, 0)
     config = struct.pack("2I", file.fileno(), 0) + info + bytes(64)
     while True:

@@ -1,8 +1,8 @@
 """Create and control Proa machines in systemd-nspawn: an unchanged release boots in two seconds.
 
 These machines have the same methods as machines in QEMU. They cannot test what needs hardware: the
-kernel, the initrd, dm-verity, the boot loaders themselves, udev, and the loss of unwritten data in
-a power cut.
+kernel, the initrd, dm-verity, the boot loaders themselves, and udev. A power cut loses unwritten
+data only if the machine has its own root file system (:mod:`root_disk`).
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from proa.lab import process
-from proa.lab.machines import machine, node, qemu
+from proa.lab.machines import machine, node, qemu, root_disk
 from proa.lab.machines.emulator import Emulator
 from proa.lab.machines.machine import APPLICATION, SSH, Record
 from proa.lab.machines.network import Network
@@ -64,9 +64,22 @@ class Machine(machine.Machine):
         )
         self.remember(qemu=started, started=time.time())
 
+    @property
+    def root(self) -> Path:
+        """The host's path to the machine's files.
+
+        If the machine has its own root file system, the path is valid only while it runs.
+        """
+        root = self.directory.absolute() / node.ROOT
+        if self.record.qemu is None or not (self.directory / root_disk.FILE).exists():
+            return root
+        return Path(f"/proc/{self.record.qemu.pid}/root{root.resolve()}")
+
     def cut_power(self) -> None:
-        """Kill all processes of the machine. Data that they have written is kept."""
+        """Kill all processes of the machine. Its own root file system loses unsynced data."""
         init = self._first_process()
+        if init is not None and (self.directory / root_disk.FILE).exists():
+            root_disk.lose_unwritten_data(self.root, self.directory / root_disk.FILE)
         super().cut_power()
         # The kernel ends the first process of the PID namespace after all others.
         while init is not None and process.is_running(init):
@@ -112,10 +125,13 @@ def create(
     user_data: str,
     network: Network | None = None,
     address: str = "",
+    root_filesystem: root_disk.FileSystem | None = None,
+    root_size: int = root_disk.DEFAULT_SIZE,
 ) -> Machine:
     """Create the machine ``record`` in ``directory`` from the raw disk image ``disk``.
 
-    In a ``network``, it gets a new address unless one is given.
+    In a ``network``, it gets a new address unless one is given. Its files are in a directory of
+    the host, or on a ``root_filesystem`` of ``root_size`` bytes.
     """
     if network is not None:
         address = address or network.new_address()
@@ -131,6 +147,8 @@ def create(
         subprocess.run(["cp", "--sparse=always", str(disk), str(new / node.DISK)], check=True)
         _copy_boot_files(emulator, disk, new / node.BOOT)
         _write_files(new, address)
+        if root_filesystem is not None:
+            root_disk.create(new / root_disk.FILE, root_filesystem, root_size)
         # The machine's services must be able to read it, whatever the user's umask is.
         subprocess.run(["chmod", "-R", "go=rX", new / node.ROOT], check=True)
         (new / node.CLOUD_CONFIG).write_text(user_data)
