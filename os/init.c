@@ -10,6 +10,7 @@
  * The initrd contains no libraries, so it changes only with the kernel or this file.
  */
 #define _GNU_SOURCE
+#include <endian.h>
 #include <errno.h>
 #include <fcntl.h>
 #include <fnmatch.h>
@@ -43,6 +44,7 @@
 #define OPENED_ROOT "/run/proa-root"   /* /usr/lib/proa/disks writes the name of the device here */
 #define WANTS_REBOOT 3                 /* its exit status */
 #define SYSTEM_ESP "/run/proa-esp"     /* for 61-proa-esp.rules */
+#define XFS_FEATURES "/usr/lib/proa/mkfs.xfs.conf"
 #define QUIET 100                      /* times 20 ms without a new device: all disks are here */
 
 /* The system's disk, with partition numbers. 0 means that there is no such partition. */
@@ -118,7 +120,8 @@ static pid_t start(const char *const command[]) {
         dup2(log, 1);
         dup2(log, 2);
         char *environment[] = {"PATH=/usr/sbin:/usr/bin", "SYSTEMD_LOG_LEVEL=notice",
-                               "SYSTEMD_REPART_MKFS_OPTIONS_EXT4=-q", NULL};
+                               "SYSTEMD_REPART_MKFS_OPTIONS_EXT4=-q",
+                               "SYSTEMD_REPART_MKFS_OPTIONS_XFS=-q -coptions=" XFS_FEATURES, NULL};
         execve(command[0], (char *const *)command, environment);
         _exit(127);
     }
@@ -392,16 +395,51 @@ static void reset_root(void) {
         report(5, "deleted the files on the root file system");
 }
 
-/* Mount the root file system. Repair it if it is damaged, and grow it to the size of its device. */
-static void mount_root(const char *device) {
-    uint8_t superblock[1024];
-    uint64_t device_size = 0;
-    int file = open(device, O_RDONLY | O_CLOEXEC);
-    ioctl(file, BLKGETSIZE64, &device_size);
-    if (pread(file, superblock, sizeof superblock, 1024) != sizeof superblock)
-        FAIL("cannot read the root file system on %s: %m", device);
-    close(file);
+/* The start of a device, with the superblock of XFS at byte 0 or that of ext4 at byte 1024. */
+struct head {
+    uint8_t xfs[1024], ext4[1024];
+};
 
+/* Read the start of a device, and return the size of the device. */
+static uint64_t read_head(const char *device, struct head *head) {
+    uint64_t size = 0;
+    int file = open(device, O_RDONLY | O_CLOEXEC);
+    ioctl(file, BLKGETSIZE64, &size);
+    if (pread(file, head, sizeof *head, 0) != sizeof *head) memset(head, 0, sizeof *head);
+    close(file);
+    return size;
+}
+
+static bool is_xfs(const struct head *head) {
+    return !memcmp(head->xfs, "XFSB", 4); /* sb_magicnum */
+}
+
+static bool is_ext4(const struct head *head) {
+    return head->ext4[56] == 0x53 && head->ext4[57] == 0xef; /* s_magic */
+}
+
+/* Mount XFS, and return its size. The kernel loads the module with modprobe from /usr. */
+static uint64_t mount_xfs(const char *device, const uint8_t superblock[]) {
+    if (mount(device, "/sysroot", "xfs", 0, NULL)) {
+        if (errno == ENODEV) FAIL("cannot load the kernel module xfs");
+        /* Without -L, it refuses to discard a log that the kernel could not replay. */
+        const char *const command[] = {"/usr/sbin/xfs_repair", device, NULL};
+        int status = run(command);
+        if (status)
+            FAIL("cannot repair the root file system on %s (xfs_repair: exit status %d)", device, status);
+        report(5, "checked the root file system on %s", device);
+        mount_or_fail(device, "/sysroot", "xfs", 0, NULL);
+    }
+    /* sb_blocksize, sb_dblocks */
+    uint32_t block_size;
+    uint64_t blocks;
+    memcpy(&block_size, superblock + 4, 4);
+    memcpy(&blocks, superblock + 8, 8);
+    return be32toh(block_size) * be64toh(blocks);
+}
+
+/* Mount ext4, and return its size. */
+static uint64_t mount_ext4(const char *device, const uint8_t superblock[]) {
     /* s_state: the kernel has found errors */
     if (superblock[58] & 2 || mount(device, "/sysroot", "ext4", 0, NULL)) {
         const char *const command[] = {"/usr/sbin/e2fsck", "-p", device, NULL};
@@ -411,13 +449,21 @@ static void mount_root(const char *device) {
         report(5, "checked the root file system on %s", device);
         mount_or_fail(device, "/sysroot", "ext4", 0, NULL);
     }
-
     /* s_blocks_count_lo, s_log_block_size, s_blocks_count_hi */
     uint32_t low, shift, high;
     memcpy(&low, superblock + 4, 4);
     memcpy(&shift, superblock + 24, 4);
     memcpy(&high, superblock + 336, 4);
-    uint64_t size = ((uint64_t)high << 32 | low) << (10 + (shift & 7));
+    return ((uint64_t)high << 32 | low) << (10 + (shift & 7));
+}
+
+/* Mount the root file system. Repair it if it is damaged, and grow it to the size of its device. */
+static void mount_root(const char *device) {
+    struct head head;
+    uint64_t device_size = read_head(device, &head);
+    if (!is_xfs(&head) && !is_ext4(&head))
+        FAIL("cannot repair the root file system on %s: it has no readable superblock", device);
+    uint64_t size = is_xfs(&head) ? mount_xfs(device, head.xfs) : mount_ext4(device, head.ext4);
     if (size + WORTH_GROWING <= device_size) {
         const char *const command[] = {"/usr/lib/systemd/systemd-growfs", "/sysroot", NULL};
         int status = run(command);
@@ -429,12 +475,10 @@ static void mount_root(const char *device) {
 /* Return the device with the root file system: the partition, or what is mirrored or encrypted on it. */
 static const char *open_root(const struct disk *disk) {
     static char device[64];
-    uint8_t magic[2] = {0};
+    struct head head;
     strcpy(device, node(disk, disk->root));
-    int file = open(device, O_RDONLY | O_CLOEXEC);
-    pread(file, magic, sizeof magic, 1024 + 56); /* s_magic */
-    close(file);
-    if (magic[0] == 0x53 && magic[1] == 0xef) return device;
+    read_head(device, &head);
+    if (is_xfs(&head) || is_ext4(&head)) return device;
 
     const char *const command[] = {"/usr/lib/proa/disks", "start", device, NULL};
     pid_t child = start(command);

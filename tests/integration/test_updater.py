@@ -95,6 +95,20 @@ def test_an_update_with_real_signatures_and_dm_verity_succeeds(
     assert (report.version, report.last_failure) == ("1.1.0", None)
 
 
+def test_a_machine_with_xfs_rejects_releases_that_cannot_mount_it(
+    world: World, output: Output
+) -> None:
+    mounts = world.system.path("/proc/self/mounts")
+    mounts.parent.mkdir(parents=True, exist_ok=True)
+    mounts.write_text("/dev/vda8 / xfs rw 0 0\n/dev/vdb /data ext4 rw 0 0\n")
+    world.ship(make_release("1.1.0"))
+    assert world.proactl("update", "--check") == Code.SLOT_FAILED
+    check_fails(world, Code.SLOT_FAILED, output, "1.1.0 cannot mount", "XFS")
+    world.ship(replace(make_release("1.2.0"), root_filesystems=("ext4", "xfs")))
+    assert world.proactl("update") == 0
+    assert "1.2.0 is staged" in output.readouterr().out
+
+
 def test_a_system_in_memory_reports_updates_but_installs_none(world: World, output: Output) -> None:
     (world.machine.root / "run/proa").mkdir(parents=True, exist_ok=True)
     (world.machine.root / "run/proa/memory").mkdir()

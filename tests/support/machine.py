@@ -56,6 +56,7 @@ class Release:
     nature: Nature = "good"
     architecture: str = "amd64"
     kernel: str = "6.12.0-1-amd64"
+    root_filesystems: tuple[str, ...] = ("ext4",)
 
     @property
     def manifest(self) -> Manifest:
@@ -65,6 +66,7 @@ class Release:
             source_date_epoch=1_700_000_000,
             root_hash=self.root_hash,
             kernel=self.kernel,
+            root_filesystems=self.root_filesystems,
             files={
                 name: File(len(data), hashlib.sha256(data).hexdigest())
                 for name, data in self.content.items()

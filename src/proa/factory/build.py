@@ -28,6 +28,7 @@ from proa.factory.image import (
     initrd,
     inventory,
     kernel,
+    root_filesystem,
     rootfs,
 )
 from proa.factory.image.files import Sources
@@ -346,6 +347,7 @@ def build_from(
             (out / lock.FILE).write_bytes(lock.dump(locked))
             (out / manifest.CHANGELOGS).write_bytes(changelogs_file.dump(named))
             deleted = inventory.deleted(root, owners)
+            root_filesystems = root_filesystem.supported(root)
             shutil.rmtree(root)
         files = {
             path.name: hashing[path.name].result() if path.name in hashing else _described(path)
@@ -372,6 +374,7 @@ def build_from(
             channels=plan.channels,
             variants=_adopt(more.variants, out),
             deleted=deleted,
+            root_filesystems=root_filesystems,
         )
         (out / manifest.MANIFEST).write_bytes(manifest.dump(content))
         if options.extensions and more.everything:

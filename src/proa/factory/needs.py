@@ -49,6 +49,7 @@ def _essential(package: str, path: str, purpose: str, comes_with: str = "") -> N
 
 _PYTHON = "usr/lib/python3/dist-packages"
 _DOCKER = "docker.io"
+_XFS = "use XFS: new ones get ext4, and those with XFS reject this release"
 _NEEDS = (
     _essential("systemd", "usr/bin/systemctl", "boot", "libpam-systemd"),
     _essential("systemd-sysv", "usr/sbin/shutdown", "reboot", "libpam-systemd"),
@@ -59,7 +60,7 @@ _NEEDS = (
     _essential("udev", "usr/bin/udevadm", "find disks and network cards", _KERNEL),
     _essential("dbus-broker", "usr/bin/dbus-broker", "run health checks", "libpam-systemd"),
     _essential("kmod", "usr/bin/kmod", "load drivers", _KERNEL),
-    _essential("e2fsprogs", "usr/sbin/e2fsck", "create and repair the root file system"),
+    _essential("e2fsprogs", "usr/sbin/e2fsck", "create and repair ext4 file systems"),
     _essential("cryptsetup-bin", "usr/sbin/veritysetup", "verify updates"),
     _essential("python3", "usr/bin/python3", "run its programs", "python3-tuf"),
     _essential("python3-tuf", f"{_PYTHON}/tuf", "verify updates"),
@@ -68,6 +69,8 @@ _NEEDS = (
     Need(
         "iptables", "usr/sbin/iptables", "start Docker", _DOCKER, essential=True, comes_with=_DOCKER
     ),
+    Need("xfsprogs", "usr/sbin/mkfs.xfs", _XFS),
+    Need("xfsprogs", "usr/sbin/xfs_repair", _XFS),
     Need("dosfstools", "usr/sbin/fsck.fat", "repair the boot partition"),
     Need("fdisk", "usr/sbin/sfdisk", "partition data disks"),
     Need("dmsetup", "usr/sbin/dmsetup", "update without a reboot", comes_with="cryptsetup-bin"),

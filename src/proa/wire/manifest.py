@@ -43,6 +43,10 @@ SHORT_NAME = re.compile(r"[a-z][a-z0-9_-]{0,31}")
 RECIPE_KEY = "recipe key "
 RECIPE_FILE = "recipe file "
 
+# The file systems of the partition ROOT.
+EXT4 = "ext4"
+XFS = "xfs"
+
 # A manifest with 300 packages has about 60 kB.
 MAX_BYTES = 4 << 20
 
@@ -101,6 +105,8 @@ class Manifest:
     variants: Mapping[str, File] = field(default_factory=dict)
     deleted: tuple[str, ...] = ()
     """The packages whose programs and libraries the build has deleted. Old releases list none."""
+    root_filesystems: tuple[str, ...] = (EXT4,)
+    """The root file systems that it can start from. Releases up to 0.3.0 have only ext4."""
 
     @property
     def shipped(self) -> tuple[Package, ...]:
@@ -143,6 +149,8 @@ def dump(manifest: Manifest) -> bytes:
         document["variants"] = {name: asdict(file) for name, file in manifest.variants.items()}
     if manifest.deleted:
         document["deleted"] = " ".join(manifest.deleted)
+    if manifest.root_filesystems != (EXT4,):
+        document["root_filesystems"] = " ".join(manifest.root_filesystems)
     if built_using := _dump_built_using(manifest.packages):
         document["built_using"] = built_using
     return (json.dumps(document, indent=1, sort_keys=True) + "\n").encode()
@@ -190,7 +198,8 @@ def load(data: bytes) -> Manifest:
         inputs={name: top.object("inputs").text(name) for name in top.object("inputs").names()},
         channels=_channels(top),
         variants=_variants(top),
-        deleted=tuple(top.text("deleted").split()) if "deleted" in top.names() else (),
+        deleted=top.words("deleted"),
+        root_filesystems=top.words("root_filesystems") or (EXT4,),
     )
 
 
@@ -215,6 +224,10 @@ class _Object:
 
     def text(self, key: str) -> str:
         return str(self._get(key, str, "a string"))
+
+    def words(self, key: str) -> tuple[str, ...]:
+        """Return the words of an optional string."""
+        return tuple(self.text(key).split()) if key in self._value else ()
 
     def number(self, key: str) -> int:
         value = int(self._get(key, int, "a whole number"))

@@ -169,6 +169,11 @@ def test_leaving_out_what_one_feature_needs_gives_a_warning(tmp_path, name):
     assert name not in mine.packages
 
 
+def test_leaving_out_xfsprogs_gives_one_warning(tmp_path):
+    (warning,) = recipe.load(write(tmp_path, BASE + '[packages]\nexclude = ["xfsprogs"]')).warnings
+    assert "without xfsprogs, machines cannot use XFS: new ones get ext4" in warning
+
+
 def test_removing_what_one_feature_needs_gives_a_warning(tmp_path):
     (warning,) = recipe.load(write(tmp_path, BASE + '[remove]\npaths = ["usr/bin/etcd*"]')).warnings
     assert "remove.paths: without /usr/bin/etcdctl" in warning

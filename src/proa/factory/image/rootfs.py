@@ -20,7 +20,7 @@ from proa import paths
 from proa.factory import system
 from proa.factory.debian import dpkg
 from proa.factory.debian.sdk import Sdk
-from proa.factory.image import defaults, leftovers, runc
+from proa.factory.image import defaults, leftovers, root_filesystem, runc
 from proa.factory.image.files import Sources
 from proa.factory.recipe import Recipe
 from proa.wire import variant
@@ -149,6 +149,7 @@ def make(
     runc.skip_copy(tree)
     defaults.prepare_logins(tree)
     overlay(files, tree)
+    root_filesystem.fall_back_to_ext4(tree)
     # sudo requires this mode.
     for path in (tree / "etc/sudoers.d").iterdir():
         path.chmod(0o440)

@@ -135,6 +135,10 @@ def _install(system: System, options: argparse.Namespace) -> int:
     if not layout.is_plain and not status.can_open(release.manifest):
         message = f"{version} cannot start from mirrored or encrypted disks"
         raise MachineError(Code.USAGE, message, "build a release with this version of Proa")
+    if "ROOT" in options.keep and root.filesystem(chosen) not in release.manifest.root_filesystems:
+        message = f"{version} cannot mount the partition ROOT of {chosen.node}, which has XFS"
+        hint = "choose a release that has xfsprogs and was built with Proa after 0.3.0"
+        raise MachineError(Code.USAGE, message, hint)
     disks = [chosen, *filter(None, [layout.mirror])]
     for target in disks:
         log(f"{target} has {', '.join(target.partitions) or 'no partitions'}")
@@ -168,7 +172,7 @@ def _layout(system: System, options: argparse.Namespace, first: disk.Disk) -> ro
         raise MachineError(Code.USAGE, "--recovery-key needs --encrypt")
     if options.mirror and options.keep:
         raise MachineError(Code.USAGE, "a mirror needs both disks entirely: leave out --keep")
-    if "ROOT" in options.keep and (options.encrypt or not root.is_plain(first)):
+    if "ROOT" in options.keep and (options.encrypt or not root.filesystem(first)):
         message = "--keep ROOT does not work with a mirror or with encryption"
         raise MachineError(Code.USAGE, message, "copy your data elsewhere, and restore it later")
     second = disk.choose(system, options.mirror, first) if options.mirror else None

@@ -98,6 +98,12 @@ def notes(system: System) -> dict[str, str]:
     return {d: note for d, note in found.items() if system.path(f"/sys/block/{d}").exists()}
 
 
+def root_filesystem(system: System) -> str:
+    """Return the type of the file system that is mounted on /."""
+    mounts = map(str.split, system.text("/proc/self/mounts").splitlines())
+    return {fields[1]: fields[2] for fields in mounts}.get("/", "")
+
+
 def can_open(release: Manifest) -> bool:
     """Return whether a release can start from mirrored or encrypted disks."""
     names = [package.name for package in release.packages]

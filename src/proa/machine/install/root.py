@@ -1,4 +1,4 @@
-"""Make a root file system that is mirrored, encrypted, or both."""
+"""Make the root file system of a new installation. It can be mirrored, encrypted, or both."""
 
 from __future__ import annotations
 
@@ -12,6 +12,14 @@ from proa.machine.disks import clone, crypt, member, raid
 from proa.machine.install import second
 from proa.machine.install.disk import Disk
 from proa.machine.system.machine import System
+from proa.wire.manifest import EXT4, XFS, Manifest
+
+_DEFINITIONS = "/usr/lib/repart.d"
+_XFS_FEATURES = "-coptions=/usr/lib/proa/mkfs.xfs.conf"
+_MKFS = {
+    EXT4: ("mkfs.ext4", "-qF", "-m0", "-b4096", "-Tdefault"),
+    XFS: ("mkfs.xfs", "-qf", "-mreflink=1", _XFS_FEATURES),
+}
 
 
 @dataclass(frozen=True)
@@ -26,19 +34,40 @@ class Layout:
         return self.mirror is None and not self.key
 
 
-def is_plain(disk: Disk) -> bool:
-    """Return whether the partition ROOT contains ext4, and no mirror or encrypted data."""
+def add_partition(system: System, disk: Disk) -> None:
+    """Create the partition ROOT with a file system if it is missing, as the first boot would."""
+    system.output(
+        *("env", f"SYSTEMD_REPART_MKFS_OPTIONS_XFS={_XFS_FEATURES}", "systemd-repart"),
+        *("--dry-run=no", "--pretty=no", f"--definitions={_DEFINITIONS}", str(disk.node)),
+    )
+
+
+def filesystem(disk: Disk) -> str:
+    """Return the file system on the partition ROOT, or "" for a mirror or encrypted data."""
     with disk.partitions["ROOT"].open("rb") as device:
-        return device.read(1082)[1080:] == b"\x53\xef"
+        start = device.read(1082)
+    if start.startswith(b"XFSB"):
+        return XFS
+    return EXT4 if start[1080:] == b"\x53\xef" else ""
 
 
 @contextlib.contextmanager
-def made(system: System, disk: Disk, layout: Layout, report: clone.Report) -> Iterator[Path]:
-    """Yield the device with the root file system. Then copy the system to the second disk."""
+def made(
+    system: System, disk: Disk, layout: Layout, release: Manifest, report: clone.Report
+) -> Iterator[Path]:
+    """Yield the device with the root file system. Then copy the system to the second disk.
+
+    The file system is of the type that :func:`add_partition` has made, or ext4 if the release
+    cannot mount that.
+    """
     device = disk.partitions["ROOT"]
-    if layout.is_plain:
+    default = XFS if f"Format={XFS}" in system.text(f"{_DEFINITIONS}/40-root.conf") else EXT4
+    kind = default if default in release.root_filesystems else EXT4
+    if layout.is_plain and kind == default:
         yield device
         return
+    if kind != default:
+        report(f"using ext4, because {release.version} cannot mount XFS")
     system.output("wipefs", "--all", str(device))
     with contextlib.ExitStack() as stack:
         if layout.mirror:
@@ -57,7 +86,7 @@ def made(system: System, disk: Disk, layout: Layout, report: clone.Report) -> It
             stack.callback(system.run, ["cryptsetup", "close", crypt.NAME], 60)
             device = Path(crypt.DEVICE)
         stack.callback(system.run, ["udevadm", "settle"], 60)
-        system.output("mkfs.ext4", "-qF", "-LROOT", "-m0", "-b4096", "-Tdefault", str(device))
+        system.output(*_MKFS[kind], "-LROOT", str(device))
         yield device
         if layout.mirror:
             clone.clone(system, first, other, "a", report)

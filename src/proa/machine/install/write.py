@@ -125,7 +125,11 @@ def install(
             report("verifying the disk")
             if not _is_right(system, disk.partitions, release, target, pieces):
                 raise OSError(errno.EIO, "it does not contain what was written to it")
-            with root.made(system, disk, layout, report) as device:
+            with (
+                contextlib.nullcontext(disk.partitions["ROOT"])
+                if "ROOT" in keep
+                else root.made(system, disk, layout, release.manifest, report)
+            ) as device:
                 if files:
                     _write_files(system, device, files)
                 target.write(_BOOT_START, pieces[_BOOT_START])
@@ -260,8 +264,7 @@ def _copy_from_memory(system: System, region: _Region, usr: manifest.File) -> bo
 def _complete(system: System, disk: Disk) -> Disk:
     """Create the partition ROOT, as the first boot would; return the disk with its partitions."""
     reread(system, disk)
-    definitions = "--definitions=/usr/lib/repart.d"
-    system.output("systemd-repart", "--dry-run=no", "--pretty=no", definitions, str(disk.node))
+    root.add_partition(system, disk)
     return reread(system, disk)  # the kernel learns the names of partitions only from the table
 
 

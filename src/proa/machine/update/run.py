@@ -255,6 +255,7 @@ class _Updater:
 
     def _install(self, offer: Offer, blocked: str) -> UpdateResult:
         release = self._check_signatures(offer)
+        stage.check_disks(self._system, release.manifest)
         step = self._check_downgrade(release)
         choice = self._choose_download(release)
         cost = self._cost(release, choice)

@@ -42,7 +42,7 @@ from proa.machine.update.state import (
 )
 from proa.wire import manifest, pe
 from proa.wire.back import WayBack
-from proa.wire.manifest import Manifest
+from proa.wire.manifest import XFS, Manifest
 from proa.wire.payload import verity
 from proa.wire.payload.format import Image
 
@@ -93,6 +93,18 @@ def write_error(error: OSError) -> MachineError:
     )
 
 
+def check_disks(system: System, release: Manifest) -> None:
+    """Raise :class:`MachineError` unless a release can mount this machine's root file system."""
+    disks = status.gather(system)
+    if (disks.mirrored or disks.encrypted) and not status.can_open(release):
+        message = f"{release.version} cannot start from mirrored or encrypted disks"
+        raise MachineError(Code.SLOT_FAILED, message, "offer this machine a newer release")
+    if status.root_filesystem(system) == XFS and XFS not in release.root_filesystems:
+        message = f"{release.version} cannot mount this machine's root file system, which is XFS"
+        hint = "offer this machine a release that has xfsprogs and was built with Proa after 0.3.0"
+        raise MachineError(Code.SLOT_FAILED, message, hint)
+
+
 class Staging:
     """Writes one release to the other slot. ``report`` gets one line per event."""
 
@@ -122,10 +134,6 @@ class Staging:
 
     def run(self) -> Transfer:
         """Write and stage the release, or raise MachineError."""
-        disks = status.gather(self._system)
-        if (disks.mirrored or disks.encrypted) and not status.can_open(self._manifest):
-            message = f"{self._manifest.version} cannot start from mirrored or encrypted disks"
-            raise MachineError(Code.SLOT_FAILED, message, "offer this machine a newer release")
         try:
             self._check_room()
             self._begin()

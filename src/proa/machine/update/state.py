@@ -33,7 +33,7 @@ MAX_REASON = 500
 MAX_DEATHS = 2
 # How often a version is tried while its verdict is inconclusive.
 MAX_ATTEMPTS = 3
-_RESERVE = 1 << 20
+_RESERVE = 4 << 20
 _CHECK_SAVED_SECONDS = 3600
 
 
@@ -396,15 +396,17 @@ class Store:
         return after
 
     def _write(self, data: bytes) -> None:
-        try:
-            self._files.replace(self.path, data, 0o600)
-        except OSError as error:
-            if error.errno != errno.ENOSPC or not self._reserve.exists():
-                raise
-            # Only a part, because another program may take all the space that is free.
-            left = self._reserve.stat().st_size - len(data) - 8192
-            os.truncate(self._reserve, max(left, 0))
-            self._files.replace(self.path, data, 0o600)
+        while True:
+            try:
+                self._files.replace(self.path, data, 0o600)
+                return
+            except OSError as error:
+                left = self._reserve.stat().st_size if self._reserve.exists() else 0
+                if error.errno != errno.ENOSPC or not left:
+                    raise
+            # In steps, because another program may take all the space that is free. XFS creates a
+            # file only if about 200 kB are free.
+            os.truncate(self._reserve, max(left - len(data) - 8192, 0))
 
     def reserve(self) -> None:
         """Set space aside, so that a trial can be recorded even if the disk fills up."""

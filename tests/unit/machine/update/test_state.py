@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from proa.machine.system.disk import Files
 from proa.machine.system.machine import System
 from proa.machine.update.state import (
     AvoidedVersion,
@@ -47,6 +48,27 @@ def test_the_state_is_read_as_it_was_written(tmp_path: Path) -> None:
     store = Store(System(root=tmp_path))
     store.change(lambda _: FULL)
     assert Store(System(root=tmp_path)).load() == FULL
+
+
+@pytest.mark.parametrize("needed", [8192, 200_000], ids=["ext4", "xfs"])
+def test_the_reserve_lasts_for_many_writes_on_a_full_disk(tmp_path: Path, needed: int) -> None:
+    class Full(Files):
+        def replace(self, *arguments, **options):
+            if size - reserve.stat().st_size < needed:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            super().replace(*arguments, **options)
+
+    system = System(tmp_path, Full())
+    system.state_dir.mkdir(parents=True)
+    store, reserve = Store(system), system.state_dir / "reserve"
+    store.reserve()
+    for number in range(15):
+        size = reserve.stat().st_size  # another program has taken all free space
+        store.update(previous_version=f"1.{number}.0")
+    assert store.load().previous_version == "1.14.0"
+    needed = 1 << 30
+    with pytest.raises(OSError, match="No space"):
+        store.update(previous_version="2.0.0")
 
 
 def test_unknown_fields_of_a_newer_version_are_ignored() -> None:
