@@ -1,6 +1,7 @@
 """Boot time of a Proa release and of Debian 13's cloud image.
 
     PYTHONPATH=src python -m benchmarks.boot [--release DIR] [--only proa] [--boot second]
+    PYTHONPATH=src python -m benchmarks.boot --against ext4
     PYTHONPATH=src python -m benchmarks.boot --verbose > benchmarks/results/boot.txt
 
 QEMU counts instructions: each takes 1 ns of the guest's clock, on one processor. So a second is
@@ -10,6 +11,8 @@ are measured in real time.
 
 Both systems boot with UEFI and systemd-boot, have the same kernel and memory, and read their
 configuration from a config drive. The benchmark fails if a system has a failed unit.
+
+``--against ext4`` replaces Debian with a build of this checkout whose root file system is ext4.
 """
 
 from __future__ import annotations
@@ -28,7 +31,7 @@ from pathlib import Path
 import yaml
 
 from proa import paths
-from proa.factory import build, cache
+from proa.factory import build, cache, recipe
 from proa.lab.machines import accelerator, debian, machine, shell
 from proa.lab.machines.configdrive import cloud_config
 from proa.lab.machines.emulator import Emulator
@@ -38,7 +41,8 @@ from proa.lab.machines.shell import ShellError
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 
-SYSTEMS = ("proa", "debian")
+SYSTEMS = {"proa": "Proa", "debian": "Debian", "ext4": "ext4"}
+ROOT_PARTITION = "usr/lib/repart.d/40-root.conf"
 KINDS = ("first", "second")
 TIMEOUT = 1800  # seconds in real time until a system must have booted
 
@@ -134,6 +138,9 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--release", type=Path, metavar="DIR", help="a release (default: build this checkout)"
     )
+    parser.add_argument(
+        "--against", choices=("debian", "ext4"), default="debian", help="the system to compare with"
+    )
     parser.add_argument("--only", choices=SYSTEMS, help="measure one system")
     parser.add_argument("--boot", choices=KINDS, help="measure one boot of each disk")
     parser.add_argument(
@@ -148,11 +155,13 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
 def measure(args: argparse.Namespace, work: Path) -> Iterator[tuple[str, str, Boot]]:
     """Boot new disks of both systems in turn; yield the system, the kind of boot and the result."""
     caches = paths.cache_dir()
-    releases = {}
-    if args.only != "debian":
-        releases["proa"] = args.release or build_release(work, caches)
-    if args.only != "proa":
-        releases["debian"] = debian.ensure(caches, say)
+    providers = {
+        "proa": lambda: args.release or build_release(work / "release", caches),
+        "debian": lambda: debian.ensure(caches, say),
+        "ext4": lambda: build_release(work / "ext4", caches, write_ext4_recipe(work)),
+    }
+    systems = [args.only] if args.only else ["proa", args.against]
+    releases = {system: providers[system]() for system in systems}
     emulator = Emulator.from_cache(caches, say)
     key_file = work / "key"
     key = shell.make_key(key_file)
@@ -190,16 +199,27 @@ def measure(args: argparse.Namespace, work: Path) -> Iterator[tuple[str, str, Bo
                 server.remove()
 
 
-def build_release(work: Path, caches: Path) -> Path:
+def build_release(out: Path, caches: Path, plan: Path = recipe.DEFAULT) -> Path:
     """Build a release from this checkout."""
-    root = work / "root.json"
+    root = out.with_name("root.json")
     root.write_text("{}")
-    return build.build(build.BuildOptions(parse("1.0.0"), root, work / "release", caches), say)
+    return build.build(build.BuildOptions(parse("1.0.0"), root, out, caches, plan), say)
+
+
+def write_ext4_recipe(work: Path) -> Path:
+    """Write a recipe that differs from Proa's only in its root file system."""
+    own = (recipe.DEFAULT.with_name("rootfs") / ROOT_PARTITION).read_text()
+    content = json.dumps(own.replace("Format=xfs", "Format=ext4"))
+    file = work / "ext4.toml"
+    file.write_text(
+        f'[os]\nextends = "proa"\n[[files]]\npath = "/{ROOT_PARTITION}"\ncontent = {content}\n'
+    )
+    return file
 
 
 def user_data(system: str, key: str) -> str:
     """Return a cloud-config with a hostname and an SSH key for ``core``."""
-    if system == "proa":
+    if system != "debian":
         return cloud_config(hostname=system, ssh_keys=[key], update_conf="SERVER=disabled\n")
     user = {"name": "core", "sudo": "ALL=(ALL) NOPASSWD:ALL", "ssh_authorized_keys": [key]}
     return "#cloud-config\n" + yaml.safe_dump({"hostname": system, "users": [user]})
@@ -261,17 +281,19 @@ def show(boots: Boots) -> None:
     """Print the medians, and their ratio if both systems were measured."""
     loads = [boot.load for group in boots.values() for boot in group]
     print(f"seconds; the host's load was {min(loads):.1f} to {max(loads):.1f}")
-    print(f"{'boot':8}{'':32}{'Proa':>8}{'Debian':>8}{'ratio':>7}")
+    other = "ext4" if any(system == "ext4" for _, system in boots) else "debian"
+    systems = ("proa", other)
+    print(f"{'boot':8}{'':32}{'Proa':>8}{SYSTEMS[other]:>8}{'ratio':>7}")
     for kind in KINDS:
-        group = {system: boots[kind, system] for system in SYSTEMS if (kind, system) in boots}
+        group = {system: boots[kind, system] for system in systems if (kind, system) in boots}
         for figure, description in FIGURES.items() if group else ():
             median = {
                 system: statistics.median(getattr(boot, figure) for boot in results)
                 for system, results in group.items()
             }
-            cells = "".join(f"{median[s]:8.2f}" if s in median else " " * 8 for s in SYSTEMS)
+            cells = "".join(f"{median[s]:8.2f}" if s in median else " " * 8 for s in systems)
             if len(median) == 2:
-                cells += f"{median['proa'] / median['debian']:7.2f}"
+                cells += f"{median['proa'] / median[other]:7.2f}"
             print(f"{kind:8}{description:32}{cells}")
 
 
