@@ -64,3 +64,5 @@ def test_a_release_for_arm64_alone_boots_with_secure_boot(stage):
     stage.server_port = site.server_port()
     actions.boot_new(stage, "web-1", Firmware.SECURE_BOOT, target=ARM64)
     assert stage.run("od -An -tu1 -j4 /sys/firmware/efi/efivars/SecureBoot-*").strip() == "1"
+    assert stage.run("findmnt -no FSTYPE /") == "xfs"
+    stage.run("cp --reflink=always .bashrc copy")

@@ -6,10 +6,13 @@ on the serial port.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import shutil
 import subprocess
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -44,6 +47,22 @@ class Disk:
             table = gpt.load(lambda at, count: os.pread(file.fileno(), count, at), size)
         entry = next(entry for entry in table.table.entries() if entry.name == name)
         return entry.first_lba * SECTOR, (entry.last_lba + 1 - entry.first_lba) * SECTOR
+
+    @contextlib.contextmanager
+    def mounted_root(self) -> Iterator[Path]:
+        start, size = self.partition("ROOT")
+        root = self.path.with_suffix(".root")
+        root.mkdir(exist_ok=True)
+        options = f"loop,offset={start},sizelimit={size}"
+        subprocess.run(["mount", "-o", options, self.path, root], check=True)
+        try:
+            yield root
+        finally:
+            subprocess.run(["umount", root], check=True)
+
+    def read(self, offset: int, size: int) -> bytes:
+        with self.path.open("rb") as file:
+            return os.pread(file.fileno(), size, offset)
 
     def write(self, offset: int, data: bytes) -> None:
         with self.path.open("r+b") as file:
@@ -95,7 +114,30 @@ def disk(release: Path, tmp_path: Path) -> Disk:
 def test_new_damaged_and_enlarged_disks_boot(disk: Disk) -> None:
     disk.boot(STARTED)
     start, size = disk.partition("ROOT")
+    assert disk.read(start, 4) == b"XFSB"
+
+    disk.resize(10)
+    disk.boot(STARTED)
+    assert disk.partition("ROOT") == (start, size + (2 << 30))
+    with disk.mounted_root() as root:  # this also replays the log
+        assert shutil.disk_usage(root).total > size + (2 << 30) - (128 << 20)
+
+    # Damage the superblock's label, so that its checksum is wrong.
+    disk.write(start + 108, b"X")
+    assert "checked the root file system" in disk.boot(STARTED)
+
+    # The boot has ended with a power cut, so only `xfs_repair -L` could repair it now.
+    disk.write(start + 108, b"Y")
+    disk.boot("cannot start this system.*: cannot repair the root file system on .*xfs_repair")
+
+
+def test_damaged_and_enlarged_disks_with_ext4_boot(disk: Disk) -> None:
+    disk.boot(STARTED)
+    start, size = disk.partition("ROOT")
     root = f"{disk.path}?offset={start}"
+    disk.write(start, bytes(4096))
+    mkfs = ["mkfs.ext4", "-qF", "-b4096", f"-Eoffset={start},nodiscard"]
+    subprocess.run([*mkfs, disk.path, str(size // 4096)], check=True)
 
     # Set the flag for errors in the file system.
     subprocess.run(["debugfs", "-w", "-R", "ssv state 3", root], check=True, capture_output=True)

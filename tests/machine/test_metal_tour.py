@@ -23,3 +23,6 @@ def stage():
 @pytest.mark.parametrize("step", metal.STEPS, ids=lambda step: step.name)
 def test_step(stage, step):
     steps.check(stage, step)
+    if step.name == "boot":
+        assert stage.run("findmnt -no FSTYPE /") == "xfs"
+        stage.run("cp --reflink=always .bashrc copy")

@@ -20,6 +20,7 @@ pytestmark = pytest.mark.machine
 OPTIONAL = [
     *("zstd", "xz-utils", "curl", "knot", "sudo", "fdisk", "nftables", "iptables", "dosfstools"),
     *("iproute2", "python3-jinja2", "docker-cli", "etcd-client", "dmsetup", "kmod", "passwd"),
+    "xfsprogs",
 ]
 # The user core may have no sudo.
 CONFIG = """\
@@ -56,6 +57,8 @@ def test_the_machine_boots_and_starts_docker(name: str) -> None:
         up.wait_for_health_check(guest, remote)
         eventually(lambda: remote.run("cat /run/result 2>/dev/null", check=False), 600)
         assert stage.run("cat /run/result") == "healthy"
+        has_xfs = name in released.COMMITS and '"xfsprogs"' in recipe(name)
+        assert stage.run("findmnt -no FSTYPE /") == ("xfs" if has_xfs else "ext4")
         assert stage.run("systemctl is-active docker") == "active"
         # Timers start jobs after the boot. None may hang.
         eventually(lambda: stage.run("systemctl list-jobs --no-legend") == "", 300)
