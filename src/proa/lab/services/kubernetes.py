@@ -9,7 +9,6 @@ import contextlib
 import functools
 import http.server
 import io
-import shutil
 import ssl
 import subprocess
 import tarfile
@@ -23,12 +22,13 @@ from proa.factory.debian import apt, archive
 from proa.factory.debian.extract import extract
 from proa.factory.progress import Report
 from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST
+from proa.lab.services import conda
 from proa.lab.services.images import Image
 from proa.lab.services.mirror import without_proxy
 from proa.lab.services.registry import Registry
 from proa.lab.services.software import Software
 from proa.wire.architecture import HOST
-from proa.wire.errors import ErrorKind, UserError
+from proa.wire.errors import UserError
 
 RELEASES = {"1.33": "1.33.4", "1.34": "1.34.3"}
 """The patch release that the lab has of each minor version."""
@@ -71,17 +71,9 @@ def _from_conda(caches: Path, name: str, packages: list[str], report: Report) ->
     target = _cached(caches, name)
     with cache.locked(caches / "kubernetes.lock"):
         if not target.exists():
-            if not shutil.which("micromamba"):
-                message = "the lab gets Kubernetes from conda-forge, and needs micromamba for that"
-                raise UserError(message, kind=ErrorKind.MISSING_PACKAGE)
             report(f"downloading {name}")
             with cache.scratch(caches) as work:
-                options = ["--yes", "--quiet", "--no-deps", "--channel=conda-forge"]
-                places = [f"--root-prefix={work}/root", f"--prefix={work}/programs"]
-                command = ["micromamba", "create", *options, *places, *packages]
-                done = subprocess.run(command, capture_output=True, text=True, check=False)
-                if done.returncode != 0:
-                    raise UserError(f"cannot download {name}:\n{apt.tail(done.stderr)}")
+                conda.install(packages, work / "programs", work, "--no-deps")
                 target.parent.mkdir(exist_ok=True)
                 (work / "programs/bin").rename(target)
     return target

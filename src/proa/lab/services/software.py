@@ -2,6 +2,7 @@
 
 The result is a small root directory: the chosen files, and the libraries that they need. Its
 programs run on any host, and :mod:`proa.lab.services.images` makes container images from it.
+Programs that Debian lacks come from conda-forge, and use Debian's C library.
 """
 
 from __future__ import annotations
@@ -20,12 +21,14 @@ from proa.factory.debian.extract import extract
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
 from proa.factory.progress import Report
+from proa.lab.services import conda
 from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
 _LOADER = f"usr/{HOST.loader}"
 _LIBRARIES = f"usr/lib/{HOST.triplet}"
 _NEEDED = re.compile(r"^\t(\S+) => (/.+) \(0x", re.MULTILINE)
+_WORTH_STRIPPING = 5_000_000
 
 
 @dataclass(frozen=True)
@@ -39,6 +42,13 @@ class Software:
     """Patterns of names to leave out of these directories."""
     scripts: Mapping[str, str] = field(default_factory=dict)
     """Additional executable files, by path."""
+    conda: tuple[str, ...] = ()
+    """Packages of conda-forge, such as ``mongodb=8.0``. ``paths`` also selects their files."""
+    conda_prefix: str = "usr"
+
+    @property
+    def name(self) -> str:
+        return (self.conda or self.packages)[0]
 
 
 @dataclass(frozen=True)
@@ -65,12 +75,17 @@ def ensure(caches: Path, software: Software, report: Report) -> Root:
     target = caches / "software" / hashlib.sha256(inputs.encode()).hexdigest()[:16]
     with cache.locked(caches / "software.lock"):
         if not target.exists():
-            report(f"unpacking {software.packages[0]}")
+            report(f"unpacking {software.name}")
             kept = sdk.cached_store(caches)
             locker = Locker(caches, kept, report)
-            lock = locker.make(Request(software.packages, tools=()), mirrors=mirrors).lock
+            packages = (*software.packages, "binutils") if software.conda else software.packages
+            lock = locker.make(Request(packages, tools=()), mirrors=mirrors).lock
             with cache.scratch(caches) as work:
                 (work / "all").mkdir()
+                if software.conda:
+                    prefix = software.conda_prefix
+                    relocate = f"--relocate-prefix=/{prefix}"
+                    conda.install(software.conda, work / "all" / prefix, work, relocate)
                 extract((store.path(kept, package) for package in lock.packages), work / "all")
                 _select(software, work / "all", work / "root")
                 target.parent.mkdir(exist_ok=True)
@@ -84,7 +99,7 @@ def _select(software: Software, tree: Path, root: Path) -> None:
     for pattern in (_LOADER, *software.paths):
         sources = list(tree.glob(pattern))
         if not sources:
-            raise UserError(f"Debian's package {software.packages[0]} has no file {pattern}")
+            raise UserError(f"the package {software.name} has no file {pattern}")
         for source in sources:
             target = root / source.relative_to(tree)
             target.parent.mkdir(parents=True, exist_ok=True)
@@ -93,10 +108,13 @@ def _select(software: Software, tree: Path, root: Path) -> None:
                 shutil.copytree(source, target, symlinks=True, ignore=ignore)
             else:
                 shutil.copy(source, target)
+    preferred = [tree / software.conda_prefix / "lib"] if software.conda else []
     for program in list(_programs(root)):
-        for name, library in _libraries(program, tree).items():
+        for name, library in _libraries(program, _loader(tree, *preferred)).items():
             if not (root / _LIBRARIES / name).exists():
                 shutil.copy(library, root / _LIBRARIES / name)
+    if software.conda:
+        _strip(root, tree)
     for path, text in software.scripts.items():
         (root / path).parent.mkdir(parents=True, exist_ok=True)
         (root / path).write_text(text)
@@ -112,12 +130,20 @@ def _programs(root: Path) -> Iterator[Path]:
                     yield file
 
 
-def _libraries(program: Path, tree: Path) -> dict[str, str]:
-    """Return the files in ``tree`` that a program loads, by name. A static one has none."""
-    command = [*_loader(tree), "--list", str(program)]
+def _strip(root: Path, tree: Path) -> None:
+    """Remove the symbols that conda-forge leaves in its programs, with the strip of ``tree``."""
+    large = [file for file in _programs(root) if file.stat().st_size > _WORTH_STRIPPING]
+    for file in large:
+        subprocess.run([*_loader(tree), tree / "usr/bin/strip", file], check=True)
+
+
+def _libraries(program: Path, loader: list[str]) -> dict[str, str]:
+    """Return the files that a program loads, by name. A static one has none."""
+    command = [*loader, "--list", str(program)]
     listing = subprocess.run(command, capture_output=True, text=True, check=False).stdout
     return {name: file for name, file in _NEEDED.findall(listing) if "/" not in name}
 
 
-def _loader(root: Path) -> list[str]:
-    return [str(root / _LOADER), "--inhibit-cache", "--library-path", str(root / _LIBRARIES)]
+def _loader(root: Path, *preferred: Path) -> list[str]:
+    directories = ":".join(map(str, (*preferred, root / _LIBRARIES)))
+    return [str(root / _LOADER), "--inhibit-cache", "--library-path", directories]
