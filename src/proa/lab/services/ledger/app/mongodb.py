@@ -15,17 +15,12 @@ _Result = TypeVar("_Result")
 class MongodbStore(Store):
     def __init__(self, schema: int, host: str) -> None:
         super().__init__(schema)
-        driver = importlib.import_module("pymongo")
-        self._client = driver.MongoClient(
-            host, directConnection=True, w=1, journal=True, serverSelectionTimeoutMS=5000
-        )
+        self._host = host
+        self._client = self._new_client()
         self._database = self._client.ledger
 
     def create(self) -> None:
-        if "setName" not in self._client.admin.command("hello"):
-            # With this address, the data also works in a container of another name.
-            members = [{"_id": 0, "host": "localhost:27017"}]
-            self._client.admin.command("replSetInitiate", {"_id": "ledger", "members": members})
+        self._require_primary()
 
         def transaction(session: Any) -> None:
             if not self._head(session):
@@ -91,6 +86,22 @@ class MongodbStore(Store):
             result = self._database.command("validate", name, full=True)
             if not result["valid"]:
                 yield f"{name}: {result['errors']}"
+
+    def _new_client(self) -> Any:
+        options = {"directConnection": True, "serverSelectionTimeoutMS": 5000, "connect": False}
+        return importlib.import_module("pymongo").MongoClient(self._host, journal=True, **options)
+
+    def _require_primary(self) -> None:
+        """Start the replica set if it is new. Raise an exception until it accepts writes."""
+        # A connection from before that time never supports transactions, so this one is not kept.
+        with self._new_client() as client:
+            state = client.admin.command("hello")
+            if "setName" not in state:
+                # With this address, the data also works in a container of another name.
+                members = [{"_id": 0, "host": "localhost:27017"}]
+                client.admin.command("replSetInitiate", {"_id": "ledger", "members": members})
+            if not state["isWritablePrimary"]:
+                raise ConnectionError("the replica set has no primary yet")
 
     def _head(self, session: Any) -> Any:
         return self._database.head.find_one(session=session)
