@@ -81,6 +81,7 @@ POSTGRES_18 = _postgres(
 )
 
 _MYSQL_ACCOUNT = Account("mysql", "/var/lib/mysql", {"var/lib/mysql": 0o1777, "run/mysqld": 0o1777})
+# The compiled defaults of Debian and conda-forge differ from those of the official images.
 _MYSQL_SETTINGS = """\
 [mysqld]
 datadir=/var/lib/mysql
@@ -88,6 +89,8 @@ socket=/var/run/mysqld/mysqld.sock
 pid-file=/var/run/mysqld/mysqld.pid
 user=mysql
 skip-name-resolve
+character-set-server=utf8mb4
+collation-server={collation}
 
 [client]
 socket=/var/run/mysqld/mysqld.sock
@@ -111,7 +114,10 @@ MARIADB = Image(
             "usr/share/mariadb",
         ),
         without=("localtime",),
-        scripts={**_scripts("mariadb"), "etc/mysql/my.cnf": _MYSQL_SETTINGS},
+        scripts={
+            **_scripts("mariadb"),
+            "etc/mysql/my.cnf": _MYSQL_SETTINGS.format(collation="utf8mb4_uca1400_ai_ci"),
+        },
     ),
     entrypoint=_ENTRYPOINT,
     command=("mariadbd",),
@@ -138,7 +144,10 @@ def _mysql(version: str, major: str) -> Image:
                 "usr/share/mysql/english",
             ),
             without=("localtime",),
-            scripts={**_scripts("mysql"), "etc/my.cnf": _MYSQL_SETTINGS},
+            scripts={
+                **_scripts("mysql"),
+                "etc/my.cnf": _MYSQL_SETTINGS.format(collation="utf8mb4_0900_ai_ci"),
+            },
         ),
         entrypoint=_ENTRYPOINT,
         command=("mysqld",),
