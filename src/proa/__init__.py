@@ -1,3 +1,3 @@
 """Proa: an operating system for servers, and the tools to make, ship and run it."""
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"

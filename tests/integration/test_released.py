@@ -47,6 +47,8 @@ QUERIES = (
         "proa group set shop --channel alpha",
     ),
     *("proa keys list", "proa repo list", "proa repo refresh", "proa cluster list", "proa reboots"),
+    *("proactl apps", "proactl apps history notes", "proactl apps backup notes --list"),
+    *("proa apps", "proa apps history notes"),
 )
 
 
@@ -109,7 +111,8 @@ class Installation:
         actions.reboot_into(self.stage, version)
         self.version = version
         self.stage.run(actions.STOP_TIMER)
-        return {command: self.stage.run(command) for command in owner.PROBES}
+        probes = owner.PROBES + (owner.APPLICATION_PROBES if self.had("proa deploy") else ())
+        return {command: self.stage.run(command) for command in probes}
 
 
 @pytest.fixture(scope="module", params=COMMITS)
@@ -156,6 +159,12 @@ def install(web: Installation, image: Path):
     stage.shell.run(
         f"sudo sh -ec {shlex.quote(script)}", stdin=actions.container_image(stage), timeout=300
     )
+    if web.had("proa deploy"):
+        compose = web.old.home / "notes/compose.yaml"
+        compose.parent.mkdir()
+        compose.write_text(owner.APPLICATION)
+        web.old.proa("deploy", compose, "web", "--backup", "/srv/restic")
+        stage.run(owner.APPLICATION_SETUP)
 
 
 def test_everything_runs_after_the_update(web, release):

@@ -171,7 +171,10 @@ import shutil, sys
 from pathlib import Path
 from proa.machine.commands import proactl
 from proa.machine.system.machine import Completed
-from proa.server import catalogue
+try:
+    from proa.server import catalogue
+except ImportError:  # it has moved in 0.3.0
+    from proa.server.repository import catalogue
 from proa.cli import main
 sys.path.append(sys.argv[1])
 from support.machine import Machine, make_release

@@ -14,7 +14,7 @@ from support import apps, released
 
 pytestmark = pytest.mark.machine
 
-COMMIT = "4f5d4ec"
+COMMIT = released.WITHOUT_APPLICATIONS[-1]
 OLD = released.VERSION
 NEW = "1.0.0"
 WEB = "web-1"

@@ -1,4 +1,4 @@
-"""A released version makes the record, and this checkout judges a good release by it.
+"""Version 0.2.0 makes the record, and this checkout judges a good release by it.
 
 The machine carries the rows of the table of verdicts that need no extension.
 """
@@ -27,7 +27,7 @@ echo HEALTH_TIMEOUT=600 >>/etc/proa/update.conf
 
 @pytest.fixture(scope="module")
 def table():
-    commit = released.COMMITS[-1]
+    commit = released.WITHOUT_APPLICATIONS[-1]
     released.sources(commit)
     with tour.stage(paths.cache_dir(), keep=False) as stage:
         site = stage.site

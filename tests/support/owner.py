@@ -60,6 +60,9 @@ put sysctl.d/90-owner.conf 'net.core.somaxconn = 999'
 put systemd/resolved.conf.d/00-disable-mdns.conf '# masked'
 """
 
+# Since 0.2.0, the rule in the document applies, and anna has no password.
+_SUDO_WITHOUT_PASSWORD = "echo 'anna ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/99-anna\n"
+
 # What worked only with some releases. Runs before SETUP.
 EARLY_SETUP = {
     "52f391b": f"""{_PUT}
@@ -71,9 +74,27 @@ systemctl daemon-reload
 systemctl restart docker
 docker swarm init --advertise-addr 127.0.0.1
 """,
-    # Since this release, the rule in the document applies, and anna has no password.
-    "4f5d4ec": "echo 'anna ALL=(ALL) NOPASSWD: ALL' >/etc/sudoers.d/99-anna\n",
+    "4f5d4ec": _SUDO_WITHOUT_PASSWORD,
+    "74ae7d82": _SUDO_WITHOUT_PASSWORD,
 }
+
+# The Compose file of the application "notes", for the releases that have applications.
+APPLICATION = f"""\
+services:
+  web:
+    image: {IMAGE}
+    command: busybox httpd -f -h /www
+    stop_signal: SIGKILL
+    ports: ["8084:80"]
+    volumes: ["data:/data"]
+volumes:
+  data:
+"""
+APPLICATION_SETUP = "sudo proactl apps exec notes web busybox sh -c 'echo noted > /data/file'"
+APPLICATION_PROBES = (
+    "curl --silent --retry 90 --retry-delay 1 --retry-all-errors 127.0.0.1:8084",
+    "sudo proactl apps exec notes web busybox cat /data/file",
+)
 
 # Each must succeed, and print the same with every version.
 PROBES = (

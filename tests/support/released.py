@@ -26,6 +26,12 @@ COMMITS = (CHECKOUT / "tests/released.txt").read_text().split()
 BEFORE_0_2_0 = COMMITS[:2]
 """These have no dashboard, no API, no variants and no keys for build machines."""
 
+SINCE_0_2_0 = COMMITS[2:]
+"""The ``proa`` command of these can call a server's API."""
+
+WITHOUT_APPLICATIONS = COMMITS[:3]
+"""The last of these is 0.2.0."""
+
 VERSION = "0.9.0"
 """Lower than 1.0.0, the release of this checkout that other tests build anyway."""
 

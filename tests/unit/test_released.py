@@ -300,7 +300,8 @@ def test_a_default_user_that_now_gets_fewer_groups_keeps_its_changed_password(tm
         assert lasting(boot_all(release, tmp_path)) == []
 
 
-@pytest.mark.parametrize("commit", released.COMMITS)
+# Later releases skip a part of an unknown type.
+@pytest.mark.parametrize("commit", released.COMMITS[:3])
 def test_a_document_that_was_rejected_for_one_part_harms_no_machine_in_use(tmp_path, commit):
     files = "write_files: [{path: /etc/a, content: new}, {path: /etc/b, content: new}]\n"
     parts = [HARMFUL + files, "#part-handler", "#!/bin/sh\necho a"]
