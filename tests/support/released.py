@@ -29,6 +29,9 @@ BEFORE_0_2_0 = COMMITS[:2]
 SINCE_0_2_0 = COMMITS[2:]
 """The ``proa`` command of these can call a server's API."""
 
+STRICT_CLIENTS = COMMITS[2:4]
+"""The ``proa`` command of these rejects an answer with an unknown value of an enumeration."""
+
 WITHOUT_APPLICATIONS = COMMITS[:3]
 """The last of these is 0.2.0."""
 

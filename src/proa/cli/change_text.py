@@ -87,7 +87,7 @@ def _variant(variant: VariantChanges, found: Changes) -> list[str]:
 
 def describe_start(start: Start) -> str:
     """Say whether machines reboot, and why."""
-    return f"{_STARTS[start.kind]}: {start.reason}"
+    return f"{_STARTS.get(start.kind, start.kind)}: {start.reason}"
 
 
 def _extension(extension: ExtensionChanges, found: Changes, is_built: bool) -> list[str]:
@@ -140,7 +140,7 @@ def describe_download(download: Download | None, old: str) -> str:
     if download is None:
         return ""
     kinds = {"delta": f"delta from {old}", "full": "full payload", "image": "raw image"}
-    return f"{options.size(download.size)} ({kinds[download.kind]})"
+    return f"{options.size(download.size)} ({kinds.get(download.kind, download.kind)})"
 
 
 def _table(packages: Packages) -> list[str]:

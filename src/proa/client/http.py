@@ -5,16 +5,15 @@ from __future__ import annotations
 import contextlib
 import inspect
 import ssl
-import typing
 from collections.abc import Callable, Generator
-from typing import Any, Concatenate, ParamSpec, TypeVar
+from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 from urllib.parse import quote
 
 import httpx
 import pydantic
 import pydantic_core
 
-from proa.client import logins
+from proa.client import logins, results
 from proa.server import operations
 from proa.server.context import RequestContext
 from proa.wire import report
@@ -41,7 +40,7 @@ class Client:
             raise UserError("this is not a token", hint=hint, kind=ErrorKind.DENIED)
         self.http = httpx.Client(
             base_url=url + operations.PREFIX,
-            headers={"Authorization": f"Bearer {token}"},
+            headers={"Authorization": f"Bearer {token}", operations.ALL_VALUES: "true"},
             timeout=httpx.Timeout(_TIMEOUT, connect=10),
             verify=_tls(url) if parsed.scheme == "https" else False,
             trust_env=not is_loopback(parsed.host),
@@ -74,8 +73,7 @@ class Client:
                 "an argument has characters that are not text", kind=ErrorKind.USAGE
             ) from None
         try:
-            result_type = pydantic.TypeAdapter[R](typing.get_type_hints(operation)["return"])
-            return result_type.validate_json(answer.content)
+            return cast(R, results.read(operation, answer.content))
         except pydantic.ValidationError:
             raise self._unexpected(answer) from None
 

@@ -27,6 +27,8 @@ from proa.server.monitoring import apps, status, timeline, why, workload
 from proa.server.releases import audit, maintenance, publications, release_list
 
 PREFIX = "/api/v1"
+ALL_VALUES = "Proa-All-Values"
+"""A client sets this header to ``true`` if it accepts unknown values of enumerations."""
 
 
 class ApiRoute(NamedTuple):

@@ -38,7 +38,8 @@ from proa.wire.words import count
 
 _MAX_PROBLEMS = 10
 _FAILED = (Stage.BAD, Stage.INCONCLUSIVE, Stage.UNHEALTHY, Stage.EXCUSED)
-_COMMITTED = (Stage.COMMITTED, Stage.HEALTHY, Stage.ABSENT)
+_HEALTHY = (Stage.HEALTHY, Stage.ABSENT)
+_COMMITTED = (Stage.COMMITTED, *_HEALTHY)
 
 
 class WaveState(StrEnum):
@@ -58,7 +59,7 @@ class Wave:
     state: WaveState
     machines: int
     healthy: int
-    """The machines that have been healthy for long enough."""
+    """The machines that have been healthy for long enough, including the absent ones."""
     committed: int
     """The machines that have committed the version, including the healthy ones."""
     on_trial: int
@@ -66,7 +67,7 @@ class Wave:
     """The machines that are bad, inconclusive, unhealthy or excused."""
     silent: int
     """The machines that stopped reporting soon after they installed the version."""
-    stages: dict[str, int]
+    stages: dict[Stage, int]
     """The number of machines in each stage."""
 
 
@@ -89,7 +90,7 @@ class VariantProgress:
     name: str
     machines: int
     healthy: int
-    """The machines that have been healthy for long enough."""
+    """The machines that have been healthy for long enough, including the absent ones."""
     committed: int
     """The machines that have committed the version, including the healthy ones."""
     failed: int
@@ -230,12 +231,12 @@ def _wave(rollout: Rollout, number: int, counts: Tally) -> Wave:
         number=number,
         state=_wave_state(rollout, number),
         machines=counts.total(),
-        healthy=counts[Stage.HEALTHY],
+        healthy=among(counts, _HEALTHY),
         committed=among(counts, _COMMITTED),
         on_trial=counts[Stage.ON_TRIAL],
         failed=among(counts, _FAILED),
         silent=counts[Stage.SILENT],
-        stages={stage.value: machines for stage, machines in counts.items()},
+        stages=dict(counts),
     )
 
 
@@ -243,7 +244,7 @@ def _variant(name: str, counts: Tally) -> VariantProgress:
     return VariantProgress(
         name=name,
         machines=counts.total() - counts[Stage.NONE],
-        healthy=counts[Stage.HEALTHY],
+        healthy=among(counts, _HEALTHY),
         committed=among(counts, _COMMITTED),
         failed=among(counts, _FAILED),
         silent=counts[Stage.SILENT],

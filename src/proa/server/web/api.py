@@ -29,13 +29,16 @@ from proa.server.accounts.tokens import Denied, Scope
 from proa.server.context import RequestContext
 from proa.server.operations import ApiRoute
 from proa.server.store.database import Unavailable
-from proa.server.web import budget, field_docs, parameter_limits, transfers
+from proa.server.web import budget, earlier_clients, field_docs, parameter_limits, transfers
 from proa.server.web.site import Site
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
 
 MAX_BYTES = 1 << 20
 
+_DESCRIPTION = f"""\
+Later releases add values to enumerations. Send the header `{operations.ALL_VALUES}: true` if your
+client accepts unknown ones. Without it, newer values are replaced or left out."""
 _ERRORS = {
     400: "The request cannot be read.",
     401: "The token is missing, invalid, expired or revoked.",
@@ -68,6 +71,7 @@ def create(site: Site) -> FastAPI:
     """Return the application that is mounted at ``operations.PREFIX``."""
     app = FastAPI(
         title="Proa update server",
+        description=_DESCRIPTION,
         version=__version__,
         docs_url=None,  # these pages would load scripts from another host
         redoc_url=None,
@@ -196,12 +200,17 @@ def _endpoint(site: Site, operation: Callable[..., Any], route: ApiRoute) -> Cal
     """Return a function with the signature from which FastAPI reads an operation's parameters."""
 
     def endpoint(
-        context: RequestContext, body: pydantic.BaseModel | None = None, **values: Any
+        context: RequestContext,
+        http_request: Request,
+        body: pydantic.BaseModel | None = None,
+        **values: Any,
     ) -> Any:
         values |= dict(body or {})
         if any("\0" in text or not _is_unicode(text) for text in _texts(values)):
             raise UserError("a parameter has characters that are not text", kind=ErrorKind.USAGE)
-        return operation(context, **values)
+        result = operation(context, **values)
+        accepts_all = http_request.headers.get(operations.ALL_VALUES) == "true"
+        return result if accepts_all else earlier_clients.translate(result)
 
     def parameter(
         name: str, kind: Any, default: Any = inspect.Parameter.empty
@@ -212,7 +221,10 @@ def _endpoint(site: Site, operation: Callable[..., Any], route: ApiRoute) -> Cal
 
     hints = typing.get_type_hints(operation)
     fields = {}
-    parameters = [parameter("context", RequestContext, Depends(_Caller(site, route.scope)))]
+    parameters = [
+        parameter("context", RequestContext, Depends(_Caller(site, route.scope))),
+        parameter("http_request", Request),
+    ]
     for name, declared in list(inspect.signature(operation).parameters.items())[1:]:
         kind = hints[name]
         default = declared.default
