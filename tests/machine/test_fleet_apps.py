@@ -10,7 +10,7 @@ import time
 import pytest
 
 from proa.autopilot import apps as test_apps
-from proa.autopilot.settings import AppSettings
+from proa.autopilot.settings import AppSettings, MachineSettings
 from proa.lab import guest, process, up
 from proa.lab.machines import machine
 from proa.remote import machines as connections
@@ -122,7 +122,8 @@ def test_the_autopilot_deploys_without_asking_an_authority(shop):
     node = shop.machines.machines[NODE]
     test_machine = guest.Guest(node, shop.machines.shells[NODE], print, timeout=300)
     app = AppSettings(file=shop.directory, domain="shop.example.org")
-    assert test_apps.deploy_all(test_machine, [app], "1.0.0", is_base=True) == ["with shop"]
+    test = MachineSettings(apps=(app,), network=True)
+    assert test_apps.deploy_all(test_machine, test, "1.0.0", is_base=True) == ["with shop"]
     assert test_machine.problems() == []
     authorities = shop.run(NODE, "sudo grep '\"ca\"' /var/lib/proa/proxy/config/caddy.json")
     assert authorities.split() == ['"ca":', f'"{test_apps.NO_AUTHORITY}",']

@@ -17,6 +17,7 @@ from proa.factory import build, digest, recipe
 from proa.factory.debian import lock, store
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.lock_file import LockResult
+from proa.lab.app_copy import AppCopy
 from proa.lab.trial import Boot, Image, MachineVerdict
 from proa.server.fleet import channels
 from proa.wire import manifest
@@ -87,8 +88,12 @@ class FakeBuilder:
     """The fields of the outcomes of the next deployments."""
     without_apps: set[str] = field(default_factory=set)
     """The versions that are too old for applications."""
-    isolated_after: list[int] = field(default_factory=list)
-    """How many deployments there were when containers lost their network."""
+    copy_faults: list = field(default_factory=list)
+    """The exceptions that making the next copies raises. None lets one succeed."""
+    apps_connect: bool = False
+    """Whether applications try to connect to other hosts."""
+    isolations: list[tuple] = field(default_factory=list)
+    """Each with the number of deployments before it."""
     deployments: list[tuple[str, Task]] = field(default_factory=list)
     """Each with the version that the machine ran."""
     builds: list[Lock] = field(default_factory=list)
@@ -147,6 +152,7 @@ class FakeMachine:
         self._boot = Boot("0", spec.version)
         self._next_version = spec.version
         self._installed = Lock(())
+        self._is_isolated = False
 
     def wait_for_boot(self) -> Boot:
         return self._boot
@@ -155,8 +161,19 @@ class FakeMachine:
         has_apps = self._boot.version not in self._builder.without_apps
         return Image(has_server=True, knows_variants=True, has_apps=has_apps)
 
-    def isolate_containers(self) -> None:
-        self._builder.isolated_after.append(len(self._builder.deployments))
+    def make_copy(self, task: Task, bundle, isolation, archive) -> AppCopy:
+        assert not self._is_isolated, "the machine can no longer pull images"
+        if self._builder.copy_faults and (fault := self._builder.copy_faults.pop(0)):
+            raise fault
+        return AppCopy(task, bundle)
+
+    def isolate(self, isolation) -> None:
+        self._is_isolated = True
+        self._builder.isolations.append((isolation, len(self._builder.deployments)))
+
+    def rejected_packets(self) -> int:
+        is_rejecting = self._is_isolated and self._builder.apps_connect
+        return len(self._builder.deployments) if is_rejecting else 0
 
     def deploy(self, task: Task, bundle) -> Outcome:
         assert bundle.archive.exists()

@@ -8,19 +8,24 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+from proa.autopilot import copies
+from proa.lab.isolation import Isolation
 from proa.lab.trial import TrialMachine
 from proa.remote import bundle, deploy, project
+from proa.remote.bundle import Bundle
 from proa.remote.project import Project
 from proa.wire import app_settings
 from proa.wire.app_settings import Settings
-from proa.wire.apps import Outcome, summary
+from proa.wire.apps import Task, summary
 from proa.wire.errors import ErrorKind, UserError
 
 if TYPE_CHECKING:
-    from proa.autopilot.settings import AppSettings
+    from proa.autopilot.settings import AppSettings, MachineSettings
 
 NO_AUTHORITY = "https://127.0.0.1:1/directory"
 """Nothing listens there. Without a certificate, the request through the proxy uses HTTP."""
+
+NETWORK_HINT = "`network = true` below [test] lets it reach other hosts, including production"
 
 # All other keys of x-proa are switched off, including those that are added later.
 _HARMLESS_KEYS = ("domain", "check", "beside", "timeout")
@@ -59,14 +64,21 @@ def fingerprint(app: AppSettings) -> str:
     return bundle.fingerprint(bundle.without_data(found), options(app, found))
 
 
+def isolation(test: MachineSettings) -> Isolation:
+    """Return what is kept from reaching other hosts while ``test.apps`` run."""
+    if test.network:
+        return Isolation.OFF
+    return Isolation.APPLICATIONS if test.config else Isolation.MACHINE
+
+
 def deploy_all(
-    machine: TrialMachine, apps: Sequence[AppSettings], version: str, *, is_base: bool
+    machine: TrialMachine, test: MachineSettings, version: str, *, is_base: bool
 ) -> list[str]:
     """Deploy the applications before an update. Return a note about what was or was not deployed.
 
     Raises :class:`UserError` if the test would be worthless. No package is to blame for that.
     """
-    if not apps:
+    if not test.apps:
         return []
     if not machine.image().has_apps:
         if not is_base:
@@ -75,11 +87,16 @@ def deploy_all(
             f"cannot deploy test.apps: {version} is too old for applications",
             hint="Remove test.apps until the autopilot has shipped one release.",
         )
+    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
+        originals = [_pack(app, Path(directory)) for app in test.apps]
+        results = copies.deploy_all(machine, originals, isolation(test))
     notes = []
-    for app in apps:
-        outcome = _deploy(machine, app)
+    for result in results:
+        outcome = result.outcome
         if outcome.is_good:
-            notes.append(f"with {outcome.name}")
+            notes.append(result.note)
+        elif result.needs_network:  # up to 0.3.0, it had the network, so this must not stop fixes
+            notes.append(f"warning: {result.note} ({NETWORK_HINT})")
         elif outcome.verdict is not None and not is_base:
             notes.append(f"already broken: {summary(outcome)}")
         else:
@@ -91,11 +108,10 @@ def deploy_all(
     return notes
 
 
-def _deploy(machine: TrialMachine, app: AppSettings) -> Outcome:
+def _pack(app: AppSettings, directory: Path) -> tuple[Task, Bundle]:
     found = _load(app)
-    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
-        packed = bundle.pack(found, Path(directory, "files.tar.gz"), _ignore)
-        return machine.deploy(deploy.task_for(found, packed, options(app, found)), packed)
+    packed = bundle.pack(found, directory / found.name, _ignore)
+    return deploy.task_for(found, packed, options(app, found)), packed
 
 
 def _load(app: AppSettings) -> Project:

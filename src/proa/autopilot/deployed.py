@@ -1,6 +1,6 @@
 """Test updates with copies of the applications that the owner has deployed to the fleet.
 
-The copies have the secrets of production, so their containers cannot reach other hosts. One that
+The copies have the secrets of production, so the test machine cannot reach other hosts. One that
 does not work this way is left out. It must not keep the fleet from getting security fixes.
 """
 
@@ -10,6 +10,8 @@ import time
 from pathlib import Path
 
 from proa import paths
+from proa.autopilot import copies
+from proa.lab.isolation import Isolation
 from proa.lab.trial import TrialMachine
 from proa.remote.bundle import Bundle
 from proa.wire import apps
@@ -28,8 +30,8 @@ def deploy_all(machine: TrialMachine, home: Path) -> list[str]:
         return []
     if reason := _why_suspended(home):
         return [f"without the applications: {reason}"]
-    machine.isolate_containers()
-    return [_deploy(machine, directory) for directory in directories]
+    originals = [_read(directory) for directory in directories]
+    return [result.note for result in copies.deploy_all(machine, originals, Isolation.MACHINE)]
 
 
 def suspend(home: Path, reason: str) -> None:
@@ -48,8 +50,6 @@ def _directories(home: Path) -> list[Path]:
     return [path.parent for path in paths.glob(home, f"{DIRECTORY}/[!.]*/{TASK}")]
 
 
-def _deploy(machine: TrialMachine, directory: Path) -> str:
+def _read(directory: Path) -> tuple[apps.Task, Bundle]:
     task = apps.load_task((directory / TASK).read_bytes())
-    packed = Bundle(directory / FILES, task.file_count, task.compose_files, task.env_files)
-    outcome = machine.deploy(task, packed)
-    return f"with {task.name}" if outcome.is_good else f"without {task.name}: {outcome.reason}"
+    return task, Bundle(directory / FILES, task.file_count, task.compose_files, task.env_files)

@@ -147,6 +147,8 @@ class MachineSettings(_Table, frozen=True):
     """A directory whose files are copied to the machine before that."""
     apps: tuple[Annotated[AppSettings, BeforeValidator(_as_app)], ...] = ()
     """The applications to deploy after that."""
+    network: bool = False
+    """Whether these applications may connect to other hosts."""
     machine: Literal["auto", "qemu"] = "auto"
     memory: int = Field(default_factory=_default_memory, ge=512, le=1 << 20)
     """In MiB."""
@@ -196,6 +198,8 @@ class Settings(_Table, frozen=True):
         if self.test.files:
             parts.append(digest.of_tree(self.test.files))
         parts += map(apps.fingerprint, self.test.apps)
+        if self.test.apps:
+            parts.append(apps.isolation(self.test).name)
         return hashlib.sha256(repr(parts).encode()).hexdigest()
 
 

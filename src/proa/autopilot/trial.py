@@ -137,13 +137,16 @@ def _try_on(
     test = pilot.settings.test
     has_own_test = test.apps or test.config
     copies = [] if has_own_test else deployed.deploy_all(machine, pilot.site.home)
-    listed = apps.deploy_all(machine, test.apps, case.origin, is_base=case.origin == job.base)
+    listed = apps.deploy_all(machine, test, case.origin, is_base=case.origin == job.base)
     baseline = observe(machine)
     if baseline.problems and case.origin == job.base and not copies:
         problem = baseline.problems[0]
+        hint = "What is already broken cannot be tested. Fix the test configuration."
+        if test.apps and machine.rejected_packets():
+            hint += f" If it needs the network, {apps.NETWORK_HINT}."
         raise UserError(
             f"the test machine is unhealthy before the update, on {case.origin}: {problem}",
-            hint="What is already broken cannot be tested. Fix the test configuration.",
+            hint=hint,
         )
     if case.must_choose and not baseline.image.knows_variants:
         return TrialResult(Outcome.PASSED, _skip(job, case))

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import re
+import shlex
 import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
@@ -13,7 +14,9 @@ from typing import Any, TypeVar
 
 from proa import paths
 from proa.factory.progress import Report
-from proa.lab import up
+from proa.lab import app_copy, up
+from proa.lab.app_copy import AppCopy, CopyFailed
+from proa.lab.isolation import COUNTER, TABLE, Isolation, ruleset
 from proa.lab.machines import shell
 from proa.lab.machines.machine import CONTROL, Machine, WaitTimedOut, boot_id
 from proa.lab.machines.qemu import Accelerator
@@ -38,6 +41,26 @@ cat /usr/share/proa/update.conf && (! test -e {variant.FILE} || echo VARIANTS=ye
 (! test -e {apps.TASK_PROGRAM} || echo APPS=yes)
 """
 
+# Nothing removes the rules at a shutdown, and Docker does not start without them.
+_ISOLATE = """\
+cat >/etc/test-isolation.nft
+cat >/etc/systemd/system/test-isolation.service <<END
+[Unit]
+DefaultDependencies=no
+Wants=network-pre.target
+Before=network-pre.target docker.service
+[Service]
+Type=oneshot
+RemainAfterExit=yes
+ExecStart=nft -f /etc/test-isolation.nft
+[Install]
+WantedBy=sysinit.target
+RequiredBy=docker.service
+END
+systemctl enable test-isolation.service
+systemctl restart --job-mode=ignore-dependencies test-isolation.service
+"""
+
 _INSTALL_SECONDS = 3600.0
 _SECONDS_BETWEEN_QUESTIONS = 90.0
 
@@ -45,15 +68,6 @@ _SECONDS_BETWEEN_QUESTIONS = 90.0
 _FAULTS_OF_THE_RELEASE = (Code.NO_ROOM, Code.WRONG_ARCHITECTURE)
 
 T = TypeVar("T")
-# Builds use docker0, and Compose's networks have other bridges.
-_ISOLATION = """
-table inet isolation {
-    chain forward {
-        type filter hook forward priority filter - 10
-        iifname != "docker0" oifname "e*" ct state new reject
-    }
-}
-"""
 
 
 def ssh_address(machine: Machine, key: Path) -> machines.Address:
@@ -126,9 +140,23 @@ class Guest:
             has_apps="APPS=yes" in lines,
         )
 
-    def isolate_containers(self) -> None:
-        self.remote.run("sudo tee -a /etc/nftables.conf", stdin=_ISOLATION.encode())
-        self.remote.run("sudo systemctl enable nftables && sudo systemctl restart nftables")
+    def make_copy(
+        self, task: apps.Task, bundle: Bundle, isolation: Isolation, archive: Path
+    ) -> AppCopy:
+        try:
+            return app_copy.make(self.remote, task, bundle, isolation, archive, self.report)
+        except CopyFailed as error:
+            self._deployment_output.append(error.output)
+            raise
+
+    def isolate(self, isolation: Isolation) -> None:
+        rules = ruleset(isolation, self.machine.record.server_port)
+        self.remote.run(f"sudo sh -ec {shlex.quote(_ISOLATE)}", stdin=rules.encode(), timeout=600)
+
+    def rejected_packets(self) -> int:
+        listing = self.remote.run(f"sudo nft list counter {TABLE} {COUNTER}", check=False)
+        counted = re.search(r"packets (\d+)", listing)
+        return int(counted[1]) if counted else 0
 
     def deploy(self, task: apps.Task, bundle: Bundle) -> apps.Outcome:
         with machines.connected([ssh_address(self.machine, self.remote.key)]) as connected:

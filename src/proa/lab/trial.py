@@ -8,8 +8,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from enum import StrEnum
+from pathlib import Path
 from typing import Protocol
 
+from proa.lab.app_copy import AppCopy
+from proa.lab.isolation import Isolation
 from proa.lab.machines.shell import ShellError
 from proa.remote.bundle import Bundle
 from proa.wire import apps
@@ -67,8 +70,16 @@ class TrialMachine(Protocol):
     def problems(self) -> list[str]:
         """Return what is unhealthy, after waiting for the workload to start."""
 
-    def isolate_containers(self) -> None:
-        """Let containers reach nothing outside the machine, except while an image is built."""
+    def make_copy(
+        self, task: apps.Task, bundle: Bundle, isolation: Isolation, archive: Path
+    ) -> AppCopy:
+        """Get the images of an application, and return its test copy, which uses ``archive``."""
+
+    def isolate(self, isolation: Isolation) -> None:
+        """Reject connections to other hosts from now on, also after a reboot."""
+
+    def rejected_packets(self) -> int:
+        """Return how many packets the isolation has rejected since the boot."""
 
     def deploy(self, task: apps.Task, bundle: Bundle) -> apps.Outcome:
         """Deploy an application, as `proa deploy` does."""

@@ -10,6 +10,8 @@ import pytest
 import yaml
 
 from proa.autopilot import apps, deployed, machine, settings
+from proa.lab.app_copy import CopyFailed, NeedsNetwork
+from proa.lab.isolation import Isolation
 from proa.wire import app_settings
 from proa.wire.app_settings import Domain, Settings
 from proa.wire.apps import Action, Task, dump_task
@@ -48,7 +50,7 @@ def load(tmp_path: Path):
 
 def deploy(loaded: settings.Settings, builder: FakeBuilder, *, is_base: bool) -> list[str]:
     test_machine = FakeMachine(builder, SimpleNamespace(version="1.0.0"))
-    return apps.deploy_all(test_machine, loaded.test.apps, "1.0.0", is_base=is_base)
+    return apps.deploy_all(test_machine, loaded.test, "1.0.0", is_base=is_base)
 
 
 def test_no_setting_reaches_production(load):
@@ -76,11 +78,39 @@ def test_only_the_channels_version_must_run_the_application(load):
         deploy(load(), builder, is_base=False)
 
 
+@pytest.mark.parametrize(
+    ("setting", "isolations"),
+    [
+        ("", [(Isolation.MACHINE, 0)]),
+        ('config = "test.yaml"', [(Isolation.APPLICATIONS, 0)]),
+        ("network = true", []),
+    ],
+)
+def test_applications_are_isolated_before_the_first_one_starts(load, tmp_path, setting, isolations):
+    (tmp_path / "test.yaml").write_text("#cloud-config\n")
+    builder = FakeBuilder(None)
+    loaded = load(f'["shop", {{file = "shop", name = "blog"}}]\n{setting}')
+    assert deploy(loaded, builder, is_base=True) == ["with shop", "with blog"]
+    assert builder.isolations == isolations
+
+
+def test_an_application_that_needs_the_network_stops_no_fix(load):
+    bad = {"verdict": Verdict.BAD, "reason": "migrate has failed"}
+    faults = [None, NeedsNetwork("web has network_mode: host"), CopyFailed("cannot pull shop", "")]
+    builder = FakeBuilder(None, deployment_faults=[bad], copy_faults=faults, apps_connect=True)
+    for reason in ("migrate has failed", "web has network_mode: host"):
+        notes = deploy(load(), builder, is_base=True)
+        assert notes == [f"warning: without shop: {reason} ({apps.NETWORK_HINT})"]
+    with pytest.raises(UserError, match="cannot pull shop"):
+        deploy(load(), builder, is_base=True)
+
+
 def test_results_are_valid_until_a_deployed_file_changes(load, tmp_path):
     before = load().fingerprint()
     os.utime(tmp_path / "shop/web.env", (0, 0))
     (tmp_path / "shop/data/database").write_text("rows")
     assert load().fingerprint() == before
+    assert load('["shop"]\nnetwork = true').fingerprint() != before
     (tmp_path / "shop/web.env").write_text("A=2\n")
     assert load().fingerprint() != before
 
@@ -117,7 +147,7 @@ def test_copies_of_deployed_applications_are_isolated_and_never_block_a_fix(tmp_
     builder = FakeBuilder(None, deployment_faults=[{"verdict": None, "reason": "no registry"}])
     notes = deployed.deploy_all(FakeMachine(builder, SimpleNamespace(version="1.0.0")), tmp_path)
     assert notes == ["without blog: no registry", "with shop"]
-    assert builder.isolated_after == [0]
+    assert builder.isolations == [(Isolation.MACHINE, 0)]
     deployed.suspend(tmp_path, "no answer")
     notes = deployed.deploy_all(FakeMachine(builder, SimpleNamespace(version="1.0.0")), tmp_path)
     assert (notes, len(builder.deployments)) == (["without the applications: no answer"], 2)

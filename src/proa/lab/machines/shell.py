@@ -92,7 +92,7 @@ class Shell:
         command: str,
         *,
         timeout: float = 120.0,
-        stdin: bytes | None = None,
+        stdin: bytes | Path | None = None,
         check: bool = True,
     ) -> str:
         """Run a shell command and return its output (stdout and stderr), without outer white space.
@@ -103,12 +103,16 @@ class Shell:
         end = time.monotonic() + timeout
         self._open(command, end)
         # Keep ssh's own messages, such as "Broken pipe" after a reboot, out of the output.
-        with tempfile.NamedTemporaryFile(prefix="proa-ssh-") as log:
+        with (
+            tempfile.NamedTemporaryFile(prefix="proa-ssh-") as log,
+            stdin.open("rb") if isinstance(stdin, Path) else contextlib.nullcontext() as file,
+        ):
             try:
                 result = subprocess.run(
                     [*self._ssh("-E", log.name), "--", command],
                     cwd=self._directory,
-                    input=stdin if stdin is not None else b"",
+                    stdin=file,
+                    input=None if isinstance(stdin, Path) else stdin or b"",
                     stdout=subprocess.PIPE,
                     stderr=subprocess.STDOUT,
                     timeout=max(1.0, end - time.monotonic()),

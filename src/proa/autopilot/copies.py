@@ -1,0 +1,65 @@
+"""Deploy test copies of applications so that they cannot reach production's data."""
+
+from __future__ import annotations
+
+import tempfile
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from proa.lab.app_copy import AppCopy, CopyFailed, NeedsNetwork
+from proa.lab.isolation import Isolation
+from proa.lab.trial import TrialMachine
+from proa.remote.bundle import Bundle
+from proa.wire.apps import Outcome, Task
+
+
+@dataclass(frozen=True)
+class CopyResult:
+    """The result of deploying a copy."""
+
+    outcome: Outcome
+    changes: tuple[str, ...] = ()
+    """How the copy differs from the application."""
+    needs_network: bool = False
+    """Whether the isolation may be why it is not good."""
+
+    @property
+    def note(self) -> str:
+        """What the message about the test says."""
+        name = self.outcome.name
+        if not self.outcome.is_good:
+            return f"without {name}: {self.outcome.reason}"
+        return f"with {name} ({', '.join(self.changes)})" if self.changes else f"with {name}"
+
+
+def deploy_all(
+    machine: TrialMachine, originals: Sequence[tuple[Task, Bundle]], isolation: Isolation
+) -> list[CopyResult]:
+    """Get the images of all applications, isolate the machine, and only then start them."""
+    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
+        copies = [
+            _make(machine, task, bundle, isolation, Path(directory, task.name))
+            for task, bundle in originals
+        ]
+        if isolation is not Isolation.OFF:
+            machine.isolate(isolation)
+        return [_deploy(machine, copy) if isinstance(copy, AppCopy) else copy for copy in copies]
+
+
+def _make(
+    machine: TrialMachine, task: Task, bundle: Bundle, isolation: Isolation, archive: Path
+) -> AppCopy | CopyResult:
+    try:
+        return machine.make_copy(task, bundle, isolation, archive)
+    except (CopyFailed, NeedsNetwork) as error:
+        outcome = Outcome(name=task.name, verdict=None, reason=error.message)
+        return CopyResult(outcome, needs_network=isinstance(error, NeedsNetwork))
+
+
+def _deploy(machine: TrialMachine, copy: AppCopy) -> CopyResult:
+    rejected_before = machine.rejected_packets()
+    outcome = machine.deploy(copy.task, copy.bundle)
+    was_rejected = machine.rejected_packets() > rejected_before
+    changes = (*copy.changes, "no connections to other hosts") if was_rejected else copy.changes
+    return CopyResult(outcome, changes, needs_network=was_rejected and not outcome.is_good)
