@@ -3,6 +3,7 @@
 Production is a server on this host that records what it receives. The tests share the machine.
 """
 
+import dataclasses
 import json
 import shlex
 import socketserver
@@ -15,7 +16,7 @@ import yaml
 from proa.autopilot import apps, machine
 from proa.autopilot.settings import AppSettings, MachineSettings
 from proa.lab import releases, trial, up
-from proa.lab.isolation import TABLE
+from proa.lab.isolation import TABLE, Isolation
 from proa.lab.services import registry
 from proa.lab.tours import actions
 from proa.wire.errors import UserError
@@ -50,14 +51,25 @@ def production():
 
 
 @pytest.fixture(scope="module")
-def guest(stage):
+def old(stage):
+    """Return the newest release, which the site offers."""
     site = stage.site
     releases.make_keys(site)
     old = released.release(released.OldSite(site.home, site.cache, released.COMMITS[-1]))
     site.proa("publish", old, "--no-payloads")
     site.proa("channel", "set", up.CHANNEL, OLD)
-    spec = machine.MachineSpec(site, MachineSettings(), OLD, old, old, (), site.home / "failure")
-    with machine.started(spec, print) as guest:
+    return old
+
+
+def started(site, release, **settings):
+    test = MachineSettings(**settings)
+    spec = machine.MachineSpec(site, test, OLD, release, release, (), site.home / "failure")
+    return machine.started(spec, print)
+
+
+@pytest.fixture(scope="module")
+def guest(stage, old):
+    with started(stage.site, old) as guest:
         yield guest
 
 
@@ -134,6 +146,9 @@ def test_a_copy_that_connects_nowhere_is_tested_as_it_is(deploy, image):
 def test_other_failures_still_give_no_result(deploy, image):
     with pytest.raises(UserError, match="cannot deploy shop"):
         deploy(with_job(image, "exit 1"))
+
+
+def test_a_missing_image_still_gives_no_result(deploy, image):
     with pytest.raises(UserError, match=r"cannot pull .*:gone: .*not found"):
         deploy({"web": service(f"{image}:gone")})
 
@@ -224,3 +239,34 @@ def test_nothing_of_a_copy_reaches_production_during_a_whole_test(
     assert result.outcome is trial.Outcome.PASSED, result.reason
     assert guest.rejected_packets() > 0
     assert production.received == []
+
+
+def test_a_kernel_in_qemu_cannot_mount_a_share(stage, old, production):
+    site = dataclasses.replace(stage.site, home=stage.site.home / "qemu")
+    site.home.mkdir()
+    for name in ("keys", "repository"):
+        (site.home / name).symlink_to(stage.site.home / name)
+
+    def connections(guest):
+        """Return whether the kernel and a container each get through."""
+        options = f"port={production.port},guest"
+        commands = (
+            f"timeout 30 mount -i -t cifs //{HOST}/inbox /mnt -o {options}",
+            f"docker run --rm busybox busybox sh -c '{production.send('container')}'",
+        )
+        production.received.clear()
+        for command in commands:
+            print(guest.remote.run(f"sudo {command}", check=False, timeout=600))
+        return [any(mark in text for text in production.received) for mark in ("SMB", "container")]
+
+    with started(site, old, machine="qemu") as guest:
+        busybox = actions.container_image(stage)
+        guest.remote.run("sudo docker import - busybox", stdin=busybox, timeout=600)
+        assert connections(guest) == [True, True]
+        guest.isolate(Isolation.MACHINE)
+        assert connections(guest) == [False, False]
+        guest.reboot()
+        assert guest.rejected_packets() == 0
+        assert connections(guest) == [False, False]
+        assert guest.rejected_packets() >= 2
+        assert guest.problems() == []
