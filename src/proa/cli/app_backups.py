@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import sys
 from collections.abc import Sequence
 from dataclasses import asdict, replace
@@ -36,11 +37,7 @@ def before_deployment(
     if task is None or not task.repository:
         return []
     task = replace(task, confirmed=bool(args.backup), skip_backup=args.skip_backup)
-    answers = backups.inspect(machines, app)
-    failed = _open(machines, answers, task, printer)
-    if failed and all(task.repository in app_backups.in_keys(answer.keys) for answer in answers):
-        printer.show("    to deploy without a backup, add --skip-backup")
-    return failed
+    return _open(machines, backups.inspect(machines, app), task, printer, may_fail=True)
 
 
 def _vault(app: str) -> Vault:
@@ -50,12 +47,17 @@ def _vault(app: str) -> Vault:
 
 
 def _open(
-    machines: Sequence[Machine], answers: Sequence[Outcome], task: Task, printer: app_output.Printer
+    machines: Sequence[Machine],
+    answers: Sequence[Outcome],
+    task: Task,
+    printer: app_output.Printer,
+    *,
+    may_fail: bool = False,
 ) -> list[Result]:
     from proa.remote import backups
 
     vault = _vault(task.name)
-    opened = backups.open_repository(machines, answers, task, vault, printer)
+    opened = backups.open_repository(machines, answers, task, vault, printer, may_fail=may_fail)
     if not isinstance(opened, backups.Opened):
         return [opened]
     if opened.new_password:
@@ -106,6 +108,19 @@ def backup(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
     return status
 
 
+def drill(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    """Run ``proa apps drill``."""
+    from proa.remote import deploy, machines
+
+    printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
+    task = Task(action=Action.DRILL, name=args.app)
+    with machines.connected(addresses) as connected:
+        results = [deploy.perform(machine, task, printer) for machine in connected]
+    if args.json:
+        options.show_json(printer.as_document(results))
+    return app_output.exit_status(results)
+
+
 def _task(action: Action, args: argparse.Namespace, answer: Outcome) -> Task:
     """Return a task for the named repository, or the machine's, or the last one used here."""
     from proa.remote import backups
@@ -129,32 +144,60 @@ def restore(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
         task = replace(task, snapshot=args.snapshot, confirmed=args.yes)
         result = deploy.perform(connected[0], task, printer)
         if result.outcome.question:
-            _confirm(result, args)
-            task = replace(task, snapshot=result.outcome.snapshots[0].id, confirmed=True)
+            snapshot = result.outcome.snapshots[0].id
+            progress.warn(printable(f"{result.machine}: {result.outcome.question}"))
+            confirm(args, "Restore it?", f"to restore it, add --snapshot {snapshot} --yes")
+            task = replace(task, snapshot=snapshot, confirmed=True)
             result = deploy.perform(connected[0], task, printer)
     outcome = result.outcome
+    serving: list[str] = []
     if outcome.repository:
         credentials = app_backups.in_keys(outcome.keys)[outcome.repository]
         _vault(args.app).keep(outcome.repository, credentials)
+        if name := app_backups.temporary_login(credentials):
+            printer.note(f"the login in {name} expires; deploy with --backup and a permanent key")
         if not answer.previous:
-            machine_options.remember(args.app, addresses)
-            if paths.fleet_file():
-                from proa.cli import fleet_deploy
-
-                fleet_deploy.after_restore(args.app, addresses)
+            serving = _remember_restored(args, addresses[0], printer)
     if args.json:
         snapshots = list(map(asdict, outcome.snapshots))
         options.show_json({**printer.as_document([result]), "snapshots": snapshots})
-    elif outcome.is_good and outcome.urls and not answer.previous:
+    elif outcome.is_good and outcome.urls and not answer.previous and not serving:
         print(f"It serves {', '.join(outcome.urls)}. Let DNS point to {result.machine}.")
     return app_output.exit_status([result])
 
 
-def _confirm(result: Result, args: argparse.Namespace) -> None:
-    progress.warn(printable(f"{result.machine}: {result.outcome.question}"))
+def _remember_restored(
+    args: argparse.Namespace, restored: Address, printer: app_output.Printer
+) -> list[str]:
+    """Let deployments go to a restored machine, unless others still run it. Return these."""
+    from proa.remote import backups, machines
+
+    serving = []
+    earlier = [a for a in machine_options.last(args, args.app) if not a.is_same_machine(restored)]
+    for address in earlier:
+        with contextlib.suppress(UserError), machines.connected([address]) as connected:
+            if backups.inspect(connected, args.app)[0].previous:
+                serving.append(address.name)
+    machine_options.remember(args.app, [restored], is_copy=bool(serving))
+    if serving:
+        printer.note(
+            f"{args.app} still runs on {', '.join(serving)}, and deployments still go there;"
+            f" to change that, deploy to {restored.name} by name"
+        )
+        return serving
+    if earlier:
+        printer.note(f"deployments of {args.app} now go to {restored.name}")
+    if paths.fleet_file():
+        from proa.cli import fleet_deploy
+
+        fleet_deploy.after_restore(args.app, [restored])
+    return []
+
+
+def confirm(args: argparse.Namespace, prompt: str, hint: str) -> None:
+    """Raise :class:`UserError` unless the owner agrees on a terminal."""
     if not args.json and sys.stdin.isatty():
-        print("Restore it? [y/N] ", end="", file=sys.stderr, flush=True)
+        print(f"{prompt} [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
             return
-    hint = f"to restore it, add --snapshot {result.outcome.snapshots[0].id} --yes"
     raise UserError("nothing was changed", hint=hint, kind=ErrorKind.WOULD_LOSE_DATA)

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from proa.cli import progress
 from proa.wire import apps
-from proa.wire.apps import Action
+from proa.wire.apps import Action, Outcome
 from proa.wire.health import Verdict
 from proa.wire.text import printable
 
@@ -19,7 +19,13 @@ UNDONE = 4
 """The exit status if a revision was tried, and was not good."""
 
 _JUDGED = (Action.DEPLOY, Action.ROLLBACK)
-_ABOUT_BACKUPS = (Action.OPEN_BACKUPS, Action.LIST_BACKUPS, Action.BACKUP, Action.RESTORE)
+_ABOUT_BACKUPS = (
+    Action.OPEN_BACKUPS,
+    Action.LIST_BACKUPS,
+    Action.BACKUP,
+    Action.RESTORE,
+    Action.DRILL,
+)
 
 
 class Printer:
@@ -58,9 +64,12 @@ class Printer:
         is_undone = outcome.verdict not in (None, Verdict.GOOD) and result.action in _JUDGED
         if is_undone and outcome.revision != outcome.previous:
             lines.append(
-                f"↩ {result.machine:<{self._width}}  {_returned(outcome.name, outcome.previous)}"
+                f"↩ {result.machine:<{self._width}}  {_returned(outcome, outcome.previous)}"
             )
-        if outcome.snapshot and result.action in (*_JUDGED, Action.UNDO):
+        has_earlier_data = (
+            outcome.has_snapshot or outcome.snapshot
+        ) and not outcome.has_data_returned
+        if has_earlier_data and result.action in (*_JUDGED, Action.UNDO):
             lines.append(f"    {_offer(result)}")
         self.show(*lines)
 
@@ -85,6 +94,7 @@ class Printer:
                 "images": {name: pin.reference for name, pin in result.outcome.images.items()},
                 "output": result.outcome.output,
                 "snapshot": result.outcome.snapshot,
+                "has_data_returned": result.outcome.has_data_returned,
             }
             for result in results
         ]
@@ -106,8 +116,12 @@ def exit_status(results: Sequence[Result]) -> int:
 
 def _offer(result: Result) -> str:
     outcome = result.outcome
-    command = f"proa apps restore {outcome.name} --on {result.machine}"
-    return f"to get its earlier data back: {command} --snapshot {outcome.snapshot}"
+    target = f"{outcome.name} --on {result.machine}"
+    command = f"restore {target} --snapshot {outcome.snapshot}"
+    if outcome.has_snapshot:
+        number = outcome.revision if outcome.is_good else outcome.previous
+        command = f"rollback {target} --with-data --to {number}"
+    return f"to get its earlier data back: proa apps {command}"
 
 
 def _sentence(result: Result) -> str:
@@ -123,11 +137,16 @@ def _sentence(result: Result) -> str:
     if outcome.is_good and result.action is Action.REMOVE:
         return f"{outcome.name} is removed"
     if outcome.is_good and result.action is Action.UNDO:
-        return _returned(outcome.name, outcome.revision)
+        return _returned(outcome, outcome.revision)
+    if outcome.is_good and result.action is Action.ROLLBACK_WITH_DATA:
+        return apps.rollback_summary(outcome)
+    if outcome.verdict is not None and result.action is Action.ROLLBACK_WITH_DATA:
+        subject = f"{outcome.name}, revision {outcome.revision}"
+        return f"{subject} does not work: {outcome.reason}; {outcome.data_note}"
     return apps.summary(outcome)
 
 
-def _returned(name: str, revision: int) -> str:
+def _returned(outcome: Outcome, revision: int) -> str:
     if not revision:
-        return f"{name} is stopped; its volumes stay"
-    return f"{name} is back at revision {revision}; its data was not rolled back"
+        return f"{outcome.name} is stopped; its volumes stay"
+    return f"{outcome.name} is back at revision {revision}{apps.data_summary(outcome)}"

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, Any
 
 from proa import paths
@@ -20,7 +20,8 @@ from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
 
 if TYPE_CHECKING:
-    from proa.remote.machines import Address
+    from proa.remote.deploy import Result
+    from proa.remote.machines import Address, Machine
 
 EPILOG = """\
 Without --on, --group or --label, Proa uses the machines of the application's last deployment from
@@ -34,7 +35,9 @@ examples:
   proa apps exec shop db psql -U postgres  run a command on the first machine
   proa apps history shop
   proa apps rollback shop                  return to the previous revision; data stays as it is
+  proa apps rollback shop --with-data      also return to the data from before the deployment
   proa apps backup shop                    make a backup now, and list the backups
+  proa apps drill shop                     restore the newest backup into a copy, and check it
   proa apps restore shop --on web-3        bring it back with its data, also to an empty machine
   proa apps remove shop                    stop it; its volumes stay
 """
@@ -43,7 +46,7 @@ EXITS = {
     0: "success; for exec, the status is that of the command",
     ErrorKind.FAILED: "it has failed; the message says why",
     app_output.UNDONE: "the earlier revision does not work; a rollback is then undone",
-    ErrorKind.WOULD_LOSE_DATA: "a restore would replace data, and was not confirmed",
+    ErrorKind.WOULD_LOSE_DATA: "it would replace data, and was not confirmed",
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 
@@ -95,7 +98,9 @@ def _ask_server() -> list[dict[str, Any]] | None:
     rows = []
     for instance in instances:
         problems = [instance.problem, *(warning.text for warning in instance.warnings)]
-        detail = "; ".join(filter(None, problems)) or ", ".join(instance.urls)
+        drill = instance.drill.describe(time.time()) if instance.drill else ""
+        facts = [", ".join(instance.urls), drill]
+        detail = "; ".join(filter(None, problems)) or "; ".join(filter(None, facts))
         shown = {"machine": printable(instance.machine), "detail": printable(detail)}
         rows.append(asdict(instance) | shown)
     return rows
@@ -151,13 +156,14 @@ def _history(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
 
 
 def _history_cells(row: Mapping[str, Any]) -> Sequence[str]:
+    changes = [*row["changes"], "has a snapshot"] if row.get("snapshot") else row["changes"]
     return (
         row["machine"],
         f"{row['revision']}{' (runs)' if row['current'] else ''}",
         time.strftime("%Y-%m-%d %H:%M", time.localtime(row["deployed"])),
         row["user"],
         row["verdict"],
-        row["reason"] or "; ".join(row["changes"]),
+        row["reason"] or "; ".join(changes),
     )
 
 
@@ -185,13 +191,41 @@ def _rollback(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
 
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
     with machines.connected(addresses) as connected:
-        results = deploy.rollback(connected, args.app, args.to, printer)
+        if args.with_data:
+            results = _roll_back_with_data(args, connected, printer)
+        else:
+            results = deploy.rollback(connected, args.app, args.to, printer)
     status = app_output.exit_status(results)
     if args.json:
         options.show_json(printer.as_document(results))
-    elif status == 0:
+    elif status == 0 and not args.with_data:
         print("The data in its volumes was not rolled back.")
     return status
+
+
+def _roll_back_with_data(
+    args: argparse.Namespace, machines: Sequence[Machine], printer: app_output.Printer
+) -> list[Result]:
+    """Ask what each machine would lose, and go on only if all have a snapshot."""
+    from proa.remote import deploy
+
+    task = Task(action=Action.ROLLBACK_WITH_DATA, name=args.app, revision=args.to)
+    questions = []
+    for machine in machines:
+        questions.append(deploy.perform(machine, task, printer))
+        if not questions[-1].outcome.question:
+            return questions[-1:]
+        progress.warn(printable(f"{machine.name}: {questions[-1].outcome.question}"))
+        task = replace(task, revision=questions[-1].outcome.revision)
+    if not args.yes:
+        app_backups.confirm(args, "Roll back?", "to roll back with the data, add --yes")
+    results = []
+    for machine, question in zip(machines, questions, strict=True):
+        confirmed = replace(task, snapshot=question.outcome.snapshots[0].id, confirmed=True)
+        results.append(deploy.perform(machine, confirmed, printer))
+        if not results[-1].outcome.is_good:
+            break
+    return results
 
 
 def _remove(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
@@ -224,6 +258,7 @@ _ACTIONS: Mapping[str, Callable[[argparse.Namespace, Sequence[Address]], int]] =
     "history": _history,
     "rollback": _rollback,
     "backup": app_backups.backup,
+    "drill": app_backups.drill,
     "restore": app_backups.restore,
     "remove": _remove,
 }

@@ -3,27 +3,30 @@
 from __future__ import annotations
 
 import argparse
+import sys
 import tempfile
 from collections.abc import Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict, fields, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from proa import paths
 from proa.cli import app_backups, app_output, machine_options, options, progress
 from proa.wire import app_settings
+from proa.wire.apps import Risk, Task
 from proa.wire.errors import ErrorKind, UserError
 
 if TYPE_CHECKING:
+    from proa.remote.bundle import Bundle
     from proa.remote.deploy import Result
-    from proa.remote.machines import Machine
+    from proa.remote.machines import Address, Machine
     from proa.remote.project import Project
     from proa.remote.reachability import Reachability
 
 EPILOG = """\
 Proa sends the Compose file with the files that it uses, such as .env, over SSH. The machine pulls
 or builds the images, so this computer needs no Docker. Requests wait while a container is replaced.
-Volumes are never deleted, and data does not roll back.
+Volumes are never deleted. If a revision fails before it has accepted a write, its data returns too.
 
 A MACHINE is an SSH address, a machine of `proa up`, or after `proa login`, a name that the update
 server knows. Without one, Proa uses those of the last deployment, or else the machine of `proa up`.
@@ -49,12 +52,13 @@ EXITS = {
     0: "the revision is good on all machines",
     ErrorKind.FAILED: "a machine has refused it, or could not get its images",
     app_output.UNDONE: "it does not work, and all machines have returned to the previous revision",
+    ErrorKind.WOULD_LOSE_DATA: "you have declined a second database behind one domain",
     ErrorKind.WRONG_STATE: "the fleet's directory lacks something that its machines already have",
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 
 _NEED_FILE = ("name", "profile", "env_file", "only_secrets", "group", "label", "machines", "ssh")
-_SETTINGS = ("domain", "check", "beside", "timeout", "acme_directory", "auto_update", "backup")
+_SETTINGS = tuple(setting.name for setting in fields(app_settings.Settings))
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -69,6 +73,14 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument(
         "--skip-backup", action="store_true", help="make no backup before this deployment"
+    )
+    parser.add_argument(
+        "--allow",
+        action="append",
+        default=[],
+        choices=[risk.value for risk in Risk],
+        metavar="RISK",
+        help=f"deploy although it could lose data: {', '.join(Risk)}",
     )
     options.add(parser, "--json")
     project = parser.add_argument_group("as in docker compose")
@@ -146,6 +158,17 @@ def _add_settings(group: argparse._ArgumentGroup) -> None:
     group.add_argument(
         "--no-backup", dest="backup", action="store_const", const="", help="turn backups off"
     )
+    group.add_argument(
+        "--exclude",
+        action="append",
+        metavar="PATH",
+        help="leave a volume or a path out of snapshots and backups, such as media or ./data/cache",
+    )
+    group.add_argument(
+        "--drill",
+        action=argparse.BooleanOptionalAction,
+        help="start a copy of the application in the weekly restore drill (default: yes)",
+    )
 
 
 def check(args: argparse.Namespace) -> None:
@@ -201,9 +224,11 @@ def _deploy(args: argparse.Namespace, found: Project) -> int:
         packed = bundle.pack(found, Path(directory, "files.tar.gz"), printer.note)
         task = deploy.task_for(found, packed, _given_settings(args))
         task = replace(task, drops_options=args.drop_options)
-        task = replace(task, skip_backup=args.skip_backup)
+        task = replace(task, skip_backup=args.skip_backup, allowed=tuple(args.allow))
         backup = found.x_proa.get("backup") if args.backup is None else args.backup
         with machines.connected(addresses) as connected:
+            if not args.only_secrets:
+                _check_databases(args, connected, addresses, task, packed, printer)
             if args.dry_run:
                 results = deploy.plan(connected, task, packed, printer)
             else:
@@ -223,6 +248,30 @@ def _deploy(args: argparse.Namespace, found: Project) -> int:
         for url in urls:
             print(_describe(url, connected[0]))
     return status
+
+
+def _check_databases(
+    args: argparse.Namespace,
+    machines: Sequence[Machine],
+    addresses: Sequence[Address],
+    task: Task,
+    packed: Bundle,
+    printer: app_output.Printer,
+) -> None:
+    """Warn before a second database starts behind one domain. On a terminal, also ask."""
+    from proa.remote import deploy
+
+    earlier = machine_options.last(args, task.name)
+    runs_elsewhere = any(not any(map(old.is_same_machine, addresses)) for old in earlier)
+    empty, services = deploy.second_databases(machines, task, packed, runs_elsewhere=runs_elsewhere)
+    if not empty:
+        return
+    printer.note(
+        f"{', '.join(empty)} would get another, empty database in {', '.join(services)} behind the"
+        " same domain, so writes would be split; run the database as an application of its own"
+    )
+    if sys.stdin.isatty() and not (args.dry_run or args.json or Risk.SECOND_DATABASE in args.allow):
+        app_backups.confirm(args, "Deploy?", f"if you mean it, add --allow {Risk.SECOND_DATABASE}")
 
 
 def _check_urls(machines: Sequence[Machine], results: Sequence[Result]) -> list[Reachability]:

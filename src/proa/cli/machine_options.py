@@ -124,13 +124,25 @@ def _of_fleet(args: argparse.Namespace, names: Sequence[str], app: str) -> list[
     return _distinct(chosen)
 
 
-def remember(app: str, addresses: Sequence[Address], *, is_removed: bool = False) -> None:
-    """Record the machines of a deployment, or those from which an application was removed."""
+def last(args: argparse.Namespace, app: str) -> list[Address]:
+    """Return the machines to which an application's deployments go by default, if any."""
+    from proa.fleet import directory
+
+    options = ssh_options(args)
+    if (fleet := directory.find()) is not None and app in fleet.apps:
+        return [fleet.address(name, options) for name in fleet.apps[app].machines]
+    return _remembered(app, options)
+
+
+def remember(
+    app: str, addresses: Sequence[Address], *, is_removed: bool = False, is_copy: bool = False
+) -> None:
+    """Record the machines of a deployment, those that have a copy, or those of a removal."""
     from proa.remote import known
 
     before = known.load(paths.data_dir(), app)
     after = before.without(addresses) if is_removed else before.after_deployment(addresses)
-    known.save(paths.data_dir(), app, after)
+    known.save(paths.data_dir(), app, before.with_copies(addresses) if is_copy else after)
 
 
 def connect(url: str) -> contextlib.closing[Client]:

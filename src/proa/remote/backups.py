@@ -111,12 +111,9 @@ def task_for(
         repository, login = app_backups.split(given)
     except ValueError as error:
         raise UserError(f"backup: {error}", kind=ErrorKind.USAGE) from None
-    credentials = app_backups.from_environment(repository, environment)
+    credentials = app_backups.from_environment(repository, environment, _read_secret)
     if file := environment.get(f"{PASSWORD}_FILE"):
-        try:
-            credentials[PASSWORD] = Path(file).read_text().strip()
-        except OSError as error:
-            raise UserError(f"cannot read {PASSWORD}_FILE: {error}") from None
+        credentials[PASSWORD] = _read_secret(file).strip()
     return Task(
         action=action,
         name=vault.app,
@@ -125,6 +122,32 @@ def task_for(
         keys=vault.keys(repository),
         user=deploy.user(),
     )
+
+
+def _read_secret(file: str) -> str:
+    try:
+        return Path(file).read_text()
+    except (OSError, UnicodeError) as error:
+        raise UserError(f"cannot read the file that a variable of restic names: {error}") from None
+
+
+def without_temporary_login(task: Task, answers: Sequence[Outcome]) -> Task:
+    """Return a task without a login that would expire before the first night.
+
+    Raises :class:`UserError` if a machine has no other one.
+    """
+    if not (name := app_backups.temporary_login(task.credentials)):
+        return task
+    known = (task.keys, *(answer.keys for answer in answers))
+    if not any(task.repository in app_backups.in_keys(keys) for keys in known):
+        lasting = f"set {app_backups.GOOGLE_KEY_FILE} to the key file of a service account"
+        raise UserError(
+            f"the login in {name} expires, so nightly backups would fail",
+            hint=lasting if name.startswith("GOOGLE") else "unset it, and use a permanent key",
+            kind=ErrorKind.USAGE,
+        )
+    password = {key: value for key, value in task.credentials.items() if key == PASSWORD}
+    return replace(task, credentials=password)
 
 
 def inspect(machines: Sequence[Machine], app: str) -> list[Outcome]:
@@ -144,11 +167,15 @@ def open_repository(
     task: Task,
     vault: Vault,
     listener: Listener,
+    *,
+    may_fail: bool = False,
 ) -> Opened | Result:
     """Let each machine open or create the task's repository. Return the first failure, if any.
 
     ``answers`` is the result of :func:`inspect`. The password is stored here before this returns.
+    With ``may_fail``, a machine that has used the repository before only causes a warning.
     """
+    task = without_temporary_login(task, answers)
     keys = dict(task.keys)
     for answer in reversed(answers):
         keys |= answer.keys
@@ -160,6 +187,9 @@ def open_repository(
         if not is_known or (not task.skip_backup and (task.confirmed or task.credentials)):
             with listener.working(machine.name) as progress:
                 outcome = machine.perform(task, progress, listener.note)
+        if not outcome.is_good and is_known and may_fail:
+            listener.note(f"{machine.name} cannot open the backup repository: {outcome.reason}")
+            outcome = answer
         if not outcome.is_good:
             result = Result(machine.name, task.action, outcome)
             listener.done(result)

@@ -58,6 +58,7 @@ def task_for(project: Project, bundle: Bundle, options: Mapping[str, Any]) -> Ta
         named_files=_named_files(project),
         variables=project.variables,
         options=options,
+        origin=f"{socket.gethostname()}:{project.files[0].parent}",
         user=user(),
     )
 
@@ -175,6 +176,30 @@ def rollback(
         return perform(machine, Task(action=Action.ROLLBACK, name=name, revision=number), listener)
 
     return _in_turn(machines, return_on, listener)
+
+
+def second_databases(
+    machines: Sequence[Machine], task: Task, bundle: Bundle, *, runs_elsewhere: bool
+) -> tuple[list[str], tuple[str, ...]]:
+    """Return the machines on which a deployment would start another database behind its domain.
+
+    The second value names the services with a database.
+    """
+    if len(machines) == 1 and not runs_elsewhere:
+        return [], ()
+    question = Task(action=Action.INSPECT, name=task.name)
+    with ThreadPoolExecutor(8) as pool:
+        answers = list(pool.map(lambda m: m.perform(question, _ignore, _ignore), machines))
+    pairs = list(zip(machines, answers, strict=True))
+    running = [machine for machine, answer in pairs if answer.previous]
+    empty = [machine.name for machine, answer in pairs if not answer.previous]
+    if not running and not runs_elsewhere:
+        empty = empty[1:]
+    if not empty:
+        return [], ()
+    asked = (running or machines)[0]
+    plan = asked.perform(replace(task, action=Action.PLAN), _ignore, _ignore, bundle.archive)
+    return (empty, plan.databases) if plan.urls and plan.databases else ([], ())
 
 
 def agree(machines: Sequence[Machine], task: Task) -> Task:

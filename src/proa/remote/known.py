@@ -28,6 +28,10 @@ class KnownMachines:
         rest = self.without(addresses)
         return KnownMachines(last=tuple(addresses), earlier=(*rest.last, *rest.earlier))
 
+    def with_copies(self, addresses: Sequence[Address]) -> KnownMachines:
+        rest = self.without(addresses)
+        return KnownMachines(last=rest.last, earlier=(*rest.earlier, *addresses))
+
     def without(self, addresses: Sequence[Address]) -> KnownMachines:
         def is_kept(known: Address) -> bool:
             return not any(known.is_same_machine(address) for address in addresses)

@@ -9,8 +9,9 @@ _SUMMARIES = {
     "logs": "show what the services print",
     "exec": "run a command in a service's container",
     "history": "show the revisions, with their verdicts and changes",
-    "rollback": "return to the previous revision; data does not roll back",
+    "rollback": "return to the previous revision; with --with-data, also to its data",
     "backup": "make a backup now, and list the backups",
+    "drill": "restore the newest backup into an isolated copy, and check it",
     "restore": "bring back the data and revision of a backup",
     "remove": "stop an application and delete its revisions; its volumes stay",
 }
@@ -42,6 +43,10 @@ def add(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
 
     rollback = actions["rollback"]
     rollback.add_argument("--to", type=int, default=0, metavar="REVISION", help="another good one")
+    rollback.add_argument(
+        "--with-data", action="store_true", help="also return to its snapshot, after asking"
+    )
+    rollback.add_argument("--yes", action="store_true", help="with --with-data: do not ask")
 
     backup = actions["backup"]
     backup.add_argument("--list", action="store_true", help="only list the backups")

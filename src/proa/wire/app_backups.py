@@ -7,7 +7,7 @@ import posixpath
 import re
 import time
 import urllib.parse
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
 
@@ -18,6 +18,11 @@ PASSWORD = "RESTIC_PASSWORD"  # noqa: S105
 SSH_KEY = "SSH_KEY"
 """The private key for SFTP. It is kept with the variables, and reaches ssh as a file."""
 
+GOOGLE_KEY = "GOOGLE_KEY"
+"""The content of a service account's key file, which reaches restic as a file, too."""
+GOOGLE_KEY_FILE = "GOOGLE_APPLICATION_CREDENTIALS"
+
+_TEMPORARY = ("AWS_SESSION_TOKEN", "GOOGLE_ACCESS_TOKEN", "OS_AUTH_TOKEN")
 _KEY_PREFIX = "backup "
 # The variables that restic's manual lists for each kind of repository.
 _VARIABLES = {
@@ -37,13 +42,15 @@ _WITH_LOGIN = re.compile(r"(?P<scheme>https?://)?(?P<login>.*)@(?P<rest>[^@]*)")
 
 
 class Reason(StrEnum):
-    """Why a backup was made."""
+    """Why a backup or a snapshot was made."""
 
     NIGHTLY = "nightly"
     MANUAL = "manual"
     DEPLOYMENT = "before-deployment"
     ROLLBACK = "before-rollback"
     RESTORE = "before-restore"
+    FAILURE = "after-failure"  # only a snapshot on the machine
+    INCONSISTENT = "maybe-inconsistent"  # files have changed while they were read
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -96,14 +103,28 @@ def split(value: object) -> tuple[str, dict[str, str]]:
     return url, dict(zip(_LOGIN_VARIABLES[kind], login, strict=True))
 
 
-def from_environment(repository: str, environment: Mapping[str, str]) -> dict[str, str]:
-    """Return the password and those variables that belong to this kind of repository."""
+def from_environment(
+    repository: str, environment: Mapping[str, str], read: Callable[[str], str]
+) -> dict[str, str]:
+    """Return the password and those variables that belong to this kind of repository.
+
+    ``read`` returns the content of a file that a variable names.
+    """
     pattern = _VARIABLES.get(repository.partition(":")[0], "")
-    return {
+    found = {
         name: value
         for name, value in environment.items()
         if value and (name == PASSWORD or re.fullmatch(pattern, name))
     }
+    if repository.startswith("gs:") and (file := environment.get(GOOGLE_KEY_FILE)):
+        found.pop("GOOGLE_ACCESS_TOKEN", None)
+        found[GOOGLE_KEY] = read(file)
+    return found
+
+
+def temporary_login(credentials: Credentials) -> str:
+    """Return the name of the variable that makes a login expire within hours, or ""."""
+    return next((name for name in _TEMPORARY if name in credentials), "")
 
 
 def as_keys(repository: str, credentials: Credentials) -> dict[str, str]:

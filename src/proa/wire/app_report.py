@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from enum import StrEnum
 
 from proa.wire.text import printable
+from proa.wire.words import duration
 
 _MAX_URLS = 4
 _MAX_SENTENCE = 200
@@ -33,6 +34,7 @@ class WarningKind(StrEnum):
 
     BACKUP_FAILED = "backup-failed"
     BACKUP_OVERDUE = "backup-overdue"
+    DRILL_FAILED = "drill-failed"
     NOT_DEPLOYED = "not-deployed"  # its entry of proa.apps is not what runs
     UPDATE_FAILED = "update-failed"
     CERTIFICATE = "certificate"
@@ -44,6 +46,26 @@ class AppWarning:
 
     kind: WarningKind
     text: str
+
+
+@dataclass(frozen=True)
+class PassedDrill:
+    """The last restore drill that has passed."""
+
+    time: int
+    """In seconds since 1970."""
+    seconds: int
+    """How long it took."""
+    omitted: str = ""
+    """What it could not check, and why."""
+
+    def describe(self, now: float | None = None) -> str:
+        """Return a sentence. With ``now``, it says how long ago the drill was."""
+        when = "" if now is None else f" {duration(now - self.time)} ago"
+        sentence = f"restore drill passed{when}, in {duration(self.seconds)}"
+        if self.omitted:
+            return f"{sentence.replace('passed', 'passed in part')}: {self.omitted}"
+        return sentence
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -60,10 +82,12 @@ class ReportedApp:
     backed_up: int = 0
     """When its last backup succeeded, in seconds since 1970, or 0."""
     warnings: tuple[AppWarning, ...] = ()
+    drill: PassedDrill | None = None
 
 
 def as_row(app: ReportedApp) -> list[object]:
     """Return an application in the form that a report has as JSON."""
+    drill = app.drill
     return [
         app.name,
         app.revision,
@@ -72,6 +96,7 @@ def as_row(app: ReportedApp) -> list[object]:
         app.urls[:_MAX_URLS],
         app.backed_up,
         {warning.kind: warning.text[:_MAX_SENTENCE] for warning in app.warnings},
+        *([[drill.time, drill.seconds, drill.omitted[:_MAX_SENTENCE]]] if drill else []),
     ]
 
 
@@ -89,7 +114,7 @@ def from_row(row: object) -> ReportedApp:
             list(urls),
             int(backed_up),
             dict(warnings),
-            *_,
+            *later,
         ] if _NAME.fullmatch(name) and 0 <= revision < 1 << 31 and 0 <= backed_up < _YEAR_3000:
             return ReportedApp(
                 name=name,
@@ -103,5 +128,14 @@ def from_row(row: object) -> ReportedApp:
                     for kind in WarningKind
                     if kind in warnings
                 ),
+                drill=_drill(later),
             )
     raise ValueError("invalid application")
+
+
+def _drill(fields: list[object]) -> PassedDrill | None:
+    match fields:
+        case [[int(time), int(seconds), str(omitted), *_], *_]:
+            if 0 < time < _YEAR_3000 and 0 <= seconds < 1 << 31:
+                return PassedDrill(int(time), int(seconds), printable(omitted))
+    return None

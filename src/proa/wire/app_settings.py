@@ -56,6 +56,10 @@ class Settings:
     """Whether new images of its tags are deployed in the reboot window."""
     backup: str = ""
     """The URL of a restic repository, without its login."""
+    exclude: tuple[str, ...] = ()
+    """The volumes and paths that snapshots and backups neither save nor replace."""
+    drill: bool = True
+    """Whether a restore drill starts the application. Otherwise, it checks only the data."""
 
 
 def read(values: Mapping[str, Any]) -> Settings:
@@ -123,6 +127,15 @@ def _path(value: object) -> str:
     return str(value)
 
 
+def _excluded(value: object) -> tuple[str, ...]:
+    entries = [str(entry) for entry in (value if isinstance(value, list | tuple) else [value])]
+    for entry in entries:
+        below = re.sub(r"^(\.\./)+", "", entry)
+        if not entry.isprintable() or ".." in below.split("/") or re.search(r"[*?]", entry):
+            raise ValueError(f"{entry!r} is not like media, media/cache, ./tmp or web:/var/cache")
+    return tuple(entry.rstrip("/") or "/" for entry in entries if entry)
+
+
 def _flag(value: object) -> bool:
     word = str(value).lower()
     if word not in ("true", "yes", "on", "false", "no", "off"):
@@ -150,5 +163,7 @@ _READERS: Mapping[str, Callable[[object], Any]] = {
     "timeout": _seconds,
     "acme_directory": _https_url,
     "auto_update": _flag,
+    "exclude": _excluded,
+    "drill": _flag,
     "backup": lambda value: app_backups.split(value)[0],
 }

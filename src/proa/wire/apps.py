@@ -50,12 +50,23 @@ class Action(StrEnum):
     CERTIFY = "certify"  # try at once to get the certificates that are missing
     UNDO = "undo"  # another machine has got worse, so return to `revision` without a verdict
     ROLLBACK = "rollback"
+    ROLLBACK_WITH_DATA = "rollback-with-data"
     REMOVE = "remove"
     SECRETS = "secrets"  # keep the files and keys that a declaration needs
     OPEN_BACKUPS = "open-backups"  # open or create `repository`, and keep its credentials
     LIST_BACKUPS = "list-backups"
     BACKUP = "backup"
     RESTORE = "restore"
+    DRILL = "drill"
+
+
+class Risk(StrEnum):
+    """What a deployment does only after ``--allow``, because it is more often a mistake."""
+
+    NEW_VOLUMES = "new-volumes"
+    OTHER_PROJECT = "other-project"
+    EMPTY_SECRETS = "empty-secrets"
+    SECOND_DATABASE = "second-database"
 
 
 @dataclass(frozen=True)
@@ -89,6 +100,10 @@ class Task:
     """The options that have added files and profiles, such as ``--profile debug``."""
     drops_options: bool = False
     """Whether the selection may lack an option of the current revision."""
+    allowed: tuple[str, ...] = ()
+    """Values of :class:`Risk`."""
+    origin: str = ""
+    """The computer and the directory of the files, as ``HOST:PATH``."""
     architectures: tuple[str, ...] = ()
     """For a plan: those of all machines, if they differ. Each image must exist for all."""
     file_count: int = 0
@@ -122,7 +137,7 @@ class Task:
     new_password: str = field(default="", repr=False)
     """For a new repository, if the application has no password yet."""
     snapshot: str = ""
-    """The backup to restore. By default, the newest one."""
+    """The backup to restore, or the snapshot to roll back to. By default, the newest one."""
     confirmed: bool = False
     """Whether a restore may replace data, or the owner has named the repository to open."""
 
@@ -160,6 +175,14 @@ class Outcome:
     """The backups in a list, or the one to restore."""
     question: str = ""
     """What the owner must confirm before the task is done."""
+    has_data_returned: bool = False
+    """Whether the revision that runs again has its earlier data."""
+    data_note: str = ""
+    """Why the data has stayed as it is, or where the data is that was replaced."""
+    has_snapshot: bool = False
+    """Whether the machine has a snapshot with the earlier data of the revision that runs again."""
+    databases: tuple[str, ...] = ()
+    """For a plan: the services that keep a database on the machine."""
 
     @property
     def is_good(self) -> bool:
@@ -183,9 +206,29 @@ def summary(outcome: Outcome) -> str:
     return f"{subject} is {outcome.verdict}: {outcome.reason}"
 
 
+def data_summary(outcome: Outcome) -> str:
+    """Return the end of a sentence about a revision that runs again."""
+    if outcome.has_data_returned:
+        return ", with its data" + (f"; {outcome.data_note}" if outcome.data_note else "")
+    return "; its data was not rolled back" + (
+        f": {outcome.data_note}" if outcome.data_note else ""
+    )
+
+
+def rollback_summary(outcome: Outcome) -> str:
+    """Say in a sentence what a good rollback has done."""
+    if outcome.has_data_returned:
+        return f"{outcome.name} is back at revision {outcome.revision}{data_summary(outcome)}"
+    return summary(outcome) + data_summary(outcome)
+
+
 def backup_summary(action: Action, outcome: Outcome) -> str:
     """Say in a sentence what a task about backups has done."""
     name = outcome.name
+    if action is Action.DRILL:
+        if outcome.is_good:
+            return f"{name}, backup {outcome.snapshot}: {outcome.data_note}"
+        return f"{name}, restore drill: {outcome.reason}"
     if action is not Action.RESTORE:
         if outcome.is_good:
             return f"{name} is backed up as {outcome.snapshot}"

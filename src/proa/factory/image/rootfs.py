@@ -43,6 +43,7 @@ _PROGRAMS = {
     "usr/bin/proa-install": "proa.machine.commands.proa_install",
     "usr/bin/locksmithctl": "proa.machine.commands.locksmithctl",
     "usr/bin/update_engine_client": "proa.machine.commands.update_engine_client",
+    "usr/lib/proa/app-data": "proa.machine.apps.data.main",
     "usr/lib/proa/app-updates": "proa.machine.reboot.app_updates",
     "usr/lib/proa/apps": "proa.machine.apps.main",
     "usr/lib/proa/cloudinit": "proa.machine.commands.cloudinit",

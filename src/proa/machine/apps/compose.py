@@ -52,7 +52,7 @@ def run(app: App, model: Model, *arguments: str, seconds: float) -> Completed:
     """Run a command of Compose for a project."""
     # Compose would replace variables once more.
     text = json.dumps(model).replace("$", "$$")
-    file = app.system.run_dir / "apps-compose.json"
+    file = app.system.run_dir / f"apps-compose-{app.name}.json"
     descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:
         with os.fdopen(descriptor, "w") as stream:

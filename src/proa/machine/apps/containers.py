@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import json
-import re
-from collections.abc import Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from datetime import datetime
 
 from proa.machine.apps import engine, model, network
@@ -36,12 +35,17 @@ class Container:
     """Seconds since it last started."""
     address: str = ""
     """In the proxy's network."""
-    anonymous_volumes: tuple[str, ...] = ()
-    """Each with the path at which it is mounted."""
+    pid: int = 0
+    volumes: Mapping[str, str] = field(default_factory=dict)
+    """Their names, by the paths at which they are mounted."""
 
     @property
     def is_up(self) -> bool:
         return self.status in ("running", "restarting")
+
+    @property
+    def has_processes(self) -> bool:
+        return self.is_up or self.status == "paused"
 
     @property
     def has_finished(self) -> bool:
@@ -82,17 +86,18 @@ def _container(app: App, inspected: Model) -> Container:
         restarts=inspected["RestartCount"],
         age=0 if started is None else app.system.now() - started,
         address=(edge.get("IPAMConfig") or {}).get("IPv4Address", ""),
-        anonymous_volumes=tuple(
-            f"{mount['Name']} ({mount['Destination']})"
+        pid=state["Pid"],
+        volumes={
+            mount["Destination"]: mount["Name"]
             for mount in inspected["Mounts"]
-            if re.fullmatch("[0-9a-f]{64}", mount.get("Name", ""))
-        ),
+            if mount["Type"] == "volume"
+        },
     )
 
 
 def stop(app: App, containers: Sequence[Container]) -> None:
     """Stop containers. Each gets the time that its service allows."""
-    if running := [container.id for container in containers if container.is_up]:
+    if running := [container.id for container in containers if container.has_processes]:
         docker.docker(app.system, "stop", *running, seconds=3600)
 
 

@@ -6,10 +6,11 @@ import http.client
 import json
 import socket
 import urllib.parse
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from proa.machine.apps.errors import Reporter, Unavailable
+from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.system.machine import System
 
 _SECONDS = 300  # the first request may have to start Docker
@@ -55,3 +56,13 @@ def inspect(system: System, path: str, **query: str) -> Any:
     if status != 200:
         raise Unavailable(f"Docker cannot describe {path}: {body.decode(errors='replace').strip()}")
     return json.loads(body)
+
+
+def create_container(system: System, name: str, settings: Mapping[str, Any]) -> None:
+    """Create a container. Unlike the arguments of Docker's client, its variables stay secret."""
+    body = json.dumps(settings).encode()
+    status, answer = request(
+        system.path("/run/docker.sock"), f"/containers/create?name={name}", body
+    )
+    if status != 201:
+        raise AppError(f"cannot create {name}", output=answer.decode(errors="replace"))

@@ -4,7 +4,8 @@
   /usr/lib/proa/app-task runs it in a unit, so that it continues if nobody listens any more.
 * ``declared`` follows the entries of ``proa.apps``.
 * ``recover`` undoes interrupted deployments, and starts the proxy of this release.
-* ``backup`` makes the backups that are due.
+* ``backup`` makes the backups and restore drills that are due.
+* ``upload`` makes backups of the snapshots that deployments have taken.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from dataclasses import asdict, replace
 from typing import IO
 
 from proa.machine.apps import (
+    data_rollback,
     declared,
     declared_state,
     engine,
@@ -28,8 +30,9 @@ from proa.machine.apps import (
     trial,
     updates,
 )
-from proa.machine.apps.backup import nightly, record
+from proa.machine.apps.backup import changes, drill, nightly, record
 from proa.machine.apps.backup import tasks as backup_tasks
+from proa.machine.apps.data import boot, snapshots, volumes
 from proa.machine.apps.errors import FAILURES, Reporter
 from proa.machine.apps.store import App
 from proa.machine.system.machine import System, system_from_environment
@@ -37,6 +40,8 @@ from proa.wire import apps
 from proa.wire.apps import Action, Outcome, Task
 
 _CHANGE_NOTHING = (Action.INSPECT, Action.PLAN, Action.OPEN_BACKUPS, Action.LIST_BACKUPS)
+_WITHOUT_LOCK = (Action.OPEN_BACKUPS, Action.LIST_BACKUPS, Action.BACKUP, Action.DRILL)
+"""A slow repository must block nothing else. A backup takes the lock only for its snapshot."""
 _MAY_BE_FIRST = (Action.PLAN, Action.DEPLOY, Action.RESTORE)
 """The actions that need Docker on a machine that has no containers yet."""
 _TRY_AGAIN = 75
@@ -50,18 +55,23 @@ def main() -> int:
         outcome = serve(system, sys.stdin.buffer, _Events().reporter)
         _send({"outcome": asdict(outcome)})
         return 0
-    if sys.argv[1:] == ["backup"]:
-        if nightly.run(system, Reporter(progress=lambda _: None, note=_log)):
+    if sys.argv[1:] in (["backup"], ["upload"]):
+        quiet = Reporter(progress=lambda _: None, note=_log)
+        if nightly.run(system, quiet, only_snapshots=sys.argv[1] == "upload"):
             summary.report_soon(system)
         return 0
     reporter = Reporter(progress=_log, note=_log)
     try:
         if sys.argv[1:] == ["declared"]:
             return 0 if _follow_declarations(system) else _TRY_AGAIN
+        boot.wait_for_mounts(system)
         with store.exclusive(system, _log):
             trial.complete(system, reporter)
             trial.recover(system, reporter)
             proxy.sync(system)
+            for app in store.all_apps(system):
+                volumes.adopt(app)
+                drill.clean_up(app)
     except FAILURES as error:
         _log(str(error))
         return 1
@@ -89,10 +99,14 @@ def serve(system: System, stream: IO[bytes], reporter: Reporter) -> Outcome:
         wait_for_system(system, reporter)
         if task.action in _MAY_BE_FIRST:
             engine.start_docker(system, reporter)
+        app = App(system, task.name)
         try:
+            if task.action in _WITHOUT_LOCK:
+                return backup_tasks.perform(app, task, reporter)
             with store.exclusive(system, reporter.progress):
                 trial.recover(system, reporter)
-                return _perform(App(system, task.name), task, stream, reporter)
+                outcome = _perform(app, task, stream, reporter)
+            return _with_earlier_data(app, task, outcome, reporter)
         finally:
             if task.action not in _CHANGE_NOTHING:
                 summary.report_soon(system)
@@ -117,8 +131,7 @@ def _perform(app: App, task: Task, stream: IO[bytes], reporter: Reporter) -> Out
                 return tasks.plan(app, task, unpacked, reporter)
         case Action.DEPLOY:
             with tasks.received(app, task, stream) as unpacked:
-                outcome = tasks.deploy(app, task, unpacked, reporter)
-            return outcome if outcome.is_good else _with_last_backup(app, outcome)
+                return tasks.deploy(app, task, unpacked, reporter)
         case Action.SECRETS:
             with tasks.received(app, task, stream) as unpacked:
                 files = secret_files.in_upload(app, task, unpacked)
@@ -126,18 +139,32 @@ def _perform(app: App, task: Task, stream: IO[bytes], reporter: Reporter) -> Out
         case Action.CERTIFY:
             return tasks.certify(app)
         case Action.UNDO:
-            return _with_last_backup(app, tasks.undo(app, task, reporter))
+            return tasks.undo(app, task, reporter)
         case Action.ROLLBACK:
-            return _with_last_backup(app, tasks.rollback(app, task.revision, reporter))
+            return tasks.rollback(app, task.revision, reporter)
+        case Action.ROLLBACK_WITH_DATA:
+            return data_rollback.roll_back(app, task, reporter)
         case Action.REMOVE:
             return tasks.remove(app, reporter)
-        case Action.OPEN_BACKUPS | Action.LIST_BACKUPS | Action.BACKUP | Action.RESTORE:
+        case _:
             return backup_tasks.perform(app, task, reporter)
 
 
-def _with_last_backup(app: App, outcome: Outcome) -> Outcome:
-    """Name the backup with the data of the revision that runs again."""
-    return replace(outcome, snapshot=record.last_snapshot(app, app.state().current))
+def _with_earlier_data(app: App, task: Task, outcome: Outcome, reporter: Reporter) -> Outcome:
+    """Say where the earlier data of a revision is, if that revision runs again."""
+    has_failed = task.action is Action.DEPLOY and not outcome.is_good
+    if not has_failed and task.action not in (Action.UNDO, Action.ROLLBACK):
+        return outcome
+    current = app.state().current
+    if has_failed and outcome.verdict is not None:  # scripts restore the backup that it names
+        changes.send_now(app, reporter)
+    kept = [snapshot for snapshot in snapshots.read_all(app) if snapshot.revision == current]
+    is_sent = not any(snapshot.needs_backup for snapshot in kept)
+    return replace(
+        outcome,
+        snapshot=record.last_snapshot(app, current) if is_sent else "",
+        has_snapshot=bool(kept) if outcome.is_good else outcome.has_snapshot,
+    )
 
 
 class _Events:

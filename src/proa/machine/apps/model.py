@@ -6,6 +6,7 @@ import copy
 import graphlib
 import hashlib
 import json
+import posixpath
 import re
 from collections.abc import Collection, Iterable, Mapping
 from typing import Any
@@ -212,8 +213,21 @@ def complete(
             check = service.setdefault("healthcheck", {})
             check.setdefault("start_interval", _FIRST_INTERVAL if name in new else _START_INTERVAL)
             check.setdefault("start_period", f"{patience:.0f}s")
+        for target, volume in revision.volumes.get(name, {}).items():
+            _attach(service, target, volume)
+            model.setdefault("volumes", {})[volume] = {"name": volume, "external": True}
         if name in addresses:
             service.setdefault("networks", {})[EDGE] = {"ipv4_address": addresses[name]}
     if addresses:
         model.setdefault("networks", {})[EDGE] = {"name": network, "external": True}
     return model
+
+
+def _attach(service: dict[str, Any], target: str, volume: str) -> None:
+    """Let a service mount an existing volume instead of a new, unnamed one."""
+    mounts = service.setdefault("volumes", [])
+    for mount in mounts:
+        if posixpath.normpath(mount["target"]) == target:
+            mount["source"] = volume
+            return
+    mounts.append({"type": "volume", "source": volume, "target": target})

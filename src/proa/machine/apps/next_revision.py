@@ -8,12 +8,13 @@ from pathlib import Path
 from typing import Any
 
 from proa.machine.apps import containers, engine, review, routes, source, store
+from proa.machine.apps.data import validation
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.source import Source
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.system import firewall
 from proa.wire import app_settings
-from proa.wire.apps import Pin, Task
+from proa.wire.apps import Pin, Risk, Task
 
 
 def read_project(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Source:
@@ -86,6 +87,8 @@ def make(
         x_proa=x_proa,
         remembered=remembered,
         selection=task.selection,
+        origin=task.origin,
+        named_files=task.named_files,
         images=pins,
         routes=chosen,
         trees=tuple(project.trees),
@@ -93,7 +96,11 @@ def make(
         permanent=current.permanent if current else (),
         successful=current.successful if current else (),
     )
+    # A declaration has no options, and its entry is what the owner has asked for.
+    allowed = tuple(Risk) if task.declaration else task.allowed
+    revision = validation.with_data(app, revision, described, task.allowed)
     review.check(revision, other_apps(app), described)
+    validation.check(app, revision, described, reporter, allowed=allowed, project=project)
     if chosen:
         ports = routes.WEB_PORTS if any(route.has_tls for route in chosen) else (80,)
         if closed := [str(port) for port in ports if firewall.is_closed(app.system, port)]:

@@ -10,7 +10,7 @@ import json
 import os
 import re
 import socket
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 
 from proa.machine.apps import acme, caddy, engine, handover, proxy_image, routes, store
 from proa.machine.apps.errors import AppError
@@ -123,6 +123,15 @@ def point(app: App, addresses: Mapping[Route, str]) -> None:
     if not wanted.items() <= known.items():
         _write_hosts(app.system, known | wanted)
         app.system.sleep(caddy.REFRESH_SECONDS)
+
+
+def addresses(app: App, known_routes: Iterable[Route]) -> dict[Route, str]:
+    """Return where the requests of these routes go now."""
+    hosts = _read_hosts(app.system)
+    return {
+        route: hosts.get(caddy.upstream_name(app.name, route), caddy.CLOSED)
+        for route in known_routes
+    }
 
 
 def _read_hosts(system: System) -> dict[str, str]:

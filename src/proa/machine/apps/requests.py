@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import http.client
 import shlex
+import socket
 from pathlib import Path
 
 from proa.machine.apps import caddy, proxy
+from proa.machine.apps.data import freezer, gate
 from proa.machine.apps.store import App, Revision, Route
 from proa.machine.system import disk
 
@@ -58,6 +60,10 @@ def status(address: str, route: Route, path: str) -> int | None:
     }
     connection = http.client.HTTPConnection(address, route.port, timeout=_SECONDS)
     try:
+        connection.sock = socket.socket()
+        connection.sock.settimeout(_SECONDS)
+        connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, gate.OWN_MARK)
+        connection.sock.connect((address, route.port))
         connection.request("GET", path, headers=headers)
         response = connection.getresponse()
         if response.length:  # otherwise, the service would log a reset connection
@@ -72,6 +78,8 @@ def status(address: str, route: Route, path: str) -> int | None:
 def ask_guard(app: App) -> str:
     """Send the requests through the proxy. Return what fails, or ""."""
     done = app.system.run([str(_guard(app))], 300)
+    if done.code and freezer.wait(app.system):  # a long snapshot is no outage
+        done = app.system.run([str(_guard(app))], 300)
     return done.output.strip() if done.code else ""
 
 

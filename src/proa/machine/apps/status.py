@@ -15,9 +15,10 @@ from proa.machine.apps import (
     updates,
 )
 from proa.machine.apps.backup import record
+from proa.machine.apps.data import mounts, snapshots
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
-from proa.wire.app_report import AppHealth
+from proa.wire.app_report import AppHealth, PassedDrill
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -42,6 +43,10 @@ class AppView:
     """When the last backup succeeded: 0 if none has, and None if backups are off."""
     backup_problem: str
     """Why backups are failing or overdue."""
+    drill: PassedDrill | None
+    """The last restore drill that has passed."""
+    drill_problem: str
+    """Why the last one has failed."""
     detail: str
     """The problem, or else the URLs, for people."""
 
@@ -58,6 +63,8 @@ class RevisionView:
     reason: str
     changes: tuple[str, ...]
     images: dict[str, str]
+    snapshot: float
+    """When its newest snapshot was taken, or 0 if the machine has none."""
 
 
 def gather(system: System) -> list[AppView]:
@@ -92,7 +99,10 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
     backups = record.status(app)
     backup_problem = backups.problem if backups else ""
     not_deployed = declaration_problem and f"its declaration is not deployed: {declaration_problem}"
-    remarks = (", ".join(shown), not_deployed, update_problem, backup_problem)
+    drill = backups.drill if backups else None
+    drill_problem = backups.drill_problem if backups else ""
+    about_drill = drill_problem or (drill.describe(app.system.now()) if drill else "")
+    remarks = (", ".join(shown), not_deployed, update_problem, backup_problem, about_drill)
     return AppView(
         name=app.name,
         revision=current.number if current else 0,
@@ -104,12 +114,16 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
         without_certificate=waiting,
         backed_up=backups.last_success if backups else None,
         backup_problem=backup_problem,
+        drill=drill,
+        drill_problem=drill_problem,
         detail=problem or "; ".join(filter(None, remarks)),
         deployed=(current or revisions[-1]).time if revisions else 0,
     )
 
 
 def _problem(app: App, revision: Revision) -> str:
+    if problem := mounts.problem(app.system, revision):
+        return problem
     found = [container for container in containers.find(app) if not container.is_job]
     for name in sorted(revision.services.keys() - model.jobs(revision.model)):
         own = [container for container in found if container.service == name]
@@ -117,14 +131,15 @@ def _problem(app: App, revision: Revision) -> str:
             return f"{name} has no container"
         expected = readiness.Expectation(may_finish=model.may_finish(revision, name))
         for container in own:
-            if problem := readiness.of_container(container, expected, 0):
-                return problem.sentence
+            if unready := readiness.of_container(container, expected, 0):
+                return unready.sentence
     return requests.ask_guard(app) if revision.routes else ""
 
 
 def history(app: App) -> list[RevisionView]:
     """Return the kept revisions, the newest first."""
     current = app.state().current
+    taken = {snapshot.revision: snapshot.time for snapshot in snapshots.read_all(app)}
     return [
         RevisionView(
             revision=revision.number,
@@ -135,6 +150,7 @@ def history(app: App) -> list[RevisionView]:
             reason=revision.reason,
             changes=revision.changes,
             images={name: pin.reference for name, pin in revision.images.items()},
+            snapshot=taken.get(revision.number, 0),
         )
         for revision in reversed(app.revisions())
     ]

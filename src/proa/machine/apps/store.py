@@ -25,8 +25,6 @@ from proa.wire.apps import Pin, known_fields, load_pins
 Model = Mapping[str, Any]
 """A Compose project or a part of one, as ``docker compose config`` prints it."""
 
-_LOCK = "/run/proa/apps.lock"
-
 
 @dataclass(frozen=True)
 class Route:
@@ -66,13 +64,19 @@ class Revision:
     remembered: Mapping[str, Any] = field(default_factory=dict)
     """The settings that came from a command line. The next deployment keeps them."""
     selection: tuple[str, ...] = ()
-    """As in its task."""
+    origin: str = ""
+    named_files: tuple[str, ...] = ()
+    """These three are as in its task."""
     images: Mapping[str, Pin] = field(default_factory=dict)
     routes: tuple[Route, ...] = ()
     trees: tuple[str, ...] = ()
     """The deployed files that it needs, by their hashes."""
     seeds: Mapping[str, str] = field(default_factory=dict)
     """For each writable mount that came with files: its path below ``data``, and their tree."""
+    volumes: Mapping[str, Mapping[str, str]] = field(default_factory=dict)
+    """Docker's names of the unnamed volumes of each service, by their paths in its container."""
+    mounts: tuple[str, ...] = ()
+    """The mount points of the machine that its absolute paths are on."""
     permanent: tuple[str, ...] = ()
     """The services without a restart policy that have kept running."""
     successful: tuple[str, ...] = ()
@@ -105,12 +109,18 @@ class State:
     """The revision that was last judged good, or 0 if the application does not run."""
     trial: int = 0
     """The revision that is being switched to. After an interruption, ``current`` runs again."""
+    is_serving: bool = False
+    """Whether ``trial`` has become ready, and may have changed the data. It is then completed."""
+    is_returning: bool = False
+    """Whether the data is being replaced by a snapshot. That must be finished, come what may."""
     is_incomplete: bool = False
     """Whether the return to ``current`` has failed, so that the next boot tries it again."""
     highest: int = 0
     """No number is used twice, even after the application was removed."""
     subnet: str = ""
     """The network between the proxy and the application."""
+    origin: str = ""
+    """Where the files of the last good revision came from. It outlasts a removal, like the data."""
 
 
 @dataclass(frozen=True)
@@ -165,9 +175,13 @@ class App:
         return dict(self._read("keys.json") or {})
 
     def add_keys(self, keys: Mapping[str, str]) -> None:
-        known = self.keys()
-        if not keys.items() <= known.items():
-            self.write("keys.json", json.dumps({**known, **keys}))
+        if not keys.items() <= self.keys().items():
+            with self.locked("files"):
+                self.write("keys.json", json.dumps({**self.keys(), **keys}))
+
+    def locked(self, purpose: str) -> contextlib.AbstractContextManager[None]:
+        """Hold one of the application's own locks, for what happens beside a deployment."""
+        return locked(self.system, f"app-{self.name}.{purpose}")
 
     def create(self) -> None:
         """Create the directory, if it is missing."""
@@ -200,26 +214,26 @@ def all_apps(system: System) -> list[App]:
 
 
 @contextlib.contextmanager
-def exclusive(
-    system: System, progress: Callable[[str], None], *, is_change: bool = True
-) -> Iterator[None]:
-    """Wait until no other application is being changed: a verdict is about the whole machine.
-
-    Without ``is_change``, reboots and health checks do not wait for the holder of the lock.
-    """
-    system.run_dir.mkdir(parents=True, exist_ok=True)
-    lock = os.open(system.path(_LOCK), os.O_WRONLY | os.O_CREAT, 0o600)
-    try:
+def exclusive(system: System, progress: Callable[[str], None]) -> Iterator[None]:
+    """Wait until no other application is being changed: a verdict is about the whole machine."""
+    with contextlib.ExitStack() as stack:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            stack.enter_context(locked(system, "apps", wait=False))
         except BlockingIOError:
-            progress("waiting for another change or backup of an application")
-            fcntl.flock(lock, fcntl.LOCK_EX)
-        if is_change:
-            system.path(apps.BUSY).touch()
-        try:
-            yield
-        finally:
-            system.path(apps.BUSY).unlink(missing_ok=True)
+            progress("waiting for another change of an application")
+            stack.enter_context(locked(system, "apps"))
+        system.path(apps.BUSY).touch()
+        stack.callback(system.path(apps.BUSY).unlink, missing_ok=True)
+        yield
+
+
+@contextlib.contextmanager
+def locked(system: System, name: str, *, wait: bool = True) -> Iterator[None]:
+    """Hold a lock of the machine. Without ``wait``, raise BlockingIOError if it is taken."""
+    system.run_dir.mkdir(parents=True, exist_ok=True)
+    lock = os.open(system.run_dir / f"{name}.lock", os.O_WRONLY | os.O_CREAT, 0o600)
+    try:
+        fcntl.flock(lock, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
+        yield
     finally:
         os.close(lock)

@@ -11,6 +11,7 @@ from dataclasses import replace
 
 from proa.machine.apps import certificates, declared_state, model, parts, store, updates
 from proa.machine.apps.backup import record
+from proa.machine.apps.data import mounts
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
 from proa.wire import findings
@@ -47,6 +48,8 @@ def _summarize(app: App, now: Condition, problems: Collection[str]) -> ReportedA
     problem = ""
     if app.state().trial:
         health = AppHealth.CHANGING
+    elif current is not None and (problem := mounts.problem(app.system, current)):
+        health = AppHealth.UNHEALTHY
     elif current is not None:
         health, problem = assess(app.name, current, now, problems)
     elif backup is not None:  # a restore has not finished
@@ -66,7 +69,8 @@ def _summarize(app: App, now: Condition, problems: Collection[str]) -> ReportedA
         problem=problem,
         urls=tuple(route.url for route in current.routes) if current else (),
         backed_up=int(backup.last_success) if backup else 0,
-        warnings=(*_backup_warnings(app, backup), *_warnings(app, current)),
+        warnings=(*_backup_warnings(app, backup), *_warnings(app, current, backup)),
+        drill=backup.drill if backup else None,
     )
 
 
@@ -79,9 +83,12 @@ def _backup_warnings(app: App, backup: record.BackupStatus | None) -> list[AppWa
     return [AppWarning(kind, backup.problem)]
 
 
-def _warnings(app: App, current: Revision | None) -> tuple[AppWarning, ...]:
+def _warnings(
+    app: App, current: Revision | None, backup: record.BackupStatus | None
+) -> tuple[AppWarning, ...]:
     is_changing = bool(app.state().trial)
     sentences = {
+        WarningKind.DRILL_FAILED: backup.drill_problem if backup else "",
         WarningKind.NOT_DEPLOYED: "" if is_changing else declared_state.problem(app),
         WarningKind.UPDATE_FAILED: updates.problem(app),
         WarningKind.CERTIFICATE: certificates.problem(app, current) if current else "",

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import math
 import secrets
-from collections.abc import Collection, Sequence
+import threading
+from collections.abc import Callable, Collection, Sequence
 
 from proa.machine.apps import (
     caddy,
@@ -22,12 +23,15 @@ from proa.machine.apps import (
     seeds,
 )
 from proa.machine.apps.containers import Container
+from proa.machine.apps.data import mounts, places, upgrade, workers
+from proa.machine.apps.data.protection import Protection
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
 from proa.machine.apps.store import App, Model, Revision, Route
 from proa.machine.containers import docker
 
 _DRAIN_SECONDS = 30
+_HOLD_FOR_JOB_SECONDS = 30
 _JOB_SECONDS = 3 * 3600
 _START_SECONDS = 3600
 
@@ -39,9 +43,15 @@ class Switch:
     """
 
     def __init__(
-        self, app: App, revision: Revision, images: dict[str, Model], reporter: Reporter
+        self,
+        app: App,
+        revision: Revision,
+        images: dict[str, Model],
+        reporter: Reporter,
+        protection: Protection | None = None,
     ) -> None:
         self._app = app
+        self._protection = protection or Protection(app)
         self._system = app.system
         self._revision = revision
         self._images = images
@@ -55,38 +65,55 @@ class Switch:
         """When this switch has started each service."""
         self._answers: dict[Route, tuple[int | None, float]] = {}
         """The last status of each route, and since when it has been the same."""
-        self._is_holding = False
+        self._held: dict[Route, str] | None = None
+        """While requests wait: where they went before."""
 
     def start(self, *, with_jobs: bool) -> None:
         """Start the services that have changed, and send requests to them when they are ready."""
+        mounts.check(self._system, self._revision)
         seeds.follow(self._app, self._revision, self._reporter)
         if model.behind_proxy(self._revision):
             network.ensure(self._app)
         jobs = model.jobs(self._revision.model)
+        paused = self._pause_workers(runs_jobs=with_jobs and bool(jobs))
+        if self._protection.upgrades:
+            self._upgrade()
         for stage in model.stages(self._revision.model):
             for name in sorted(jobs.intersection(stage)) if with_jobs else ():
                 self._run_job(name)
-            if names := [name for name in stage if name not in jobs and not self._is_running(name)]:
-                self._start_services(names)
-                self._wait(self._awaited(names))
+            self._start_missing(set(stage) - jobs - paused)
         self._stop_removed()
         self._wait(self._needed.intersection(self._started), with_requests=True)
         self.open()
         self._wait(self._started)
+        if paused:
+            self._resume_workers(paused)
 
     def open(self) -> None:
         """Send requests to the containers of this revision."""
+        if self._protection.snapshot is not None:
+            self._app.change_state(is_serving=True)
+        self._protection.open()
         proxy.point(self._app, {route: self._address(route) for route in self._revision.routes})
+        self._held = None
+
+    def hold(self) -> None:
+        """Let new requests wait, and wait for those in progress."""
+        if self._held is None:
+            self._held = proxy.addresses(self._app, self._all_routes())
+            proxy.point(self._app, dict.fromkeys(self._held, caddy.CLOSED))
+            self._drain(self._found, with_host=True)
+            self._protection.close()
 
     def watch(self) -> None:
         """Wait until the started containers have kept running for a while."""
         self._reporter.progress("checking that it keeps running")
         self._wait(self._started, with_requests=True, age=readiness.STABLE_SECONDS)
 
-    def check_all(self) -> None:
-        """Check the services that were running already, too. They get no time to recover."""
+    def check_all(self, *, is_starting: bool = False) -> None:
+        """Check the services that were running already, too. Usually, they get no more time."""
         for name in self._definitions.keys() - self._started.keys():
-            self._started[name] = -math.inf
+            self._started[name] = self._system.monotonic() if is_starting else -math.inf
         self._wait(self._started, with_requests=True)
 
     def permanent(self) -> tuple[str, ...]:
@@ -159,13 +186,91 @@ class Switch:
 
     # --- Changes --------------------------------------------------------------------------------
 
+    def _pause_workers(self, *, runs_jobs: bool) -> set[str]:
+        """Stop the workers if requests will wait anyway, so that the data could return.
+
+        Return those that must not start before the other services work.
+        """
+        if not self._protection.can_return:
+            return set()
+        found = workers.find(self._system, self._revision, self._images, self._found)
+        changed = {
+            name
+            for name in self._definitions.keys() - model.jobs(self._revision.model)
+            if not self._is_running(name)
+        }
+        in_place = {name for name in changed if not self._starts_beside(name)}
+        holds_for_jobs = runs_jobs and not self._revision.settings.beside
+        if holds_for_jobs or self._protection.upgrades or in_place & self._needed - found:
+            self._reporter.progress(
+                f"stopping {', '.join(sorted(found))}" if found else "switching"
+            )
+            self._stop([container for container in self._found if container.service in found])
+            self.hold()
+            return found
+        # If a single worker is all that changes, its failure is what counts.
+        if found and not (len(found) == 1 and changed == found):
+            self._protection.give_up(f"{min(found)} has kept working during the change")
+        return set()
+
+    def _resume_workers(self, names: set[str]) -> None:
+        """Start the workers, after the other services have had their time to fail."""
+        self._wait(
+            self._started,
+            age=readiness.STABLE_SECONDS,
+            unless=lambda: not self._protection.can_return,
+        )
+        if self._started or len(names) > 1:
+            self._protection.give_up(f"{min(names)} has run since the snapshot")
+        for stage in model.stages(self._revision.model):
+            self._start_missing(names.intersection(stage))
+        self._wait(self._started)
+
+    def _upgrade(self) -> None:
+        """Stop all services, and convert the data of those with a new major version."""
+        self.hold()
+        self._stop(self._found)
+        self._was_stopped = True
+        self._protection.begin(self._reporter)
+        for planned in self._protection.upgrades:
+            name = planned.service
+            self._up([name], self._addresses([name], keep=True), "--no-start")
+            container = places.numbered(places.inspect(self._app))[f"{name}-1"]
+            upgrade.convert(self._app, planned, container, self._reporter)
+        if not self._protection.can_return:
+            self._protection.give_up()
+
     def _run_job(self, name: str) -> None:
+        self._protection.begin(self._reporter)
         self._reporter.progress(f"running {name}")
         container = f"{self._app.name}-{name}-{secrets.token_hex(3)}"
         options = ("--rm", "--no-deps", "--no-TTY", f"--name={container}")
-        done = compose.run(self._app, self._model({}), "run", *options, name, seconds=_JOB_SECONDS)
+        timer = threading.Timer(_HOLD_FOR_JOB_SECONDS, self._serve_again)
+        timer.start()
+        try:
+            project = self._model({})
+            done = compose.run(self._app, project, "run", *options, name, seconds=_JOB_SECONDS)
+        finally:
+            timer.cancel()
+            timer.join()
         if done.code != 0:
             raise AppError(f"{name} exited with status {done.code}", output=done.output)
+
+    def _serve_again(self) -> None:
+        """Let the old revision answer during a long job. Its first request keeps the data."""
+        if self._held is not None and not self._protection.upgrades:
+            self._protection.open()
+            proxy.point(self._app, self._held)
+            self._held = None
+
+    def _start_missing(self, names: Collection[str]) -> None:
+        if missing := sorted(name for name in names if not self._is_running(name)):
+            self._start_services(missing)
+            self._wait(self._awaited(missing))
+
+    def _stop(self, found: Sequence[Container]) -> None:
+        containers.stop(self._app, found)
+        self._found = containers.find(self._app)
 
     def _start_services(self, names: Sequence[str]) -> None:
         self._reporter.progress(f"starting {', '.join(names)}")
@@ -173,8 +278,11 @@ class Switch:
         in_place = [name for name in names if name not in beside]
         old = [c for c in self._found if c.service in in_place and not c.is_job]
         if any(container.is_up and container.service in self._needed for container in old):
-            self._hold()
+            self.hold()
         self._stop_removed()
+        if self._protection.is_due:  # they may still acknowledge writes while they stop
+            self._stop(old)
+            self._protection.begin(self._reporter)
         if in_place:
             # An interrupted switch may have left the containers of two revisions.
             returning = {name for name in in_place if self._own(name)}
@@ -187,7 +295,8 @@ class Switch:
             self._up(beside, self._addresses(beside, keep=False), "--no-recreate", *scales)
 
     def _up(self, names: Sequence[str], addresses: dict[str, str], *options: str) -> None:
-        arguments = ("up", "--detach", "--no-deps", "--no-build", *options, *names)
+        detach = () if "--no-start" in options else ("--detach",)
+        arguments = ("up", *detach, "--no-deps", "--no-build", *options, *names)
         done = compose.run(self._app, self._model(addresses), *arguments, seconds=_START_SECONDS)
         self._started |= dict.fromkeys(names, self._system.monotonic())
         self._found = containers.find(self._app)
@@ -225,7 +334,7 @@ class Switch:
         removed = [c for c in self._found if c.service not in self._definitions and not c.is_job]
         if any(container.is_up for container in removed):
             if any(container.address for container in removed):
-                self._hold()
+                self.hold()
             containers.stop(self._app, removed)
         names = {service.get("container_name") for service in self._revision.services.values()}
         containers.remove(
@@ -233,13 +342,6 @@ class Switch:
         )
         if removed:
             self._found = containers.find(self._app)
-
-    def _hold(self) -> None:
-        """Let new requests wait, and wait for those in progress."""
-        if not self._is_holding:
-            self._is_holding = True
-            proxy.point(self._app, dict.fromkeys(self._all_routes(), caddy.CLOSED))
-            self._drain(self._found, with_host=True)
 
     def _all_routes(self) -> set[Route]:
         """Return the routes of this revision, and of the one that it replaces."""
@@ -262,10 +364,17 @@ class Switch:
         conditions = {(name, need["condition"]) for entry in needs for name, need in entry.items()}
         return [name for name in names if (name, "service_healthy") in conditions]
 
-    def _wait(self, names: Collection[str], *, with_requests: bool = False, age: float = 0) -> None:
+    def _wait(
+        self,
+        names: Collection[str],
+        *,
+        with_requests: bool = False,
+        age: float = 0,
+        unless: Callable[[], bool] = lambda: False,
+    ) -> None:
         """Wait until these services are ready, and have run for ``age`` seconds."""
         began = self._system.monotonic()
-        while True:
+        while not unless():
             problems = self._problems(names, with_requests=with_requests)
             for container, problem in problems:
                 if problem.is_final:

@@ -14,7 +14,6 @@ from proa.machine.apps import (
     acme,
     architectures,
     compose,
-    containers,
     images,
     next_revision,
     proxy,
@@ -26,7 +25,9 @@ from proa.machine.apps import (
 )
 from proa.machine.apps.backup import changes as backups
 from proa.machine.apps.backup import record
-from proa.machine.apps.errors import AppError, Reporter
+from proa.machine.apps.data import snapshots, upgrade, validation, volumes
+from proa.machine.apps.databases import versions
+from proa.machine.apps.errors import FAILURES, AppError, Reporter
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.health import addresses, observe
@@ -65,7 +66,8 @@ def received(app: App, task: Task, stream: IO[bytes]) -> Iterator[Path]:
 
 
 def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
-    """Return what a deployment would change. It pulls and builds nothing."""
+    """Return what a deployment would change. It pulls only images that decide about data."""
+    volumes.adopt(app)
     project = next_revision.read_project(app, task, unpacked, reporter)
     if task.architectures:
         architectures.check_registry(
@@ -81,6 +83,10 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
             if pin.is_in_registry and not digest:
                 reporter.note(f"cannot tell whether {pin.name} has a new image")
             pins[name] = pin if pin.reference.endswith(digest) else Pin(pin.name, digest, digest)
+        is_other = current is not None and pin is not None and pins.get(name) != pin
+        if current and is_other and "image" in service and _decides_about_data(app, current, name):
+            with contextlib.suppress(AppError):
+                pins[name] = images.pin_newest(app, service, reporter)
         known = service.get("image") or (pin and pin.reference)
         if known and (image := images.describe(app.system, known)):
             described[name] = image
@@ -90,7 +96,14 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     )
     changes = (*revision.changes, *(built if current else ()))
     outcome = Outcome(name=app.name, revision=revision.number, previous=app.state().current)
-    return _completed(app, replace(outcome, changes=changes), revision)
+    databases = validation.databases(app, revision, described)
+    return _completed(app, replace(outcome, changes=changes, databases=databases), revision)
+
+
+def _decides_about_data(app: App, current: Revision, name: str) -> bool:
+    """Return whether a new image of a service could move its volumes, or change their format."""
+    image = images.describe(app.system, current.images[name].reference) or {}
+    return name in current.volumes or versions.series(current.services[name], image) is not None
 
 
 def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
@@ -102,6 +115,7 @@ def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
 
 
 def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
+    volumes.adopt(app)
     with ThreadPoolExecutor(1) as pool:
         before = pool.submit(observe.condition, app.system)
         project = next_revision.read_project(app, task, unpacked, reporter)
@@ -125,6 +139,10 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
             x_proa=revision.x_proa,
             remembered=revision.remembered,
             selection=revision.selection,
+            origin=revision.origin or current.origin,
+            named_files=revision.named_files,
+            volumes=revision.volumes,
+            mounts=revision.mounts,
             declaration=revision.declaration or current.declaration,
         )
         app.save(current)
@@ -145,6 +163,7 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
 
 def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> Outcome:
     """Try the current revision with other images. ``pins`` has them by name."""
+    volumes.adopt(app)
     current = running(app)
     chosen = {service: pins.get(pin.name, pin) for service, pin in current.images.items()}
     described = images.provide(app.system, chosen, reporter)
@@ -156,7 +175,14 @@ def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> 
         verdict="",
         images=images.identified(chosen, described),
     )
+    revision = validation.with_data(app, revision, described, ())
     review.check(revision, next_revision.other_apps(app), described)
+    for planned in upgrade.find(app, revision, described):
+        name = revision.images[planned.service].name
+        raise AppError(
+            f"{name} has PostgreSQL {planned.major} now; `proa deploy` converts its data"
+        )
+    validation.check(app, revision, described, reporter, allowed=())
     revision = replace(revision, changes=review.changes(revision, current))
     before = observe.condition(app.system)
     return trial.attempt(app, revision, described, before, reporter, with_jobs=True)
@@ -170,17 +196,12 @@ def certify(app: App) -> Outcome:
 
 def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     """Return to a revision, or else to the good one before the current one. No job runs."""
+    volumes.adopt(app)
     current = app.current() if number and app.revisions() else running(app)
-    now = current.number if current else 0
-    good = {kept.number: kept for kept in app.revisions() if kept.verdict == Verdict.GOOD}
-    number = number or max((earlier for earlier in good if earlier < now), default=0)
-    if number not in good:
-        what = f"good revision {number}" if number else f"good revision before {now}"
-        hint = f"its good revisions are {', '.join(map(str, good))}"
-        raise AppError(f"{app.name} has no {what} on this machine", hint=hint)
-    revision = good[number]
+    revision = good_revision(app, number)
     described = images.provide(app.system, revision.images, reporter)
-    if current is not None and number == now:
+    volumes.check(app, revision)
+    if current is not None and revision.number == current.number:
         return _confirm(app, current, described, reporter)
     review.check(revision, next_revision.other_apps(app), described)
     before = observe.condition(app.system)
@@ -188,11 +209,25 @@ def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     return _completed(app, replace(outcome, changes=review.changes(revision, current)), revision)
 
 
+def good_revision(app: App, number: int) -> Revision:
+    """Return a revision that can be rolled back to, or with 0, the one before the current one."""
+    now = app.state().current
+    good = {kept.number: kept for kept in app.revisions() if kept.verdict == Verdict.GOOD}
+    number = number or max((earlier for earlier in good if earlier < now), default=0)
+    if number not in good:
+        what = f"good revision {number}" if number else f"good revision before {now}"
+        hint = f"its good revisions are {', '.join(map(str, good))}"
+        raise AppError(f"{app.name} has no {what} on this machine", hint=hint)
+    return good[number]
+
+
 def undo(app: App, task: Task, reporter: Reporter) -> Outcome:
     """Return to the previous revision, because the current one has failed on another machine."""
-    backups.check_not_restoring(app)
+    trial.check_data_is_whole(app)
     current = app.current() if task.revision and app.revisions() else running(app)
     previous = current.number if current else 0
+    if wanted := app.revision(task.revision):  # it must be able to read the data
+        upgrade.find(app, wanted, images.provide(app.system, wanted.images, reporter))
     app.change_state(current=task.revision, trial=previous or task.revision)
     problem = trial.restore(app, reporter)
     if task.reason and current is not None:
@@ -203,6 +238,7 @@ def undo(app: App, task: Task, reporter: Reporter) -> Outcome:
 
 def remove(app: App, reporter: Reporter) -> Outcome:
     """Stop an application, and delete its revisions with their secrets. Its data stays."""
+    volumes.adopt(app)
     state = app.state()
     revisions = app.revisions()
     secret_files.forget(app)
@@ -210,21 +246,24 @@ def remove(app: App, reporter: Reporter) -> Outcome:
     if not revisions:
         raise _missing(app)
     anonymous = [
-        f"the unnamed volume {volume} of {found.service} stays, but no deployment uses it again"
-        for found in containers.find(app)
-        for volume in found.anonymous_volumes
+        f"the unnamed volume {volume} ({target}) of {service} stays,"
+        " but no deployment uses it again"
+        for service, mounted in (app.current() or revisions[-1]).volumes.items()
+        for target, volume in mounted.items()
     ]
     app.change_state(current=0, trial=revisions[-1].number)
     if problem := trial.restore(app, reporter):
         raise AppError(problem)
     for revision in revisions:
         app.forget(revision)
+    for snapshot in snapshots.read_all(app):
+        snapshots.delete(app, snapshot)
     record.change(app, restoring=None, problem="")
     trees.remove(app.trees)
     images.release(app, ())
     only_own = f"--filter=label=com.docker.compose.project={app.name}"
-    volumes = app.system.output("docker", "volume", "ls", "--quiet", only_own).split()
-    kept = [f"the volume {name}" for name in volumes] + [str(app.data)] * app.data.exists()
+    named = app.system.output("docker", "volume", "ls", "--quiet", only_own).split()
+    kept = [f"the volume {name}" for name in named] + [str(app.data)] * app.data.exists()
     changes = (*(f"{what} stays" for what in kept), *anonymous)
     return Outcome(name=app.name, previous=state.current, changes=changes)
 
@@ -261,16 +300,20 @@ def _confirm(
     outcome = Outcome(name=app.name, revision=current.number, previous=current.number)
     # The owner may have just created the DNS record, and Caddy may wait hours for its next try.
     proxy.sync(app.system, reload=_lacks_certificate(app, current))
+    trial.check_data_is_whole(app)
     app.change_state(trial=current.number)  # requests may have to wait
     try:
         switch = Switch(app, current, described, reporter)
         switch.start(with_jobs=False)
         switch.watch()
         switch.check_all()
-    except AppError as error:
-        Switch(app, current, described, reporter).open()
+        app.change_state(is_incomplete=False)
+    except FAILURES as error:
         outcome = trial.failure(outcome, error, Verdict.INCONCLUSIVE)
-    app.change_state(trial=0)
+        Switch(app, current, described, reporter).open()
+    finally:
+        app.change_state(trial=0)
+    volumes.adopt(app)
     return _completed(app, outcome, current)
 
 

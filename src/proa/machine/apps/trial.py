@@ -1,7 +1,8 @@
 """Try a revision, and keep it or return to the previous one. The caller has the lock.
 
 :attr:`State.trial` is on disk before anything changes. If it is still there later, this program
-was killed or the power was cut, and :func:`recover` returns to the current revision.
+was killed or the power was cut, and :func:`recover` returns to the current revision. Only a
+revision that has already accepted writes is completed instead.
 """
 
 from __future__ import annotations
@@ -9,9 +10,21 @@ from __future__ import annotations
 import contextlib
 from dataclasses import replace
 
-from proa.machine.apps import containers, images, network, proxy, requests, routes, store, trees
+from proa.machine.apps import (
+    containers,
+    images,
+    model,
+    network,
+    proxy,
+    requests,
+    routes,
+    store,
+    trees,
+)
 from proa.machine.apps.backup import changes as backups
-from proa.machine.apps.errors import FAILURES, AppError, Reporter
+from proa.machine.apps.data import boot, gate, protection, snapshots, upgrade, volumes
+from proa.machine.apps.data.protection import Protection
+from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.health import observe
@@ -40,36 +53,88 @@ def attempt(
 ) -> Outcome:
     """Switch to a revision and judge it by the condition ``before``. Undo it unless it is good.
 
-    ``described`` has Docker's description of each service's image. If the backup before a new
-    revision fails, this raises ``Unavailable``, and nothing has changed.
+    ``described`` has Docker's description of each service's image. If the data cannot be saved
+    before a new revision, this raises ``Unavailable``, and nothing has changed.
     """
-    backups.before_change(app, revision, reporter, skip=skip_backup)
+    check_data_is_whole(app)
+    runs_new_code = _runs_new_code(revision, app.current(), with_jobs=with_jobs)
+    unprotected = contextlib.nullcontext(Protection(app))
+    with (
+        protection.prepared(app, revision, described, reporter) if runs_new_code else unprotected
+    ) as protected:
+        if runs_new_code and not protected.is_complete and not skip_backup:
+            backups.instead_of_snapshot(app, revision, reporter)
+        try:
+            outcome = _judge(
+                app, revision, described, before, reporter, protected, with_jobs=with_jobs
+            )
+        finally:
+            protected.stop_watching()
+    if protected.snapshot is not None and not skip_backup:
+        backups.send_later(app, protected.snapshot)
+    with contextlib.suppress(*FAILURES):  # a timer does it again
+        snapshots.expire(app.system)
+    return outcome
+
+
+def check_data_is_whole(app: App) -> None:
+    """Raise :class:`Unavailable` if a revision would start with half of its data."""
+    backups.check_not_restoring(app)
+    if snapshots.to_return_to(app):
+        hint = "free disk space or repair the disk, and run the command again"
+        raise Unavailable("the return to its earlier data has not finished", hint=hint)
+
+
+def _runs_new_code(revision: Revision, current: Revision | None, *, with_jobs: bool) -> bool:
+    if current is None or (with_jobs and model.jobs(revision.model)):
+        return True
+    return not model.definitions(revision).items() <= model.definitions(current).items()
+
+
+def _judge(
+    app: App,
+    revision: Revision,
+    described: dict[str, Model],
+    before: Condition,
+    reporter: Reporter,
+    protected: Protection,
+    *,
+    with_jobs: bool,
+) -> Outcome:
     previous = app.state().current
     outcome = Outcome(name=app.name, revision=revision.number, previous=previous)
     app.save(revision)
     app.change_state(trial=revision.number, highest=max(app.state().highest, revision.number))
     after: Condition = {}
     try:
-        switch = _switch(app, revision, described, reporter, with_jobs=with_jobs)
+        switch = _switch(app, revision, described, reporter, protected, with_jobs=with_jobs)
         switch.watch()
         after = _settle(app, before, reporter)
         judgement = health.judge(before, after, change=Change.CONFIGURATION)
         if judgement.verdict is Verdict.GOOD:
-            learnt = replace(revision, permanent=switch.permanent(), successful=switch.successful())
-            _commit(app, learnt)
+            protected.give_up()
+            _commit(app, revision, switch)
         else:
             outcome = replace(outcome, verdict=Verdict.BAD, reason=health.listed(judgement.worse))
             outcome = replace(outcome, output=_last_lines(app, revision))
     except FAILURES as error:
         outcome = failure(outcome, error, Verdict.BAD)
     if outcome.is_good:
-        try:
-            _finish(app, switch)
-        except FAILURES as error:
-            reporter.note(f"cannot clean up after the previous revision: {error}")
+        _finish(app, switch, reporter)
         return outcome
     reporter.progress(f"returning to revision {previous}" if previous else "stopping it")
+    app.change_state(is_serving=False)
+    with contextlib.suppress(*FAILURES):  # a later revision gets its unnamed volumes
+        revision = volumes.observed(app, revision)
+    protected.decide()
+    has_data_returned = snapshots.to_return_to(app) is not None
     problem = restore(app, reporter)
+    outcome = replace(
+        outcome,
+        has_data_returned=has_data_returned and not snapshots.to_return_to(app),
+        data_note="" if has_data_returned else protected.blocker,
+        has_snapshot=protected.snapshot is not None and not has_data_returned and bool(previous),
+    )
     if after:
         returned = _settle(app, before, reporter, returned=True)
         judgement = health.judge(before, after, returned, change=Change.CONFIGURATION)
@@ -79,6 +144,8 @@ def attempt(
         reason = f"{outcome.reason}; revision {previous} does not work either: {problem}"
         outcome = replace(outcome, verdict=Verdict.INCONCLUSIVE, reason=reason)
     if revision.verdict != Verdict.GOOD:  # a failed rollback does not change the history
+        if outcome.has_data_returned:
+            revision = volumes.discard_new(app, revision)
         app.save(replace(revision, verdict=str(outcome.verdict), reason=outcome.reason))
     _prune(app)
     return outcome
@@ -94,7 +161,16 @@ def failure(outcome: Outcome, error: Exception, verdict: Verdict | None = None) 
 
 
 def restore(app: App, reporter: Reporter) -> str:
-    """End a trial, and run the current revision. Return why it does not work, or ""."""
+    """End a trial, and run the current revision. Return why it does not work, or "".
+
+    If a snapshot is to be put back, that comes first, and its revision becomes the current one.
+    """
+    try:
+        if snapshots.to_return_to(app) and (served := app.current()):
+            Switch(app, served, {}, reporter).hold()
+        protection.put_back(app, reporter)
+    except FAILURES as error:
+        return str(error)  # the trial goes on, so that every recovery tries again
     current = app.current()
     problem = ""
     switch = None
@@ -103,10 +179,12 @@ def restore(app: App, reporter: Reporter) -> str:
             stop(app)
         else:
             described = images.provide(app.system, current.images, reporter)
-            switch = _switch(app, current, described, reporter, with_jobs=False)
+            upgrade.find(app, current, described)  # it rejects data that is too new
+            volumes.check(app, current)
+            switch = _switch(app, current, described, reporter, Protection(app), with_jobs=False)
     except FAILURES as error:
         problem = str(error)
-    app.change_state(trial=0, is_incomplete=bool(problem))
+    app.change_state(trial=0, is_serving=False, is_incomplete=bool(problem))
     if current is not None and switch is None:  # requests must not wait forever if it recovers
         with contextlib.suppress(*FAILURES):
             Switch(app, current, {}, reporter).open()
@@ -121,14 +199,19 @@ def restore(app: App, reporter: Reporter) -> str:
 
 
 def recover(system: System, reporter: Reporter) -> None:
-    """Undo the trials that were interrupted."""
+    """End the trials that were interrupted."""
     for app in store.all_apps(system):
+        boot.release(app)
         state = app.state()
         if not state.trial:
             continue
+        interrupted = app.revision(state.trial)
+        has_writes = state.is_serving and not snapshots.to_return_to(app)
+        if interrupted is not None and has_writes and _resume(app, interrupted, reporter):
+            reporter.note(f"{app.name}: revision {state.trial} was interrupted, and is completed")
+            continue
         if state.trial != state.current:
             reporter.note(f"{app.name}: revision {state.trial} was interrupted, and is undone")
-        interrupted = app.revision(state.trial)
         if interrupted is not None and not interrupted.verdict:
             reason = "the deployment was interrupted"
             app.save(replace(interrupted, verdict=Verdict.INCONCLUSIVE, reason=reason))
@@ -136,11 +219,27 @@ def recover(system: System, reporter: Reporter) -> None:
             reporter.note(f"{app.name}: revision {state.current} does not work: {problem}")
 
 
+def _resume(app: App, revision: Revision, reporter: Reporter) -> bool:
+    """Commit a revision if it works. The previous one might not read what it has written."""
+    try:
+        gate.remove(app)
+        described = images.provide(app.system, revision.images, reporter)
+        switch = _switch(app, revision, described, reporter, Protection(app), with_jobs=False)
+        switch.check_all(is_starting=True)
+        switch.watch()
+        _commit(app, revision, switch)
+    except FAILURES:
+        return False
+    _finish(app, switch, reporter)
+    return True
+
+
 def complete(system: System, reporter: Reporter) -> None:
     """Try again to run the revisions to which a return has failed."""
     for app in store.all_apps(system):
         state = app.state()
-        if state.is_incomplete and state.current and (problem := restore(app, reporter)):
+        is_due = state.is_incomplete and state.current and not state.trial
+        if is_due and (problem := restore(app, reporter)):
             reporter.note(f"{app.name}: revision {state.current} does not work: {problem}")
 
 
@@ -158,6 +257,7 @@ def _switch(
     revision: Revision,
     described: dict[str, Model],
     reporter: Reporter,
+    protected: Protection,
     *,
     with_jobs: bool,
 ) -> Switch:
@@ -170,7 +270,7 @@ def _switch(
         proxy.sync(app.system, preferred=(app, revision))
     elif not revision.routes:
         proxy.stop(app.system)
-    switch = Switch(app, revision, described, reporter)
+    switch = Switch(app, revision, described, reporter, protected)
     switch.start(with_jobs=with_jobs)
     if is_handover and revision.routes:
         proxy.sync(app.system, preferred=(app, revision))
@@ -206,19 +306,28 @@ def _last_lines(app: App, revision: Revision) -> tuple[str, ...]:
     return AppError("", output=containers.last_lines(app, found[0])).output if found else ()
 
 
-def _commit(app: App, revision: Revision) -> None:
+def _commit(app: App, revision: Revision, switch: Switch) -> None:
+    revision = replace(revision, permanent=switch.permanent(), successful=switch.successful())
+    revision = volumes.observed(app, revision)
     app.system.output("sync")  # Docker does not flush images
     app.save(replace(revision, verdict=Verdict.GOOD, reason=""))
     requests.write_guard(app, revision)
-    app.change_state(current=revision.number, is_incomplete=False)
+    app.change_state(
+        current=revision.number, is_serving=False, is_incomplete=False, origin=revision.origin
+    )
 
 
-def _finish(app: App, switch: Switch) -> None:
+def _finish(app: App, switch: Switch, reporter: Reporter) -> None:
     """Remove what only a rollback would have needed. After an interruption, a recovery does it."""
-    switch.remove_others()
-    app.change_state(trial=0)
-    proxy.sync(app.system)
-    _prune(app)
+    try:
+        try:
+            switch.remove_others()
+        finally:
+            app.change_state(trial=0)
+        proxy.sync(app.system)
+        _prune(app)
+    except FAILURES as error:
+        reporter.note(f"cannot clean up after the previous revision: {error}")
 
 
 def _prune(app: App) -> None:

@@ -1,4 +1,4 @@
-"""``proactl apps backup`` and ``proactl apps restore``."""
+"""``proactl apps backup``, ``drill`` and ``restore``."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Callable
 from dataclasses import asdict, replace
+from pathlib import Path
 from typing import TYPE_CHECKING
 
 from proa.machine.commands.progress import log
@@ -22,6 +23,8 @@ def run(options: argparse.Namespace, perform: Callable[[Task], Outcome]) -> Outc
     from proa.wire import app_backups
     from proa.wire.apps import Action, Task, check_name
 
+    if options.action == "drill":
+        return perform(Task(action=Action.DRILL, name=check_name(options.app)))
     try:
         repository, login = app_backups.split(options.repository)
     except ValueError as error:
@@ -30,7 +33,7 @@ def run(options: argparse.Namespace, perform: Callable[[Task], Outcome]) -> Outc
         action=Action.LIST_BACKUPS,
         name=check_name(options.app),
         repository=repository,
-        credentials={**app_backups.from_environment(repository, os.environ), **login},
+        credentials={**app_backups.from_environment(repository, os.environ, _read), **login},
         user=os.environ.get("SUDO_USER", "root"),
     )
     if options.action == "restore":
@@ -49,19 +52,30 @@ def run(options: argparse.Namespace, perform: Callable[[Task], Outcome]) -> Outc
 def _restore(
     task: Task, options: argparse.Namespace, perform: Callable[[Task], Outcome]
 ) -> Outcome:
-    from proa.wire.text import printable
-
     outcome = perform(task)
     if not outcome.question:
         return outcome
     snapshot = outcome.snapshots[0].id
+    confirm(outcome, options, "Restore it?", f"to restore it, add --snapshot {snapshot} --yes")
+    return perform(replace(task, snapshot=snapshot, confirmed=True))
+
+
+def confirm(outcome: Outcome, options: argparse.Namespace, prompt: str, hint: str) -> None:
+    """Show the question of an outcome. Raise :class:`MachineError` unless the owner agrees."""
+    from proa.wire.text import printable
+
     log(printable(outcome.question))
+    if options.yes:
+        return
     if not options.json and sys.stdin.isatty():
-        print("Restore it? [y/N] ", end="", file=sys.stderr, flush=True)
+        print(f"{prompt} [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in ("y", "yes"):
-            return perform(replace(task, snapshot=snapshot, confirmed=True))
-    hint = f"to restore it, add --snapshot {snapshot} --yes"
+            return
     raise MachineError(Code.USAGE, "nothing was changed", hint)
+
+
+def _read(file: str) -> str:
+    return Path(file).read_text()
 
 
 def show(
@@ -73,7 +87,7 @@ def show(
     from proa.wire import app_backups, apps
     from proa.wire.text import printable
 
-    is_restore = options.action == "restore"
+    has_list = options.action == "backup"
     sentence = apps.backup_summary(apps.Action(options.action), outcome)
     if options.json:
         shown = ("name", "revision", "verdict", "reason", "output", "snapshot", "snapshots")
@@ -81,9 +95,9 @@ def show(
     elif not outcome.is_good:
         lines = (sentence, *outcome.output, *outcome.hint.splitlines())
         log("\n  ".join(map(printable, lines)))
-    elif is_restore or outcome.snapshot:
+    elif not has_list or outcome.snapshot:
         print(printable(sentence))
-    if outcome.is_good and not is_restore and not options.json:
+    if outcome.is_good and has_list and not options.json:
         rows = [snapshot.cells() for snapshot in reversed(outcome.snapshots)]
         print_table([app_backups.HEADINGS, *rows])
     return 0 if outcome.is_good else 1

@@ -8,7 +8,7 @@ import os
 import sys
 import time
 from collections.abc import Sequence
-from dataclasses import asdict
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING, NoReturn
 
 from proa.machine.commands import app_backups
@@ -28,7 +28,9 @@ examples:
   sudo proactl apps exec shop db psql -U postgres
   proactl apps history shop
   sudo proactl apps rollback shop      return to the previous revision; data stays as it is
+  sudo proactl apps rollback shop --with-data
   sudo proactl apps backup shop        make a backup now, and list the backups
+  sudo proactl apps drill shop         restore the newest backup into a copy, and check it
   sudo proactl apps restore shop --snapshot 4f1c09be
   sudo proactl apps remove shop        stop it; its volumes stay
 
@@ -58,7 +60,7 @@ def run(system: System, options: argparse.Namespace) -> int:
 
     if options.action in (None, "list"):
         return _list(system, options)
-    if options.action in ("backup", "restore"):
+    if options.action in ("backup", "restore", "drill"):
         return app_backups.show(app_backups.run(options, _in_unit), options, _print_table)
     app = _existing(system, options.app)
     match options.action:
@@ -70,11 +72,24 @@ def run(system: System, options: argparse.Namespace) -> int:
             _become_compose(app, "logs", *flags, *options.services)
         case "exec":
             _check_services(app, [options.service])
+            _keep_data(app)
             words = options.words[1:] if options.words[:1] == ["--"] else options.words
             flags = [] if sys.stdin.isatty() else ["--no-TTY"]
             _become_compose(app, "exec", *flags, options.service, *(words or ["sh"]))
     task = Task(action=Action(options.action), name=app.name, revision=getattr(options, "to", 0))
+    if getattr(options, "with_data", False):
+        task = replace(task, action=Action.ROLLBACK_WITH_DATA)
     return _perform(task, options)
+
+
+def _keep_data(app: App) -> None:
+    """Keep a deployment on trial from taking back what a command writes."""
+    from proa.machine.apps.data import snapshots
+
+    with app.locked("return"):
+        if app.state().is_returning:
+            raise MachineError(Code.UNEXPECTED, f"{app.name} is returning to its earlier data")
+        app.system.files.remove(app.directory / snapshots.RETURN_TO)
 
 
 def _existing(system: System, name: str) -> App:
@@ -176,6 +191,9 @@ def _perform(task: Task, options: argparse.Namespace) -> int:
     from proa.wire.text import printable
 
     outcome = _in_unit(task)
+    if outcome.question:
+        app_backups.confirm(outcome, options, "Roll back?", "to roll back, add --yes")
+        outcome = _in_unit(replace(task, snapshot=outcome.snapshots[0].id, confirmed=True))
     if options.json:
         shown = (
             "name",
@@ -186,13 +204,17 @@ def _perform(task: Task, options: argparse.Namespace) -> int:
             "changes",
             "output",
             "snapshot",
+            "has_data_returned",
         )
         print(json.dumps({name: getattr(outcome, name) for name in shown}, indent=1))
     elif outcome.is_good and task.action is apps.Action.REMOVE:
         print(f"{task.name} is removed", *outcome.changes, sep="\n  ")
     elif outcome.is_good:
-        print(f"{apps.summary(outcome)}; its data was not rolled back")
-        if outcome.snapshot:
+        print(printable(apps.rollback_summary(outcome)))
+        if outcome.has_snapshot:
+            command = f"proactl apps rollback {task.name} --with-data --to {outcome.revision}"
+            print(f"to get its earlier data back: sudo {command}")
+        elif outcome.snapshot:
             command = f"proactl apps restore {task.name} --snapshot {outcome.snapshot}"
             print(f"to get its earlier data back: sudo {command}")
     else:

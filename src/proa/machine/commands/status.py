@@ -380,6 +380,8 @@ def _application(app: ReportedApp, now: float) -> str:
         facts = [f"{app.name}: {app.problem or app.health}"]
     if app.backed_up:
         facts.append(f"backed up {_ago(now - app.backed_up)}")
+    if app.drill:
+        facts.append(app.drill.describe(now))
     return "; ".join([*facts, *(warning.text for warning in app.warnings)])
 
 

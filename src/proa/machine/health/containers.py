@@ -20,6 +20,8 @@ from proa.wire.record import dataclass, replace
 _MANAGED = {"PODMAN_SYSTEMD_UNIT", "com.docker.swarm.service.name"}
 _OF_APPLICATION = "proa.definition"
 """The label of the containers that `proa deploy` creates."""
+HELPER = "proa.helper"
+"""The label of Proa's temporary containers, such as those of a restore drill. They never count."""
 _EVENT_SECONDS = 900
 _PROBE_SECONDS = 10
 """If the engine has not probed a starting container for so long, the health check does."""
@@ -96,6 +98,8 @@ def survey(system: System, engine: Engine, began: float) -> Inventory:
         events_error = error.message
     existing = []
     for container in inspected:
+        if HELPER in (container["Config"].get("Labels") or {}):
+            continue
         is_running = container["State"]["Status"] == "running"
         is_stopped = not is_running and engine.is_stopped_on_request(system, container)
         health, output = _health(system, engine, container) if is_running else ("", "")
@@ -108,7 +112,8 @@ def survey(system: System, engine: Engine, began: float) -> Inventory:
             output=output,
         )
         existing.append(seen)
-    removed = sorted(exits.values(), key=lambda ended: ended.time)
+    removed = [ended for ended in exits.values() if HELPER not in ended.labels]
+    removed.sort(key=lambda ended: ended.time)
     return Inventory(existing, removed, events_error)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 from proa.machine import apps
 from proa.machine.apps import images, store, summary, tasks, trial, updates
-from proa.machine.apps.errors import FAILURES, Reporter, Unavailable
+from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.main import wait_for_system
 from proa.machine.apps.store import App, Revision
 from proa.machine.apps.updates import Choice, UpdateState
@@ -210,7 +210,11 @@ def _perform(app: App, state: UpdateState, current: Revision, period: Period) ->
         pins = updates.wanted(state, current)
         images.provide(app.system, pins, _REPORTER)  # an outage is retried in this window
         _change(app, tried=period.opening, failure="the update was interrupted")
-        outcome = tasks.update(app, pins, _USER, _REPORTER)
+        try:
+            outcome = tasks.update(app, pins, _USER, _REPORTER)
+        except AppError as error:  # nothing has changed
+            _change(app, failure=f"the update was refused: {error.message}")
+            raise
         _record(app, state, pins, outcome, period)
     _log(wire_apps.summary(outcome))
 

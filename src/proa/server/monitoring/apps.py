@@ -17,7 +17,7 @@ from proa.server.model import Machine, Trust, stamp
 from proa.server.store import apps, health_reports, machines
 from proa.server.store.apps import AppBucket
 from proa.wire import health_report
-from proa.wire.app_report import AppHealth, AppWarning, ReportedApp, WarningKind
+from proa.wire.app_report import AppHealth, AppWarning, PassedDrill, ReportedApp, WarningKind
 from proa.wire.errors import ErrorKind, UserError
 
 _URGENCY = {health.value: position for position, health in enumerate(AppHealth)}
@@ -72,6 +72,8 @@ class AppInstance:
     backed_up_at: str
     """When its last backup succeeded, or ""."""
     warnings: list[AppWarning]
+    drill: PassedDrill | None = None
+    """The last restore drill that has passed."""
 
 
 @dataclass(frozen=True)
@@ -178,6 +180,7 @@ def _instance(machine: Machine, app: ReportedApp) -> AppInstance:
         urls=list(app.urls),
         backed_up_at=stamp(datetime.fromtimestamp(app.backed_up, UTC)) if app.backed_up else "",
         warnings=list(app.warnings),
+        drill=app.drill,
     )
 
 

@@ -37,6 +37,7 @@ class IssueKind(StrEnum):
     MACHINES_MISSING = "machines-missing"
     APP_BACKUP_FAILED = "app-backup-failed"
     APP_BACKUP_OVERDUE = "app-backup-overdue"
+    APP_DRILL_FAILED = "app-drill-failed"
     APP_CERTIFICATE = "app-certificate"
     APP_NOT_DEPLOYED = "app-not-deployed"
     APP_UPDATE_FAILED = "app-update-failed"

@@ -7,6 +7,8 @@ from datetime import datetime
 from pathlib import PurePosixPath
 
 import pytest
+from proa.machine.apps.backup.places import Place
+from proa.machine.apps.backup.snapshots import Stored
 
 from proa.machine.apps.backup import (
     access,
@@ -18,10 +20,8 @@ from proa.machine.apps.backup import (
     servers,
     snapshots,
 )
-from proa.machine.apps.backup.places import Place
 from proa.machine.apps.backup.record import Record, Restoring
 from proa.machine.apps.backup.restic import Repository, ResticError, Status
-from proa.machine.apps.backup.snapshots import Stored
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import Completed, System

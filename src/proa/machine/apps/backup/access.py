@@ -145,4 +145,6 @@ def _hint(app: App, url: str, login: Credentials, status: int, *, for_writing: b
         )
     if url.startswith("/"):
         return f"check {url} on the machine"
-    return f"check {url}, and set restic's variables for its login in your shell"
+    if status == Status.FULL:
+        return f"free space in {url}"
+    return f"check {url}, and set restic's variables for a lasting login in your shell"

@@ -1,13 +1,19 @@
-"""What a deployment or a rollback does about backups. The caller has the lock."""
+"""What a deployment or a rollback does about backups."""
 
 from __future__ import annotations
 
-from proa.machine.apps.backup import access, places, record, save
+import contextlib
+from dataclasses import replace
+
+from proa.machine.apps.backup import access, record, save
+from proa.machine.apps.data import places, snapshots
+from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
 from proa.wire.app_backups import Reason
 
 TIMER = "proa-apps-backup.timer"
+_UPLOAD = "proa-apps-upload.service"
 
 
 def follow_setting(app: App, revision: Revision, reporter: Reporter) -> None:
@@ -18,8 +24,11 @@ def follow_setting(app: App, revision: Revision, reporter: Reporter) -> None:
     # After a rollback to a revision from before the setting, its absence does not mean "off".
     if "backup" not in revision.x_proa and not (current and current.settings.backup):
         url = old.repository
+    found, skipped = places.find(app, revision, ())
+    save.check_location(url, found)
     if url != old.repository:
         record.change(app, repository=url, success=0, nightly=0, problem="", snapshots={})
+        record.change(app, drill=None, drill_began=0, drill_problem="")
     if not url:
         if old.repository:
             reporter.note(f"backups are off; those in {old.repository} stay")
@@ -27,7 +36,6 @@ def follow_setting(app: App, revision: Revision, reporter: Reporter) -> None:
     if url != old.repository or current is None:
         record.change(app, since=app.system.now())
         app.system.run(["systemctl", "start", "--no-block", TIMER], 60)
-    _, skipped = places.find(app, revision, ())
     is_news = (
         current is None or url != old.repository or skipped != places.find(app, current, ())[1]
     )
@@ -45,31 +53,54 @@ def check_not_restoring(app: App) -> None:
         raise Unavailable("a restore has not finished", hint=hint)
 
 
-def before_change(app: App, revision: Revision, reporter: Reporter, *, skip: bool) -> None:
-    """Back up the data that a switch to ``revision`` could change.
-
-    If that fails, a new revision is refused. A rollback goes on, because it may be urgent.
-    """
-    check_not_restoring(app)
+def _has_repository(app: App) -> bool:
     url = record.read(app).repository
-    if skip or not url or not access.is_known(app, url):
+    return bool(url) and access.is_known(app, url)
+
+
+def instead_of_snapshot(app: App, revision: Revision, reporter: Reporter) -> None:
+    """Back up the data before a new revision, because the machine cannot keep all of it.
+
+    If that fails, the revision is refused. A rollback does not wait, because it may be urgent.
+    The caller has the lock.
+    """
+    if revision.verdict or not _has_repository(app):
         return
     current = app.current()
-    if current is None:  # a removed application has left its volumes
-        found, _ = places.find(app, revision, ())
-        save.check_location(url, found)
-        if not record.read(app).success or not any(place.has_data() for place in found):
-            return
-    is_rollback = bool(revision.verdict)
+    found, _ = places.find(app, current or revision, ())
+    # A removed application may have left its volumes.
+    if not any(place.has_data() for place in found) or not (current or record.read(app).success):
+        return
     try:
-        reason = Reason.ROLLBACK if is_rollback else Reason.DEPLOYMENT
-        save.back_up(app, current or revision, reason, reporter)
+        lock = contextlib.nullcontext
+        save.back_up_revision(app, current or revision, Reason.DEPLOYMENT, reporter, lock)
     except FAILURES as error:
         problem = f"the backup has failed: {record.read(app).problem}"
-        if is_rollback:
-            reporter.note(problem)
-            return
         advice = f"{error.hint}\n" if isinstance(error, AppError) and error.hint else ""
         output = "\n".join(error.output) if isinstance(error, AppError) else str(error)
         hint = f"{advice}to deploy without a backup, add --skip-backup"
         raise Unavailable(problem, hint=hint, output=output) from None
+
+
+def send_later(app: App, snapshot: Snapshot) -> None:
+    """Let the snapshot of a change become a backup, without waiting for the repository."""
+    if _has_repository(app) and snapshot.revision and not snapshot.left_out:
+        snapshots.save(app, replace(snapshot, needs_backup=True))
+        # If that service is busy, its next run sends this snapshot.
+        app.system.run(["systemctl", "start", "--no-block", _UPLOAD], 60)
+
+
+def send_snapshots(app: App, reporter: Reporter) -> None:
+    """Back up the snapshots that wait for it. The caller has no lock."""
+    for snapshot in snapshots.read_all(app):
+        if snapshot.needs_backup and _has_repository(app):
+            save.send_snapshot(app, snapshot, reporter)
+
+
+def send_now(app: App, reporter: Reporter) -> None:
+    """Do the same for an owner who waits, unless the repository is known to fail."""
+    try:
+        if not record.read(app).problem:
+            send_snapshots(app, reporter)
+    except FAILURES:
+        reporter.note(f"the backup has failed: {record.read(app).problem}")

@@ -7,9 +7,9 @@ from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 
 from proa.machine.apps import store
-from proa.machine.apps.backup.databases import Dump
-from proa.machine.apps.backup.places import Place
 from proa.machine.apps.backup.restic import Repository
+from proa.machine.apps.data.places import Place
+from proa.machine.apps.databases.dumps import Dump
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import Revision
 from proa.wire.apps import known_fields

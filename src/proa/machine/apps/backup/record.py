@@ -13,12 +13,14 @@ from typing import Any
 
 from proa.machine.apps.store import App
 from proa.machine.system import disk
+from proa.wire.app_report import PassedDrill
 from proa.wire.apps import known_fields
 
 FILE = "backup.json"
 
 _NIGHT_HOUR = 2
 _OVERDUE_HOURS = 36
+_DAY = 24 * 3600
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,6 +55,12 @@ class Record:
     replaces: str = ""
     """The ID of the machine whose backup was restored here."""
     restoring: Restoring | None = None
+    drill: PassedDrill | None = None
+    drill_began: float = 0
+    """When the last restore drill began, whatever its result."""
+    drill_problem: str = ""
+    """Why it has failed. It has no secrets."""
+    is_drilling: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -65,20 +73,26 @@ class BackupStatus:
     """A sentence if the last backup has failed or the next is overdue, and otherwise ""."""
     is_overdue: bool
     """Whether none has succeeded for too long. ``problem`` names a failure first."""
+    drill: PassedDrill | None = None
+    drill_problem: str = ""
+    """A sentence if the last restore drill has failed, and otherwise ""."""
 
 
 def read(app: App) -> Record:
     values = known_fields(Record, json.loads(disk.read(app.directory / FILE) or "{}"))
     if values.get("restoring"):
         values["restoring"] = Restoring(**known_fields(Restoring, values["restoring"]))
+    if values.get("drill"):
+        values["drill"] = PassedDrill(**known_fields(PassedDrill, values["drill"]))
     return Record(**values)
 
 
 def change(app: App, **values: Any) -> None:
-    old = read(app)
-    new = replace(old, **values)
-    if new != old:
-        app.write(FILE, json.dumps(asdict(new)))
+    with app.locked("files"):
+        old = read(app)
+        new = replace(old, **values)
+        if new != old:
+            app.write(FILE, json.dumps(asdict(new)))
 
 
 def unfinished_restore(app: App) -> Restoring | None:
@@ -106,7 +120,14 @@ def status(app: App) -> BackupStatus | None:
         problem = f"the backup has failed: {record.problem}"
     elif is_overdue:
         problem = f"the backup is overdue: none has succeeded for {_OVERDUE_HOURS} hours"
-    return BackupStatus(last_success=record.success, problem=problem, is_overdue=is_overdue)
+    return BackupStatus(
+        last_success=record.success,
+        problem=problem,
+        is_overdue=is_overdue,
+        drill=record.drill,
+        drill_problem=record.drill_problem
+        and f"the restore drill has failed: {record.drill_problem}",
+    )
 
 
 def is_due(record: Record, now: float) -> bool:
@@ -114,3 +135,11 @@ def is_due(record: Record, now: float) -> bool:
     day = datetime.fromtimestamp(now).astimezone() - timedelta(hours=_NIGHT_HOUR)
     night = day.replace(hour=_NIGHT_HOUR, minute=0, second=0, microsecond=0).timestamp()
     return bool(record.repository) and (bool(record.problem) or not night <= record.nightly <= now)
+
+
+def is_drill_due(record: Record, now: float) -> bool:
+    """Return whether a week has passed since the last drill, or a day since one that has failed."""
+    has_passed = record.drill is not None and not record.drill_problem and not record.is_drilling
+    interval = (7 if has_passed else 1) * _DAY - 2 * 3600  # it stays right after the night's backup
+    is_recent = 0 <= now - record.drill_began < interval
+    return bool(record.repository and record.success) and not is_recent

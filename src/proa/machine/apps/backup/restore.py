@@ -31,29 +31,22 @@ from proa.machine.apps import (
     trees,
     trial,
 )
-from proa.machine.apps.backup import (
-    access,
-    changes,
-    databases,
-    manifest,
-    places,
-    record,
-    restic,
-    save,
-    snapshots,
-)
+from proa.machine.apps.backup import access, catalog, changes, manifest, record, restic, save
+from proa.machine.apps.backup.catalog import Stored
 from proa.machine.apps.backup.manifest import Manifest
-from proa.machine.apps.backup.places import Kind, Place
 from proa.machine.apps.backup.record import Restoring
 from proa.machine.apps.backup.restic import Repository
-from proa.machine.apps.backup.snapshots import Stored
-from proa.machine.apps.errors import FAILURES, AppError, Reporter
-from proa.machine.apps.store import App, Revision
+from proa.machine.apps.backup.source import Source
+from proa.machine.apps.data import mirror, mounts, places, snapshots, upgrade, volumes
+from proa.machine.apps.data.places import Kind, Place
+from proa.machine.apps.databases import dumps
+from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
+from proa.machine.apps.store import App, Model, Revision
 from proa.machine.containers import docker
 from proa.machine.health import addresses
 from proa.machine.system import disk
 from proa.wire.app_backups import Reason
-from proa.wire.apps import Outcome, Task
+from proa.wire.apps import Outcome, Pin, Task
 from proa.wire.health import Verdict
 
 _UNFINISHED = "the restore has not finished"
@@ -62,15 +55,16 @@ _UNFINISHED = "the restore has not finished"
 def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     """Restore a backup. If that would replace data, first return a question."""
     compose.require(app.system)
+    volumes.adopt(app)
     unfinished = record.unfinished_restore(app)
     if unfinished and not task.repository:
         task = replace(task, repository=unfinished.repository)
     repository = access.connect(app, replace(task, confirmed=False), reporter, for_writing=False)
-    stored = snapshots.read(repository)
+    stored = catalog.read(repository)
     if wanted := task.snapshot or (unfinished.snapshot if unfinished else ""):
-        chosen = snapshots.named(stored, wanted)
+        chosen = catalog.named(stored, wanted)
     else:
-        chosen = snapshots.newest(stored, restic.machine_id(app.system), socket.gethostname())
+        chosen = catalog.newest(stored, restic.machine_id(app.system), socket.gethostname())
     content = manifest.read(repository, chosen.id)
     others = ((other.name, other.current()) for other in store.all_apps(app.system) if other != app)
     review.check(content.revision, {name: found for name, found in others if found}, {})
@@ -83,7 +77,13 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     if (replaced or previous) and not task.confirmed:
         return replace(outcome, verdict=None, question=_question(chosen, replaced, previous))
 
+    if current := app.current():
+        mounts.check(app.system, current)
+    if chosen.is_doubtful:
+        reporter.note("files have changed while this backup read them, so it may be inconsistent")
     _fetch_revision(repository, chosen.id, content, reporter)
+    pins = _available_images(app, content.revision, reporter)
+    content = replace(content, revision=replace(content.revision, images=pins))
     saved = ""
     if replaced or previous:
         saved = _stop_and_save(repository, content.revision, existing, reporter)
@@ -136,11 +136,17 @@ def finish(app: App, reporter: Reporter) -> str:
 def _existing(app: App, content: Manifest) -> list[Place]:
     """Return the places of the running revision, and those that the backup would replace."""
     found = places.inspect(app)
-    existing, _ = places.find(app, app.current() or content.revision, found)
+    # What only the present revision excludes would be replaced, so it is saved, too.
+    present = app.current() or replace(content.revision, volumes={})
+    exclude = {"exclude": content.revision.settings.exclude}
+    with contextlib.suppress(AppError):
+        places.excluded_paths(app, replace(present, x_proa=exclude))
+        present = replace(present, x_proa=exclude)
+    existing, _ = places.find(app, present, found)
     for place in content.places:
-        path = places.locate(app, place, found)
+        path = places.locate(app, place, present, found)
         if path is not None and (here := places.describe(place.kind, place.name, path)):
-            existing.append(here)
+            existing.append(replace(here, excluded=place.excluded))
     return places.outermost(existing)
 
 
@@ -175,10 +181,36 @@ def _fetch_revision(
         reporter.progress("restoring the local images")
         with repository.stream(content.images, manifest.IMAGES) as archive:
             blocks = iter(functools.partial(archive.read, 1 << 20), b"")
-            databases.feed(["docker", "load", "--quiet"], blocks, "the images cannot be loaded")
-    images.provide(app.system, revision.images, reporter)
+            dumps.feed(["docker", "load", "--quiet"], blocks, "the images cannot be loaded")
+
+
+def _available_images(app: App, revision: Revision, reporter: Reporter) -> dict[str, Pin]:
+    """Return the images of a revision, with the closest replacement for each that is gone."""
+    current = app.current()
+    pins = dict(revision.images)
+    for name, pin in revision.images.items():
+        try:
+            images.provide(app.system, {name: pin}, reporter)
+        except Unavailable:
+            if current is not None:  # it runs, and the registry may be back soon
+                raise
+        except AppError:
+            pass
+        else:
+            continue
+        if current is not None and name in current.images:
+            pins[name] = current.images[name]
+            reporter.note(f"the backup's image of {name} is gone, so it keeps the one that runs")
+            continue
+        try:
+            service = {**revision.services[name], "image": pin.name.partition("@")[0]}
+            pins[name] = images.pin_newest(app, service, reporter)
+            reporter.note(f"the backup's image of {name} is gone, so it gets today's {pin.name}")
+        except AppError as error:
+            reporter.note(f"{error.message}; the data is restored, but {name} cannot start")
     good = [kept for kept in app.revisions() if kept.verdict == Verdict.GOOD]
-    images.release(app, (pin for kept in (*good, revision) for pin in kept.images.values()))
+    images.release(app, (*pins.values(), *(pin for kept in good for pin in kept.images.values())))
+    return pins
 
 
 def _stop_and_save(
@@ -192,9 +224,10 @@ def _stop_and_save(
         app.change_state(trial=current.number)  # after an interruption, it starts again
         proxy.point(app, dict.fromkeys(current.routes, caddy.CLOSED))
     try:
-        databases.stop_loading(app)
+        upgrade.stop_helpers(app)
         containers.stop(app, containers.find(app))
-        return save.take(repository, current or fallback, existing, Reason.RESTORE, reporter)
+        source = Source(revision=current or fallback, places=tuple(existing))
+        return save.upload(repository, source, Reason.RESTORE, reporter)
     except FAILURES as error:
         if current is not None:
             trial.restore(app, reporter)
@@ -223,6 +256,7 @@ def _new_revision(app: App, task: Task, url: str, chosen: Stored, content: Manif
         x_proa={**old.x_proa, **setting},
         remembered={**old.remembered, **setting} if "backup" in old.remembered else old.remembered,
     )
+    revision = mounts.recorded(app, replace(revision, volumes=_unnamed_volumes(app, old)), ())
     app.add_keys({**content.keys, **app.keys()})
     files = {path: bytes.fromhex(data) for path, data in content.secret_files.items()}
     secret_files.keep(app, {**files, **secret_files.read(app)})
@@ -230,55 +264,114 @@ def _new_revision(app: App, task: Task, url: str, chosen: Stored, content: Manif
     return revision
 
 
+def _unnamed_volumes(app: App, revision: Revision) -> dict[str, dict[str, str]]:
+    """Return the present unnamed volumes that a restored revision gets. It gets new ones, too."""
+    current = app.current()
+    return {
+        name: {target: volume for target, volume in present.items() if target in wanted}
+        for name, present in (current.volumes if current else {}).items()
+        if (wanted := revision.volumes.get(name, {}))
+    }
+
+
 def _put_back(app: App, plan: Restoring, reporter: Reporter) -> None:
     """Make the data equal to a backup, and then make its revision the current one."""
     app.change_state(trial=plan.revision)
+    app.system.files.remove(app.directory / snapshots.RETURN_TO)  # this replaces all data anyway
     repository = access.stored(app, plan.repository)
     repository.check()
     content = manifest.read(repository, plan.snapshot)
     revision = app.revision(plan.revision) or content.revision
-    databases.stop_loading(app)
+    upgrade.stop_helpers(app)
     trial.stop(app)
     # Docker checks the paths of mounts when it creates containers, which then get their volumes.
     paths = [place for place in content.places if place.kind in (Kind.DATA, Kind.PATH)]
-    targets = _restore_places(repository, plan.snapshot, paths, reporter)
-    _create_containers(app, revision, content, reporter)
-    volumes = [place for place in content.places if place not in paths]
-    targets |= _restore_places(repository, plan.snapshot, volumes, reporter)
+    targets = _restore_places(repository, plan.snapshot, revision, paths, reporter)
+    revision = _create_containers(app, revision, content)
+    app.save(revision)
+    others = [place for place in content.places if place not in paths]
+    targets |= _restore_places(repository, plan.snapshot, revision, others, reporter)
     created = places.numbered(places.inspect(app))
     for dump in content.dumps:
         reporter.progress(f"loading the database of {dump.container}")
         source = next(path for path in targets if Path(dump.path).is_relative_to(path))
         directory = targets[source] / Path(dump.path).relative_to(source)
-        databases.load(repository, dump, created[dump.container], directory)
+        with repository.stream(dump.snapshot, dump.file) as lines:
+            if dump.container in created:
+                dumps.load(app, dump, lines, created[dump.container], directory)
+                continue
+            file = app.directory / f"{dump.container}.sql"
+            with file.open("wb") as target:
+                shutil.copyfileobj(lines, target)
+        reporter.note(f"no image can load the dump of {dump.container}, so it is in {file}")
     app.system.output("sync")
     app.save(replace(revision, verdict=Verdict.GOOD, reason=""))
     app.change_state(current=revision.number)
     record.change(app, restoring=None)
 
 
-def _create_containers(app: App, revision: Revision, content: Manifest, reporter: Reporter) -> None:
-    """Create the containers and volumes of a revision, without starting anything."""
-    saved = {place.name for place in content.places if place.kind == Kind.VOLUME}
-    declared = revision.model.get("volumes", {}).values()
-    for name in saved - {volume["name"] for volume in declared if not volume.get("external")}:
-        docker.docker(app.system, "volume", "create", name)
-    described = images.provide(app.system, revision.images, reporter)
-    project = model.complete(revision, described, network.name(app), {})
-    done = compose.run(app, project, "create", "--no-build", seconds=3600)
-    if done.code != 0:
-        raise AppError("its containers cannot be created", output=done.output)
+def _create_containers(app: App, revision: Revision, content: Manifest) -> Revision:
+    """Create the volumes, and the containers whose images exist. Nothing starts.
+
+    Return the revision with its unnamed volumes.
+    """
+    described = {
+        name: images.describe(app.system, pin.reference) for name, pin in revision.images.items()
+    }
+    unnamed = {name: dict(mounted) for name, mounted in revision.volumes.items()}
+    declared = revision.model.get("volumes", {})
+    keys = {volume["name"]: key for key, volume in declared.items() if not volume.get("external")}
+    for place in content.places:
+        container, _, target = place.name.partition(":")
+        service = container.removesuffix("-1")
+        if place.kind == Kind.VOLUME and not volumes.exists(app, place.name):
+            _create_volume(app, place.name, keys.get(place.name, ""), declared)
+        elif place.kind == Kind.ANONYMOUS and volumes.can_be_recorded(revision, service):
+            mounted = unnamed.setdefault(service, {})
+            if target not in mounted or not volumes.exists(app, mounted[target]):
+                mounted[target] = docker.docker(app.system, "volume", "create").split()[-1]
+    revision = replace(revision, volumes=unnamed)
+    lacking = {name for name, image in described.items() if image is None}
+    possible = [
+        name
+        for name in revision.services
+        if lacking.isdisjoint({name, *model.dependencies(revision.model, [name])})
+    ]
+    if possible:
+        known = {name: image or {} for name, image in described.items()}
+        project = model.complete(revision, known, network.name(app), {})
+        done = compose.run(app, project, "create", "--no-build", *possible, seconds=3600)
+        if done.code != 0:
+            raise AppError("its containers cannot be created", output=done.output)
+    return volumes.observed(app, revision)
+
+
+def _create_volume(app: App, name: str, key: str, declared: Model) -> None:
+    """Create a volume as Compose would. Without a ``key``, it is an external one."""
+    options = []
+    if key:
+        own = {"com.docker.compose.project": app.name, "com.docker.compose.volume": key}
+        labels = {**declared[key].get("labels", {}), **own}
+        options += [f"--label={label}={value}" for label, value in labels.items()]
+        options += [
+            f"--opt={k}={value}" for k, value in declared[key].get("driver_opts", {}).items()
+        ]
+    docker.docker(app.system, "volume", "create", *options, name)
 
 
 def _restore_places(
-    repository: Repository, snapshot: str, wanted: Sequence[Place], reporter: Reporter
+    repository: Repository,
+    snapshot: str,
+    revision: Revision,
+    wanted: Sequence[Place],
+    reporter: Reporter,
 ) -> dict[Path, Path]:
     """Make places equal to a snapshot. Return where each of its paths is on this machine."""
     app = repository.app
     found = places.inspect(app)
     targets = {}
     for place in wanted:
-        target = places.locate(app, place, found)
+        target = places.locate(app, place, revision, found)
         if target is None:
             reporter.note(f"no container uses {place.title}, so it stays in the backup")
             continue
@@ -290,7 +383,10 @@ def _restore_places(
                 shutil.copyfileobj(content, file)
         else:
             source = f"{snapshot}:{place.path}"
-            repository.read("restore", source, f"--target={target}", "--delete", failure=failure)
+            kept = (*place.excluded, mirror.STORAGE)
+            options = [f"--exclude=/{restic.literal(path)}" for path in kept]
+            options += [f"--target={target}", "--delete"]
+            repository.read("restore", source, *options, failure=failure)
             target.mkdir(parents=True, exist_ok=True)
         # Restic restores only what is below the target.
         os.chown(target, place.uid, place.gid)

@@ -115,6 +115,12 @@ class AppKeys(Section):
     acme_directory = Key(_setting("acme_directory", TEXT), None, "another certificate authority")
     auto_update = Key(FLAG, None, "deploy new images of its tags in the reboot window")
     backup = Key(_repository, None, "a restic repository, without a password")
+    exclude = Key(
+        _setting("exclude", list_of(TEXT, single=True)),
+        None,
+        "volumes and paths that snapshots and backups leave out",
+    )
+    drill = Key(FLAG, None, "whether a restore drill starts the application")
     env = environment = env_file = Ignored("put .env into files, or list it in secrets")
 
 

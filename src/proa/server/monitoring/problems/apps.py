@@ -30,6 +30,11 @@ _PROBLEMS = {
         "{app} is not backed up",
         "proa apps backup {app} --on {machine}",
     ),
+    WarningKind.DRILL_FAILED: (
+        IssueKind.APP_DRILL_FAILED,
+        "The backup of {app} may be useless",
+        "proa apps drill {app} --on {machine}",
+    ),
     WarningKind.NOT_DEPLOYED: (
         IssueKind.APP_NOT_DEPLOYED,
         "The declaration of {app} is not deployed",

@@ -7,19 +7,20 @@ the image does not matter.
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
 
-from proa.machine.apps import engine as docker_engine
+from proa.machine.apps.data import places
 from proa.machine.apps.store import App, Model
-from proa.machine.system import disk
 
-_PROCESSES = ("postgres", "postmaster", "mariadbd", "mysqld")
+_PROGRAMS = re.compile("postgres|postmaster|mariadbd|mysqld")  # also such as .postgres-wrapped
 _DEEPEST = 4  # such as ./volumes/db/18/docker
 _SECONDS = 120
+CHECK_SECONDS = 6 * 3600
 
 
 class Engine(StrEnum):
@@ -58,7 +59,7 @@ class Server:
         return ["docker", "exec", *options, *names, self.container_id, *shell, *words]
 
     def run(
-        self, *words: str, variables: Mapping[str, str], user: str = ""
+        self, *words: str, variables: Mapping[str, str], user: str = "", seconds: float = _SECONDS
     ) -> subprocess.CompletedProcess[str]:
         command = self.command(*words, variables=variables, user=user)
         try:
@@ -69,7 +70,7 @@ class Server:
                 encoding="utf-8",
                 errors="replace",
                 env={**os.environ, **variables},
-                timeout=_SECONDS,
+                timeout=seconds,
                 check=False,
             )
         except subprocess.TimeoutExpired:
@@ -117,7 +118,7 @@ def find(app: App, containers: Mapping[str, Model]) -> list[Server]:
         if listing.code != 0:
             continue  # it has just stopped; if its files change meanwhile, the backup fails
         for row in map(str.split, listing.output.strip().splitlines()):
-            if row[-1] in _PROCESSES and (server := _server(app, name, container, row[0])):
+            if _PROGRAMS.search(row[-1]) and (server := _server(app, name, container, row[0])):
                 found.setdefault(server.path, server)
     return list(found.values())
 
@@ -131,13 +132,8 @@ def _server(app: App, name: str, container: Model, pid: str) -> Server | None:
         status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
     except (FileNotFoundError, ProcessLookupError):
         return None
-    mounts = [mount for mount in container["Mounts"] if mount.get("Source")]
-    mounts = [mount for mount in mounts if directory.is_relative_to(mount["Destination"])]
-    if not mounts:
-        return None
-    mount = max(mounts, key=lambda mount: len(mount["Destination"]))
-    path = Path(_source(app, mount), directory.relative_to(mount["Destination"])).resolve()
-    if (engine := engine_of(path)) is None:
+    path = places.behind(app, container, directory)
+    if path is None or (engine := engine_of(path)) is None:
         return None
     return Server(
         engine=engine,
@@ -153,15 +149,6 @@ def _server(app: App, name: str, container: Model, pid: str) -> Server | None:
     )
 
 
-def _source(app: App, mount: Model) -> str:
-    """Return the directory behind a mount. A volume can stand for a directory of the machine."""
-    if mount["Type"] == "volume":
-        options = docker_engine.inspect(app.system, f"volumes/{mount['Name']}")["Options"] or {}
-        if "bind" in options.get("o", ""):
-            return str(options["device"])
-    return str(mount["Source"])
-
-
 def data_directories(path: Path, depth: int = _DEEPEST) -> Iterator[Path]:
     """Yield the data directories of databases at or below a path."""
     if engine_of(path):
@@ -174,13 +161,3 @@ def data_directories(path: Path, depth: int = _DEEPEST) -> Iterator[Path]:
             return
         for child in children:
             yield from data_directories(Path(child), depth - 1)
-
-
-def last_change(path: Path) -> float:
-    """Return when anything at or below a path has last changed."""
-    try:
-        own = path.lstat().st_ctime
-    except FileNotFoundError:
-        return 0  # the time of its directory shows that
-    children = disk.listing(path) if path.is_dir() and not path.is_symlink() else []
-    return max([own, *map(last_change, children)])

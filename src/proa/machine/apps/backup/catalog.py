@@ -1,4 +1,4 @@
-"""The snapshots of an application, and which of them to restore or to delete.
+"""Restic's snapshots of an application, and which of them to restore or to delete.
 
 Restic's *host* is the name of the application, which outlasts any machine. Tags say the rest.
 """
@@ -10,8 +10,10 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 
+from proa.machine.apps.backup import restic
 from proa.machine.apps.backup.restic import Repository
 from proa.machine.apps.errors import AppError
+from proa.machine.apps.store import App
 from proa.wire.app_backups import Reason, Snapshot
 
 MAIN = "proa"
@@ -36,6 +38,10 @@ class Stored:
         return self.tags.get("machine-id", "")
 
     @property
+    def is_doubtful(self) -> bool:
+        return self.tags.get("reason") == Reason.INCONSISTENT
+
+    @property
     def parts(self) -> list[str]:
         return [part for part in self.tags.get("parts", "").split("+") if part]
 
@@ -53,6 +59,11 @@ def options(app: str, kind: str, tags: Mapping[str, object]) -> list[str]:
     """Return the options that give a snapshot these tags, or that select it by them."""
     words = (f"{name}={value}".replace(",", "") for name, value in tags.items() if value)
     return [f"--host={app}", f"--tag={','.join((kind, *words))}"]
+
+
+def part_options(app: App, **tags: str) -> list[str]:
+    """Return the options for a new part."""
+    return options(app.name, PART, {"machine-id": restic.machine_id(app.system), **tags})
 
 
 def read(repository: Repository) -> list[Stored]:
@@ -76,6 +87,19 @@ def backups(stored: Iterable[Stored], machine_id: str = "") -> list[Stored]:
     return [snapshot for snapshot in mains if machine_id in ("", snapshot.machine_id)]
 
 
+def usable(mains: Sequence[Stored]) -> list[Stored]:
+    """Return the backups that may be chosen by default. Doubtful ones count only without others."""
+    found = [entry for entry in mains if entry.tags.get("reason") != Reason.RESTORE]
+    return [entry for entry in found if not entry.is_doubtful] or found
+
+
+def superseded(stored: Sequence[Stored], machine_id: str) -> list[str]:
+    """Return the IDs of a machine's doubtful backups that are older than a good one."""
+    own = backups(stored, machine_id)
+    last_good = max((entry.time for entry in own if not entry.is_doubtful), default=0)
+    return [entry.id for entry in own if entry.is_doubtful and entry.time < last_good]
+
+
 def named(stored: Sequence[Stored], wanted: str) -> Stored:
     """Return the backup whose ID begins like this."""
     found = [snapshot for snapshot in backups(stored) if snapshot.id.startswith(wanted)]
@@ -90,13 +114,13 @@ def newest(stored: Sequence[Stored], machine_id: str, hostname: str) -> Stored:
 
     That is its own last one, or else that of the only machine that it can be replacing.
     """
-    usable = [entry for entry in backups(stored) if entry.tags.get("reason") != Reason.RESTORE]
-    last = {snapshot.machine_id: snapshot for snapshot in usable}
+    choosable = usable(backups(stored))
+    last = {snapshot.machine_id: snapshot for snapshot in choosable}
     if not last:
         raise AppError("the repository has no backup of this application", hint="check its name")
     if machine_id in last:
         return last[machine_id]
-    first = {snapshot.machine_id: snapshot for snapshot in reversed(usable)}
+    first = {snapshot.machine_id: snapshot for snapshot in reversed(choosable)}
     # A machine that still made backups after its data was restored elsewhere was only copied.
     candidates = [
         snapshot

@@ -5,12 +5,14 @@ from __future__ import annotations
 import os
 import re
 import stat
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from enum import StrEnum
-from pathlib import Path, PurePosixPath
+from pathlib import Path, PurePath, PurePosixPath
 
 from proa.machine.apps import containers, engine
+from proa.machine.apps.data import mirror
+from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model, Revision
 
 # These belong to the machine. Restoring them elsewhere would break it, or lock its owner out.
@@ -48,6 +50,8 @@ class Place:
     uid: int = 0
     gid: int = 0
     mode: int = 0o755
+    excluded: tuple[str, ...] = ()
+    """Relative paths that are neither saved nor replaced."""
 
     @property
     def title(self) -> str:
@@ -55,11 +59,16 @@ class Place:
             return "the writable relative mounts"
         return self.name if self.kind == Kind.PATH else f"the volume {self.name}"
 
+    def contains(self, path: Path) -> bool:
+        """Return whether a path is in this place, and not excluded."""
+        excluded = (Path(self.path, relative) for relative in self.excluded)
+        return path.is_relative_to(self.path) and not any(map(path.is_relative_to, excluded))
+
     def has_data(self) -> bool:
         return self.is_file or any(Path(self.path).iterdir())
 
 
-def is_plain_data(path: PurePosixPath, system_trees: Iterable[str] = ()) -> bool:
+def is_plain_data(path: PurePath, system_trees: Iterable[str] = ()) -> bool:
     """Return whether a path without links can belong to an application, and not to the machine."""
     trees = [PurePosixPath(tree) for tree in (*_SYSTEM_TREES, *system_trees)]
     if any(path.is_relative_to(tree) or tree.is_relative_to(path) for tree in trees):
@@ -88,7 +97,7 @@ def numbered(found: Sequence[Model]) -> dict[str, Model]:
 
 
 def find(app: App, revision: Revision, found: Sequence[Model]) -> tuple[list[Place], list[str]]:
-    """Return the places that exist, and the writable mounts that backups leave out.
+    """Return the places that exist and are not excluded, and the mounts that cannot be saved.
 
     ``found`` is the result of :func:`inspect`.
     """
@@ -102,13 +111,22 @@ def find(app: App, revision: Revision, found: Sequence[Model]) -> tuple[list[Pla
         if not Path(mount["source"]).is_relative_to(app.directory)
     }
     names = {entry["name"] for entry in revision.model.get("volumes", {}).values()}
-    for volume in _volumes(app, names):
+    recorded = {
+        volume: f"{service}-1:{target}"
+        for service, volumes in revision.volumes.items()
+        for target, volume in volumes.items()
+    }
+    for volume in _volumes(app, {*names, *recorded}):
         options = volume["Options"] or {}
         if volume["Driver"] == "local" and "bind" in options.get("o", ""):
             paths.add(Path(options["device"]).resolve())
+        elif _ANONYMOUS.fullmatch(volume["Name"]) and volume["Name"] in recorded:
+            title = recorded[volume["Name"]]
+            places.append(describe(Kind.ANONYMOUS, title, Path(volume["Mountpoint"])))
         elif volume["Driver"] == "local" and "device" not in options:
             places.append(describe(Kind.VOLUME, volume["Name"], Path(volume["Mountpoint"])))
-        else:  # it is mounted only while a container runs
+        elif not _is_excluded(revision, volume["Name"]) and options.get("type") != "tmpfs":
+            # it is mounted only while a container runs
             skipped.append(f"the volume {volume['Name']}")
     for name, container in numbered(found).items():
         for mount in container["Mounts"]:
@@ -123,7 +141,106 @@ def find(app: App, revision: Revision, found: Sequence[Model]) -> tuple[list[Pla
             places.append(describe(Kind.PATH, str(path), path))
         elif path.is_dir():
             skipped.append(str(path))
-    return outermost(filter(None, places)), skipped
+    return without(outermost(filter(None, places)), excluded_paths(app, revision)), skipped
+
+
+def _is_excluded(revision: Revision, volume: str) -> bool:
+    declared = revision.model.get("volumes", {})
+    return any(declared.get(key, {}).get("name") == volume for key in revision.settings.exclude)
+
+
+def excluded_paths(app: App, revision: Revision) -> list[Path]:
+    """Return the paths that the setting ``exclude`` stands for, or raise :class:`AppError`."""
+    found = []
+    declared = revision.model.get("volumes", {})
+    for entry in revision.settings.exclude:
+        service, _, target = entry.partition(":")
+        first, _, rest = entry.partition("/")
+        if entry.startswith("/"):
+            found.append(Path(entry).resolve())
+        elif first in (".", ".."):
+            found.append(app.data.resolve() / entry.replace("../", "_parent/"))
+        elif first in declared:
+            found += _in_volume(app, declared[first]["name"], rest)
+        elif service in revision.services and target.startswith("/"):
+            found += _in_service(app, revision, service, PurePosixPath(target))
+        else:
+            hint = "write VOLUME, VOLUME/PATH, ./PATH, /PATH or SERVICE:/PATH"
+            raise AppError(f"exclude: {entry} is not in a volume or a mount", hint=hint)
+    return found
+
+
+def _in_service(app: App, revision: Revision, name: str, path: PurePosixPath) -> list[Path]:
+    """Return the path on the machine for one in a service's container, if it is in a mount."""
+    declared = revision.model.get("volumes", {})
+    sources = {
+        mount["target"]: declared.get(mount["source"], {}).get("name", mount["source"])
+        for mount in revision.services[name].get("volumes", ())
+        if mount.get("source")
+    } | dict(revision.volumes.get(name, {}))
+    if not (target := max(filter(path.is_relative_to, sources), key=len, default="")):
+        return []
+    rest = str(path.relative_to(target))
+    if sources[target].startswith("/"):
+        return [Path(sources[target]).resolve() / rest]
+    return _in_volume(app, sources[target], rest)
+
+
+def _in_volume(app: App, name: str, rest: str) -> list[Path]:
+    return [directory_of(volume) / rest for volume in _volumes(app, {name})]
+
+
+def directory_of(volume: Model) -> Path:
+    """Return the directory of a volume, which can stand for one of the machine."""
+    options = volume["Options"] or {}
+    is_bind = "bind" in options.get("o", "")
+    return Path(options["device"] if is_bind else volume["Mountpoint"]).resolve()
+
+
+def without(places: Iterable[Place], excluded: Sequence[Path]) -> list[Place]:
+    """Return the places with more paths excluded."""
+    found = []
+    for place in places:
+        top = Path(place.path)
+        if not any(map(top.is_relative_to, excluded)):
+            inside = {str(path.relative_to(top)) for path in excluded if path.is_relative_to(top)}
+            found.append(replace(place, excluded=tuple(sorted({*place.excluded, *inside}))))
+    return found
+
+
+def source_of(app: App, mount: Model) -> Path | None:
+    """Return the path on the machine for a mount in Docker's description of a container."""
+    volumes = _volumes(app, {mount["Name"]}) if mount["Type"] == "volume" else []
+    if volumes:
+        return directory_of(volumes[0])
+    return Path(mount["Source"]).resolve() if mount.get("Source") else None
+
+
+def behind(app: App, container: Model, directory: PurePosixPath) -> Path | None:
+    """Return where a directory of a container is on the machine, or None if it is in no mount."""
+    mounts = (m for m in container["Mounts"] if directory.is_relative_to(m["Destination"]))
+    mount = max(mounts, key=lambda mount: len(mount["Destination"]), default=None)
+    if mount is None or (top := source_of(app, mount)) is None:
+        return None
+    path = (top / directory.relative_to(mount["Destination"])).resolve()
+    return path if path.is_relative_to(top) else None  # a link must not lead out of it
+
+
+def files(place: Place) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield everything in a place, also itself. What vanishes meanwhile is left out."""
+    excluded = {Path(place.path, relative) for relative in place.excluded}
+    waiting = [Path(place.path)]
+    while waiting:
+        path = waiting.pop()
+        if path in excluded or path.name == mirror.STORAGE:
+            continue
+        try:
+            status = path.lstat()
+            if stat.S_ISDIR(status.st_mode):
+                waiting += path.iterdir()
+        except (FileNotFoundError, NotADirectoryError):
+            continue
+        yield path, status
 
 
 def outermost(places: Iterable[Place]) -> list[Place]:
@@ -132,7 +249,7 @@ def outermost(places: Iterable[Place]) -> list[Place]:
     return [place for path, place in distinct.items() if distinct.keys().isdisjoint(path.parents)]
 
 
-def locate(app: App, place: Place, found: Sequence[Model]) -> Path | None:
+def locate(app: App, place: Place, revision: Revision, found: Sequence[Model]) -> Path | None:
     """Return where a place of a backup is on this machine, or None if its volume is missing."""
     if place.kind == Kind.DATA:
         return app.data
@@ -141,6 +258,8 @@ def locate(app: App, place: Place, found: Sequence[Model]) -> Path | None:
     if place.kind == Kind.VOLUME:
         return next((Path(volume["Mountpoint"]) for volume in _volumes(app, {place.name})), None)
     name, _, target = place.name.partition(":")
+    if volume := revision.volumes.get(name.removesuffix("-1"), {}).get(target):
+        return next((Path(entry["Mountpoint"]) for entry in _volumes(app, {volume})), None)
     mounts = numbered(found).get(name, {}).get("Mounts", ())
     return next((Path(mount["Source"]) for mount in mounts if mount["Destination"] == target), None)
 

@@ -8,7 +8,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 
-from proa.machine.apps.backup.servers import Plan, Server
+from proa.machine.apps.databases.servers import CHECK_SECONDS, Plan, Server
 from proa.machine.apps.errors import AppError
 from proa.machine.system import disk
 
@@ -18,10 +18,22 @@ KEPT = ("*.cnf", "*.pem", "*_upgrade_info", ".*_initialized")
 
 _SYSTEM_DATABASES = ("mysql", "information_schema", "performance_schema", "sys")
 _QUERY = "SELECT @@version, @@basedir, @@lower_case_table_names, @@innodb_page_size"
+_CHECKS = """\
+SELECT concat('CHECK TABLE `', replace(table_schema, '`', '``'), '`.`',
+    replace(table_name, '`', '``'), '`')
+FROM information_schema.tables WHERE engine IN ('InnoDB', 'MyISAM', 'Aria')
+    AND table_schema NOT IN ('information_schema', 'performance_schema', 'sys')"""
+_CHECKS_AT_ONCE = 200
 _DUMP_OPTIONS = (
     *("--single-transaction", "--routines", "--events", "--triggers", "--hex-blob", "--comments"),
     *("--no-tablespaces", "--default-character-set=utf8mb4", "--max-allowed-packet=1G"),
 )
+_TIME_ZONES = """\
+if convert=$(command -v mariadb-tzinfo-to-sql || command -v mysql_tzinfo_to_sql); then
+    [ ! -d /usr/share/zoneinfo ] || "$convert" /usr/share/zoneinfo 2> /dev/null < /dev/null |
+        client mysql > /dev/null
+fi
+"""
 # MariaDB 11 has only the new names, and MySQL only the old ones.
 _EITHER = 'program=$(command -v "$0" || command -v "$1") && shift && exec "$program" "$@"'
 
@@ -54,7 +66,29 @@ class _Login:
 
 
 def plan(server: Server) -> Plan:
-    """Log in as root. If its password is random, log in as the application's user."""
+    """Return how to dump a server."""
+    login, answer = _log_in(server)
+    return _plan(login, *answer.split("\t"))
+
+
+def damage(server: Server) -> str:
+    """Return what is damaged in a server, or "". Raises :class:`AppError` if it cannot log in."""
+    login, _ = _log_in(server)
+    statements = login.ask(_CHECKS)
+    words = (*login.words("mariadb", "mysql"), "--batch", "--default-character-set=utf8mb4")
+    for start in range(0, len(statements), _CHECKS_AT_ONCE):
+        option = "--execute=" + ";".join(statements[start : start + _CHECKS_AT_ONCE])
+        done = server.run(
+            *words, option, variables=login.variables, user="0", seconds=CHECK_SECONDS
+        )
+        errors = [row for row in done.stdout.splitlines() if "\terror\t" in row.lower()]
+        if errors or done.returncode != 0:
+            return "\n".join([*errors, done.stderr]).strip() or "CHECK TABLE has failed"
+    return ""
+
+
+def _log_in(server: Server) -> tuple[_Login, str]:
+    """Log in as root, or as the application's user if root's password is random."""
     root_passwords = server.settings("MARIADB_ROOT_PASSWORD", "MYSQL_ROOT_PASSWORD")
     logins = [_Login(server, "root", password) for password in (*root_passwords, "")]
     for user in server.settings("MARIADB_USER", "MYSQL_USER"):
@@ -67,7 +101,7 @@ def plan(server: Server) -> Plan:
         except AppError as error:
             errors.append(error)
         else:
-            return _plan(login, *answer[0].split("\t"))
+            return login, answer[0]
     raise errors[0]
 
 
@@ -147,6 +181,8 @@ def load_script(facts: Mapping[str, str]) -> str:
     else:
         create = f'"$SERVER" {settings} --initialize-insecure'
         without_log = "--skip-log-bin"
+    # Only root's dump has the time zones, which the official entrypoints load.
+    time_zones = _TIME_ZONES if facts["sql"] else ""
     return f"""\
 [ "$(id -u)" != 0 ] || as_root=--user=root
 fail() {{ cat "$SCRATCH/log"; exit 1; }}
@@ -163,7 +199,7 @@ until client --execute='DO 0' 2> /dev/null < /dev/null; do
     kill -0 "$server" || fail
     sleep 1
 done
-client --binary-mode > /dev/null
+{time_zones}client --binary-mode > /dev/null
 kill "$server"
 wait "$server" || fail
 """

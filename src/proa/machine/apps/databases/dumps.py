@@ -1,25 +1,26 @@
-"""Stream the dump of a database server into the repository, and make a data directory from it."""
+"""Dump a database server, and make a data directory from a dump."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import subprocess
 import tempfile
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import IO, cast
 
 from proa.machine.apps import trees
-from proa.machine.apps.backup import mariadb, postgresql, restic
-from proa.machine.apps.backup.restic import Repository
-from proa.machine.apps.backup.servers import Engine, Server
+from proa.machine.apps.databases import mariadb, postgresql
+from proa.machine.apps.databases.servers import Engine, Plan, Server
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model
+from proa.machine.health.containers import HELPER
 from proa.machine.system import disk
 
-_ENGINES = {Engine.POSTGRESQL: postgresql, Engine.MARIADB: mariadb}
-_NEW = ".proa-new"
+ENGINES = {Engine.POSTGRESQL: postgresql, Engine.MARIADB: mariadb}
+_NEW = "proa-new"  # MySQL does not start in a directory whose name begins with a dot
 _SCRATCH = "/proa-scratch"
 
 # `docker exec` can end with status 0 if Docker restarts, so the dump must also end properly.
@@ -32,9 +33,9 @@ class Dump:
 
     engine: str
     """A value of :class:`Engine`."""
-    snapshot: str
-    file: str
-    """Its path in that snapshot."""
+    snapshot: str = ""
+    file: str = ""
+    """Its part of a backup, and its path in that part."""
     path: str
     """The data directory on the machine that has made the dump."""
     container: str
@@ -46,37 +47,48 @@ class Dump:
     facts: Mapping[str, str] = field(repr=False)
 
 
-def save(repository: Repository, server: Server, options: Sequence[str]) -> Dump:
-    """Dump a server into a snapshot with these options. Restic discards it if the dump fails."""
-    plan = _ENGINES[server.engine].plan(server)
-    file = f"/{server.container}.sql"
-    command = ("bash", "-o", "pipefail", "-c", _IF_COMPLETE, plan.last_words, *plan.command)
-    printed = repository.write(
-        *("backup", "--json", *options, f"--stdin-filename={file}", "--stdin-from-command"),
-        *("--", *command),
-        failure=f"the database in {server.container} cannot be dumped",
-        variables=plan.variables,
-    )
-    return Dump(
+def plan(server: Server) -> tuple[Plan, Dump]:
+    """Return how to dump a server. The command fails unless it prints the whole dump."""
+    found = ENGINES[server.engine].plan(server)
+    command = ("bash", "-o", "pipefail", "-c", _IF_COMPLETE, found.last_words, *found.command)
+    dump = Dump(
         engine=server.engine,
-        snapshot=restic.snapshot_id(printed),
-        file=file,
         path=str(server.path),
         container=server.container,
         program=server.program,
         directory=server.directory,
         uid=server.uid,
         gid=server.gid,
-        facts=plan.facts,
+        facts=found.facts,
     )
+    return replace(found, command=command), dump
 
 
-def excludes(dump: Dump) -> list[str]:
-    """Return restic's options that leave out the files which a dump replaces."""
-    engine = _ENGINES[Engine(dump.engine)]
-    directory = restic.literal(dump.path)
-    excluded = [f"--exclude={directory}/{pattern}" for pattern in engine.EXCLUDED]
-    return [*excluded, *(f"--exclude=!{directory}/{pattern}" for pattern in engine.KEPT)]
+def write(server: Server, file: Path) -> Dump:
+    """Dump a server into a compressed file, or raise :class:`AppError`."""
+    found, dump = plan(server)
+    compressed = ("bash", "-o", "pipefail", "-c", '"$@" | zstd -q -1 > "$0"', str(file))
+    done = subprocess.run(
+        [*compressed, *found.command],
+        stdin=subprocess.DEVNULL,
+        capture_output=True,
+        env={**os.environ, **found.variables},
+        check=False,
+    )
+    if done.returncode != 0:
+        output = done.stderr.decode(errors="replace")
+        raise AppError(f"the database in {server.container} cannot be dumped", output=output)
+    return dump
+
+
+def replaced_files(dump: Dump) -> list[Path]:
+    """Return what a dump replaces in its data directory."""
+    engine = ENGINES[Engine(dump.engine)]
+    return [
+        path
+        for path in disk.listing(Path(dump.path))
+        if any(map(path.match, engine.EXCLUDED)) and not any(map(path.match, engine.KEPT))
+    ]
 
 
 def stop_loading(app: App) -> None:
@@ -84,20 +96,20 @@ def stop_loading(app: App) -> None:
     app.system.run(["docker", "rm", "--force", _loader(app)], 600)
 
 
-def load(repository: Repository, dump: Dump, container: Model, path: Path) -> None:
+def load(app: App, dump: Dump, lines: Iterable[bytes], container: Model, path: Path) -> None:
     """Fill the data directory at ``path``, which the stopped ``container`` mounts.
 
     A server of its own loads the dump, without a network and without the image's entrypoint.
     """
-    app = repository.app
-    engine = _ENGINES[Engine(dump.engine)]
+    engine = ENGINES[Engine(dump.engine)]
     # The server needs its account, which many images add only in their entrypoint.
-    users = app.directory / "backup-passwd"
+    users = app.system.run_dir / f"apps-passwd-{app.name}"
     own_user = f"database:x:{dump.uid}:{dump.gid}::{_SCRATCH}:/bin/sh"
     app.system.files.replace(users, f"root:x:0:0::/root:/bin/sh\n{own_user}\n")
     script = 'PATH="${SERVER%/*}:$PATH"\n' + engine.load_script(dump.facts)
     command = [
         *("docker", "run", "--rm", "--interactive", f"--name={_loader(app)}", "--pull=never"),
+        f"--label={HELPER}",
         *("--network=none", "--no-healthcheck", "--log-driver=none", "--shm-size=1g"),
         *(f"--volumes-from={container['Id']}", f"--volume={users}:/etc/passwd:ro"),
         *(f"--user={dump.uid}:{dump.gid}", f"--tmpfs={_SCRATCH}:mode=1777", "--workdir=/"),
@@ -105,9 +117,8 @@ def load(repository: Repository, dump: Dump, container: Model, path: Path) -> No
         f"--env=NEW={dump.directory}/{_NEW}",
         *("--entrypoint=sh", container["Image"], "-ec", script),
     ]
-    with repository.stream(dump.snapshot, dump.file) as lines:
-        failure = f"the dump of {dump.container} cannot be loaded"
-        feed(command, engine.statements(lines, dump.facts), failure)
+    failure = f"the dump of {dump.container} cannot be loaded"
+    feed(command, engine.statements(lines, dump.facts), failure)
     new = path / _NEW
     if new.resolve() != new:
         raise AppError(f"the data directory of {dump.container} is a link")

@@ -1,0 +1,56 @@
+"""The program that looks after the data of applications between their changes.
+
+* ``hold`` runs before Docker starts.
+* ``tend`` runs every minute while there are snapshots, or while an application waits for a mount.
+"""
+
+from __future__ import annotations
+
+import sys
+
+from proa.machine.apps import store
+from proa.machine.apps.data import boot, mounts, snapshots
+from proa.machine.apps.errors import FAILURES, Reporter
+from proa.machine.system.machine import System, system_from_environment
+
+
+def main() -> int:
+    """Run the command that the argument names."""
+    system = system_from_environment()
+    try:
+        if sys.argv[1:] == ["hold"]:
+            boot.hold(system)
+        else:
+            for sentence in snapshots.expire(system):
+                _log(sentence)
+            if system.path(boot.WAITING).exists():
+                _start_waiting(system)
+    except FAILURES as error:
+        _log(str(error))
+        return 1
+    return 0
+
+
+def _start_waiting(system: System) -> None:
+    from proa.machine.apps import summary, trial  # most runs only look at the free space
+
+    def waiting() -> list[bool]:
+        """Return for each application that has not started whether it could."""
+        return [
+            not mounts.missing(system, current)
+            for app in store.all_apps(system)
+            if (app.state().is_incomplete or app.state().trial) and (current := app.current())
+        ]
+
+    if any(waiting()):
+        reporter = Reporter(progress=lambda _: None, note=_log)
+        with store.exclusive(system, _log):
+            trial.recover(system, reporter)
+            trial.complete(system, reporter)
+        summary.report_soon(system)
+    if all(waiting()):
+        system.path(boot.WAITING).unlink(missing_ok=True)
+
+
+def _log(text: str) -> None:
+    print(f"<5>{text}", flush=True)  # its unit logs nothing below the level "notice"

@@ -1,0 +1,315 @@
+"""Let the data of a failed revision return with the previous one, if that loses no write.
+
+The file :data:`snapshots.RETURN_TO` is the promise that nothing was acknowledged since a snapshot.
+It is deleted *before* anything can be: before the gate lets data through, and before a worker runs.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+
+from proa.machine.apps import containers, engine
+from proa.machine.apps.data import gate, mounts, places, snapshots, upgrade, volumes
+from proa.machine.apps.data.capture import Capture, Limits, TooCostly
+from proa.machine.apps.data.places import Kind, Place
+from proa.machine.apps.data.snapshots import RETURN_TO, Snapshot
+from proa.machine.apps.data.upgrade import Upgrade
+from proa.machine.apps.errors import FAILURES, AppError, Reporter
+from proa.machine.apps.store import App, Model, Revision
+from proa.wire.app_backups import Reason
+
+_DEPLOYMENT = Limits(total=600, frozen=20)
+_ROLLBACK = Limits(total=15, frozen=3)
+"""A rollback may be urgent."""
+WHILE_STOPPED = Limits(total=20 * 3600, frozen=20 * 3600)
+_POLL_SECONDS = 0.15
+_BY_COMMAND = "a command has run in one of its containers since the snapshot"
+
+
+class Protection:
+    """The snapshot of one trial. Without a ``capture``, it has none, and does nothing."""
+
+    def __init__(
+        self,
+        app: App,
+        capture: Capture | None = None,
+        reason: Reason = Reason.DEPLOYMENT,
+        blocker: str = "",
+        upgrades: Sequence[Upgrade] = (),
+    ) -> None:
+        self._app = app
+        self._capture = capture
+        self._reason = reason
+        self._is_closed = False
+        self._has_gate = False
+        self._lock = threading.RLock()
+        self._ending = threading.Event()
+        self.upgrades = upgrades
+        self.blocker = blocker
+        """Why the data cannot return, or "" as long as it can."""
+        self.snapshot: Snapshot | None = None
+
+    @property
+    def can_return(self) -> bool:
+        return self._capture is not None and not self.blocker
+
+    @property
+    def is_due(self) -> bool:
+        """Whether :meth:`begin` will take a snapshot."""
+        return self._capture is not None and self.snapshot is None
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the snapshot will have all data."""
+        return self._capture is not None and not self._capture.left_out
+
+    def close(self) -> None:
+        """Let connections from outside wait."""
+        self._set_gate(is_closed=True)
+
+    def open(self) -> None:
+        """Let connections from outside in. With the first one, the data can no longer return."""
+        self._set_gate(is_closed=False)
+
+    def _set_gate(self, *, is_closed: bool) -> None:
+        with self._lock:
+            self._is_closed = is_closed
+            is_counting = self.snapshot is not None
+            if self.can_return:
+                self._load_gate(is_counting=is_counting)
+
+    def _load_gate(self, *, is_counting: bool) -> None:
+        self._has_gate = True
+        try:
+            gate.load(self._app, is_closed=self._is_closed, is_counting=is_counting)
+        except FAILURES:
+            self.give_up("nftables does not work on this machine")
+
+    def begin(self, reporter: Reporter) -> None:
+        """Take the snapshot, unless that is done. Nothing of the new revision has run yet."""
+        if self._capture is None or self.snapshot is not None:
+            return
+        app = self._app
+        reporter.progress("taking a snapshot")
+        if self.can_return:
+            self._load_gate(is_counting=True)
+        try:
+            self.snapshot = self._capture.finish(app.state().current, self._reason)
+        except FAILURES as error:
+            if self.upgrades:
+                raise
+            self._capture = None
+            self.give_up(f"it has no snapshot: {error}")
+            reporter.note(self.blocker)
+            return
+        snapshots.save(app, self.snapshot)
+        if self.can_return or self.upgrades:  # nothing runs during an upgrade
+            app.write(RETURN_TO, self.snapshot.id)
+        if self.can_return:
+            threading.Thread(target=self._watch, daemon=True).start()
+
+    def _watch(self) -> None:
+        while not self._ending.wait(_POLL_SECONDS):
+            with self._lock:
+                if self._ending.is_set():
+                    return
+                if not (self._app.directory / RETURN_TO).exists():
+                    self.give_up(_BY_COMMAND)
+                elif gate.has_counted(self._app):
+                    self.give_up("it has had connections with the outside since the snapshot")
+
+    def give_up(self, blocker: str = "") -> None:
+        """Record that the data will not return, and then let everything through."""
+        with self._lock:
+            self.blocker = self.blocker or blocker
+            self._ending.set()
+            self._app.system.files.remove(self._app.directory / RETURN_TO)
+            if self._has_gate:
+                gate.remove(self._app)
+                self._has_gate = False
+
+    def decide(self) -> None:
+        """After a failure, leave the promise in place only if :func:`put_back` loses nothing."""
+        self.stop_watching()
+        with self._app.locked("return"):
+            if self.snapshot is None:
+                self.give_up()
+            elif not (self._app.directory / RETURN_TO).exists():
+                self.give_up(_BY_COMMAND)
+            elif changed := _changed_without_copy(self.snapshot):
+                self.give_up(f"{changed.title} has changed, and is too large for a snapshot")
+            else:
+                self._app.change_state(is_returning=True)
+                self.close()
+
+    def stop_watching(self) -> None:
+        with self._lock:
+            self._ending.set()
+
+
+@contextlib.contextmanager
+def prepared(
+    app: App, revision: Revision, described: Mapping[str, Model], reporter: Reporter
+) -> Iterator[Protection]:
+    """Copy the data ahead, for a switch to ``revision``. Nothing that runs changes."""
+    current = app.current()
+    upgrades = upgrade.find(app, revision, described)
+    wanted, shares = of_revisions(app, [revision, current])
+    if not any(place.has_data() for place in wanted):
+        yield Protection(app)
+        return
+    is_rollback = bool(revision.verdict)
+    limits = WHILE_STOPPED if upgrades else _ROLLBACK if is_rollback else _DEPLOYMENT
+    with snapshots.scratch(app) as snapshot_id:
+        try:
+            capture = _copy_ahead(app, snapshot_id, wanted, limits, upgrades, reporter)
+        except FAILURES as error:
+            if upgrades:
+                raise
+            protection = Protection(app, blocker=f"it has no snapshot: {error}")
+            reporter.note(protection.blocker)
+        else:
+            blocker = _blocker(app, [revision, current], wanted, shares)
+            reason = Reason.ROLLBACK if is_rollback else Reason.DEPLOYMENT
+            protection = Protection(app, capture, reason, blocker, upgrades)
+        yield protection
+
+
+def of_revisions(app: App, revisions: Sequence[Revision | None]) -> tuple[list[Place], list[str]]:
+    """Return the places of several revisions, and the volumes of theirs that cannot be saved.
+
+    Where they exclude different paths, the first one decides.
+    """
+    inspected = places.inspect(app)
+    wanted: list[Place] = []
+    shares: list[str] = []
+    for revision in filter(None, reversed(revisions)):
+        found, skipped = places.find(app, revision, inspected)
+        wanted = [*places.without(wanted, places.excluded_paths(app, revision)), *found]
+        shares += [title for title in skipped if not title.startswith("/")]
+    return places.outermost(wanted), shares
+
+
+def _copy_ahead(
+    app: App,
+    snapshot_id: str,
+    wanted: Sequence[Place],
+    limits: Limits,
+    upgrades: Sequence[Upgrade],
+    reporter: Reporter,
+) -> Capture:
+    reporter.progress("copying its data")
+    capture = Capture(app, snapshot_id, wanted, limits)
+    if capture.left_out:  # older snapshots may be in the way
+        snapshots.make_way(app)
+        capture = Capture(app, snapshot_id, wanted, limits)
+    for planned in upgrades:
+        upgrade.check_covered(planned, capture.places)
+    if not any(place.has_data() for place in capture.places):
+        raise TooCostly("the disk has no room for a copy of its data, or the copy takes too long")
+    if capture.left_out:
+        titles = ", ".join(place.title for place in capture.left_out)
+        reporter.note(f"its snapshot leaves out what is too large or on a share: {titles}")
+    capture.prepare()
+    return capture
+
+
+def _blocker(
+    app: App, revisions: Sequence[Revision | None], wanted: Sequence[Place], shares: Sequence[str]
+) -> str:
+    """Return why Proa could not tell whether a write was acknowledged, or ""."""
+    for revision in filter(None, revisions):
+        if blind_spot := gate.blind_spot(revision):
+            return f"{blind_spot}, so Proa cannot tell who has written to it"
+    if shares:
+        return f"{shares[0]} cannot return with it"
+    if other := other_writer(app, wanted):
+        return f"the container {other} writes to it, too"
+    return ""
+
+
+def other_writer(app: App, wanted: Sequence[Place]) -> str:
+    """Return the name of a container of another project that can write to a place, or ""."""
+    paths = [Path(place.path) for place in wanted]
+    for container in engine.inspect(app.system, "containers/json"):
+        if (container["Labels"] or {}).get("com.docker.compose.project") == app.name:
+            continue
+        for mount in container["Mounts"]:
+            source = places.source_of(app, mount) if mount["RW"] else None
+            # Monitors and file managers mount the whole machine.
+            if source is None or (mount["Type"] == "bind" and not places.is_plain_data(source)):
+                continue
+            if any(source.is_relative_to(path) or path.is_relative_to(source) for path in paths):
+                return str(container["Names"][0]).removeprefix("/")
+    return ""
+
+
+def _changed_without_copy(snapshot: Snapshot) -> Place | None:
+    changed = (
+        place
+        for place in snapshot.left_out
+        if any(status.st_ctime > snapshot.time for _, status in places.files(place))
+    )
+    return next(changed, None)
+
+
+def keep_present(
+    app: App, wanted: Sequence[Place], revision: int, reason: Reason, limits: Limits
+) -> Snapshot:
+    """Take a snapshot of the data that another one is about to replace."""
+    with snapshots.scratch(app) as snapshot_id:
+        capture = Capture(app, snapshot_id, wanted, limits)
+        if capture.left_out:
+            raise TooCostly("the disk has no room for a copy of its present data")
+        capture.prepare()
+        snapshot = capture.finish(revision, reason)
+        snapshots.save(app, snapshot)
+    return snapshot
+
+
+def put_back(app: App, reporter: Reporter) -> None:
+    """Keep the promise, if there is one: stop the application, and return to the snapshot.
+
+    Its revision becomes the current one.
+    """
+    with app.locked("return"):
+        if (snapshot := snapshots.to_return_to(app)) is not None:
+            app.change_state(is_returning=True)
+    if snapshot is not None:
+        reporter.progress("returning to its earlier data")
+        upgrade.stop_helpers(app)
+        containers.stop(app, containers.find(app))
+        if revision := app.revision(snapshot.revision):
+            mounts.check(app.system, revision)
+            _create_volumes(app, revision, snapshot)
+        if snapshot.revision == app.state().current:
+            _keep_absolute_paths(app, snapshot)
+        try:
+            snapshots.put_back(app, snapshot)
+        except OSError as error:
+            raise AppError(f"its data cannot be put back: {error.strerror}") from None
+        app.change_state(current=snapshot.revision)
+    app.system.files.remove(app.directory / RETURN_TO)
+    if app.state().is_returning:
+        app.change_state(is_returning=False)
+    gate.remove(app)
+
+
+def _create_volumes(app: App, revision: Revision, snapshot: Snapshot) -> None:
+    """Create the volumes of a snapshot that somebody has deleted since."""
+    saved = {Path(place.path).parent.name for place in snapshot.places}
+    for volume in sorted(volumes.names(revision) & saved):
+        if not volumes.exists(app, volume):
+            app.system.output("docker", "volume", "create", volume)
+
+
+def _keep_absolute_paths(app: App, snapshot: Snapshot) -> None:
+    """Save what a program of the machine may have written during the trial, if that is quick."""
+    is_kept = any(other.time > snapshot.time for other in snapshots.read_all(app))
+    paths = [place for place in snapshot.places if place.kind == Kind.PATH]
+    if paths and not is_kept:
+        with contextlib.suppress(*FAILURES):
+            keep_present(app, paths, 0, Reason.FAILURE, _ROLLBACK)

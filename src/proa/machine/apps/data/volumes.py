@@ -1,0 +1,123 @@
+"""Record the unnamed volumes of a revision, so that it gets the same ones whenever it runs."""
+
+from __future__ import annotations
+
+import posixpath
+from collections.abc import Mapping
+from dataclasses import replace
+from datetime import datetime
+
+from proa.machine.apps import containers, engine, model
+from proa.machine.apps.data import mounts
+from proa.machine.apps.errors import AppError
+from proa.machine.apps.store import App, Model, Revision
+
+_UNNAMED = "com.docker.volume.anonymous"
+
+
+def unnamed_targets(service: Model, image: Model) -> set[str]:
+    """Return the paths at which a service gets unnamed volumes. ``image`` is Docker's."""
+    own = (mount["target"] for mount in service.get("volumes", ()) if mount["type"] == "volume")
+    of_image = image.get("Config", {}).get("Volumes") or ()
+    return set(map(posixpath.normpath, (*own, *of_image))) - _other_targets(service)
+
+
+def _other_targets(service: Model) -> set[str]:
+    targets = [
+        mount["target"]
+        for mount in service.get("volumes", ())
+        if mount.get("source") or mount["type"] != "volume"
+    ]
+    targets += [entry.partition(":")[0] for entry in service.get("tmpfs", ())]
+    return set(map(posixpath.normpath, targets))
+
+
+def can_be_recorded(revision: Revision, name: str) -> bool:
+    """Return whether the unnamed volumes of a service's container are the service's own."""
+    if name not in revision.services.keys() - model.jobs(revision.model):
+        return False
+    service = revision.services[name]
+    return model.replicas(service) == 1 and "volumes_from" not in service
+
+
+def observed(app: App, revision: Revision) -> Revision:
+    """Return a revision with the unnamed volumes that its containers have."""
+    definitions = model.definitions(revision)
+    found = dict(revision.volumes)
+    for container in containers.find(app):
+        name = container.service
+        is_own = not container.is_job and container.definition == definitions.get(name)
+        if is_own and can_be_recorded(revision, name):
+            others = _other_targets(revision.services[name])
+            volumes = container.volumes.items()
+            if unnamed := {target: volume for target, volume in volumes if target not in others}:
+                found[name] = unnamed
+    return replace(revision, volumes=found)
+
+
+def adopt(app: App) -> None:
+    """Record what the current revision uses. An earlier release has not done that."""
+    current = app.current()
+    if current is not None and not app.state().trial:
+        known = mounts.recorded(app, observed(app, current), current.mounts)
+        if known != current:
+            app.save(known)
+
+
+def inherited(app: App, revision: Revision, images: Mapping[str, Model]) -> Revision:
+    """Return a new revision with the unnamed volumes that earlier ones had at the same paths."""
+    known: dict[tuple[str, str], str] = {}
+    for earlier in filter(None, (*app.revisions(), app.current())):
+        for name, volumes in earlier.volumes.items():
+            known |= {(name, target): volume for target, volume in volumes.items()}
+    found: dict[str, dict[str, str]] = {}
+    for (name, target), volume in known.items():
+        if not can_be_recorded(revision, name):
+            continue
+        image = images.get(name, {"Config": {"Volumes": [target]}})  # a dry run may lack it
+        if target in unnamed_targets(revision.services[name], image) and exists(app, volume):
+            found.setdefault(name, {})[target] = volume
+    return replace(revision, volumes=found)
+
+
+def names(revision: Revision) -> set[str]:
+    """Return Docker's names of all volumes that the services of a revision mount."""
+    declared = revision.model.get("volumes", {})
+    named = {
+        declared[mount["source"]]["name"]
+        for name in revision.services.keys() - model.jobs(revision.model)
+        for mount in revision.services[name].get("volumes", ())
+        if mount["type"] == "volume" and mount.get("source") in declared
+        if model.replicas(revision.services[name])
+    }
+    return named | {volume for volumes in revision.volumes.values() for volume in volumes.values()}
+
+
+def exists(app: App, volume: str) -> bool:
+    return engine.inspect(app.system, f"volumes/{volume}") is not None
+
+
+def check(app: App, revision: Revision) -> None:
+    """Raise :class:`AppError` if a revision that has run before would get an empty volume."""
+    for volume in sorted(names(revision)):
+        if not exists(app, volume):
+            raise AppError(
+                f"the volume {volume} of revision {revision.number} no longer exists",
+                hint="restore a backup, or deploy the application again to get an empty one",
+            )
+
+
+def discard_new(app: App, failed: Revision) -> Revision:
+    """Delete the unnamed volumes that only a failed revision has had, and return it without any."""
+    kept = (revision for revision in app.revisions() if revision.number != failed.number)
+    needed = {volume for revision in kept for volume in names(revision)}
+    own = {volume for volumes in failed.volumes.values() for volume in volumes.values()}
+    for volume in own - needed:
+        described = engine.inspect(app.system, f"volumes/{volume}") or {}
+        if _UNNAMED in (described.get("Labels") or {}) and _created(described) >= int(failed.time):
+            app.system.run(["docker", "volume", "rm", volume], 600)
+    return replace(failed, volumes={})
+
+
+def _created(volume: Model) -> float:
+    return datetime.fromisoformat(volume["CreatedAt"]).timestamp()

@@ -1,0 +1,121 @@
+"""Return to a revision together with its snapshot, at the owner's wish. The caller has the lock."""
+
+from __future__ import annotations
+
+import stat
+import time
+from dataclasses import replace
+from pathlib import Path
+
+from proa.machine.apps import containers, images, next_revision, requests, review, tasks, trial
+from proa.machine.apps.data import mounts, places, protection, snapshots, volumes
+from proa.machine.apps.data.snapshots import Snapshot
+from proa.machine.apps.errors import FAILURES, AppError, Reporter
+from proa.machine.apps.store import App
+from proa.machine.apps.switch import Switch
+from proa.wire import app_backups
+from proa.wire.app_backups import Reason
+from proa.wire.apps import Outcome, Task
+from proa.wire.health import Verdict
+from proa.wire.words import count
+
+
+def roll_back(app: App, task: Task, reporter: Reporter) -> Outcome:
+    """Return a question. Once it is confirmed, save the present data, and replace it."""
+    trial.check_data_is_whole(app)
+    volumes.adopt(app)
+    current = tasks.running(app)
+    snapshot = _choose(app, task)
+    revision = tasks.good_revision(app, snapshot.revision)
+    outcome = Outcome(name=app.name, revision=revision.number, previous=current.number)
+    if not task.confirmed:
+        view = app_backups.Snapshot(
+            id=snapshot.id, time=snapshot.time, machine="", revision=revision.number, reason=""
+        )
+        return replace(outcome, verdict=None, question=_question(app, snapshot), snapshots=(view,))
+    described = images.provide(app.system, revision.images, reporter)
+    review.check(revision, next_revision.other_apps(app), described)
+    mounts.check(app.system, revision)
+    if other := protection.other_writer(app, snapshot.places):
+        raise AppError(f"the container {other} writes to its data, too", hint="stop that first")
+    wanted, _ = protection.of_revisions(app, [current, revision])
+    # What the snapshot does not replace stays where it is, and must return with this revision too.
+    wanted = [p for p in wanted if p.path not in {other.path for other in snapshot.left_out}]
+    with snapshots.in_use(app, snapshot):
+        app.change_state(trial=current.number)  # after an interruption, it starts again
+        try:
+            reporter.progress("stopping it, and keeping its present data")
+            Switch(app, current, {}, reporter).hold()
+            containers.stop(app, containers.find(app))
+            limits = protection.WHILE_STOPPED
+            present = protection.keep_present(app, wanted, current.number, Reason.RESTORE, limits)
+        except FAILURES:
+            trial.restore(app, reporter)
+            raise
+        app.change_state(is_returning=True)
+        app.write(snapshots.RETURN_TO, snapshot.id)
+        problem = trial.restore(app, reporter)
+    problem = problem or (requests.ask_guard(app) if revision.routes else "")
+    until = time.strftime("%Y-%m-%d", time.localtime(present.time + snapshots.KEPT_SECONDS))
+    return replace(
+        outcome,
+        verdict=Verdict.INCONCLUSIVE if problem else Verdict.GOOD,
+        reason=problem,
+        has_data_returned=not snapshots.to_return_to(app),
+        data_note=f"`--with-data --to {current.number}` undoes this until {until}",
+    )
+
+
+def _choose(app: App, task: Task) -> Snapshot:
+    """Return the snapshot of the named revision, or else that from before the last deployment."""
+    good = {revision.number for revision in app.revisions() if revision.verdict == Verdict.GOOD}
+    kept = [snapshot for snapshot in snapshots.read_all(app) if snapshot.revision in good]
+    current = app.state().current
+    if task.snapshot:
+        found = [snapshot for snapshot in kept if snapshot.id == task.snapshot]
+    elif task.revision:
+        found = [snapshot for snapshot in kept if snapshot.revision == task.revision]
+    else:
+        recent = (current, max((number for number in good if number < current), default=0))
+        found = [s for s in kept if s.reason == Reason.DEPLOYMENT and s.revision in recent]
+    if not found:
+        numbers = ", ".join(map(str, sorted({snapshot.revision for snapshot in kept})))
+        hint = f"`proa apps backup {app.name} --list` shows the backups that you can restore"
+        if numbers:
+            hint = f"with --to, choose a revision that has one: {numbers}"
+        which = f"revision {task.revision}" if task.revision else "the previous revision"
+        raise AppError(f"this machine has no snapshot of {which}", hint=hint)
+    return found[-1]
+
+
+def _question(app: App, snapshot: Snapshot) -> str:
+    when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(snapshot.time))
+    changes = [
+        f"{count(changed, 'file')} in {place.title}"
+        for number, place in enumerate(snapshot.places)
+        if (changed := _changed_files(app, snapshot, number))
+    ]
+    sentences = [f"Revision {snapshot.revision} gets its data of {when}."]
+    if changes:
+        sentences.append(f"That takes back all that was written since: {', '.join(changes)}.")
+    if snapshot.left_out:
+        titles = ", ".join(place.title for place in snapshot.left_out)
+        sentences.append(f"The snapshot lacks {titles}, which stays as it is.")
+    return " ".join([*sentences, "The present data is kept as a snapshot."])
+
+
+def _changed_files(app: App, snapshot: Snapshot, number: int) -> int:
+    """Return how many files of a place were written, added or deleted since a snapshot."""
+    place = snapshot.places[number]
+    index = snapshots.read_index(app, snapshot.id, number)
+    before = {
+        Path(place.path, path): (file.size, file.mtime)
+        for path, file in index.items()
+        if not file.is_directory
+    }
+    now = {
+        path: (status.st_size, status.st_mtime_ns)
+        for path, status in places.files(place)
+        if not stat.S_ISDIR(status.st_mode)
+    }
+    return sum(before.get(path) != now.get(path) for path in before.keys() | now.keys())
