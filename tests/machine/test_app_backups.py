@@ -177,7 +177,7 @@ def test_the_owner_gets_the_password_before_the_first_backup(shop, repository):
     assert shop.run("web-1", "systemctl is-active proa-apps-backup.timer") == "active"
 
 
-def test_the_nightly_backup_has_dumps_instead_of_the_databases_files(shop):
+def test_the_nightly_backup_has_the_files_of_one_instant_and_is_drilled(shop):
     psql(shop, "web-1", IN_POSTGRESQL + "SELECT pg_reload_conf();")
     for service in ("wiki", "blog"):
         mariadb(shop, "web-1", service, IN_MARIADB)
@@ -190,38 +190,35 @@ def test_the_nightly_backup_has_dumps_instead_of_the_databases_files(shop):
     (snapshot,) = snapshots(shop)
     assert (snapshot["machine"], snapshot["reason"]) == ("web-1", "nightly")
     files = restic(shop, f"ls {snapshot['id']}")
-    assert "/shop_db/_data/pg_hba.conf" in files
-    for name in ("PG_VERSION", "pg_wal", "ibdata1", "docker.sock"):
-        assert name not in files
+    for name in ("/shop_db/_data/PG_VERSION", "/data/wiki/ibdata1", "/srv/single"):
+        assert name in files
+    assert "docker.sock" not in files
+    assert (row["drill_problem"], row["drill"]["omitted"]) == ("", "")
+    assert shop.run("web-1", f"sudo ls {APP}/snapshots; sudo docker ps -aqf name=drill") == ""
     password = (shop.machines.site.home / "backups/shop.password").read_text().strip()
     for secret in (SECRET, password):
         assert secret not in shop.run("web-1", "sudo journalctl --all")
     assert shop.run("web-1", f"grep -rsl -e {password} /var/lib/proa /run", check=False) == ""
 
 
-def test_a_bad_deployment_offers_the_backup_that_it_has_made(shop):
+def test_a_bad_deployment_names_the_backup_that_it_has_made(shop):
     write(shop, 2, FAULT="500")
-    output = shop.deploy(status=4)
+    output = shop.deploy("--json", status=4)
     last = snapshots(shop)[-1]
     assert last["reason"] == "before-deployment"
-    assert f"proa apps restore shop --on web-1 --snapshot {last['id']}\n" in output
+    assert f'"snapshot": "{last["id"]}"' in output
 
 
-def test_a_failed_dump_refuses_a_deployment_and_leaves_no_backup(shop):
-    before = snapshots(shop)
-    program = "/usr/lib/postgresql/17/bin/pg_dumpall"
-    cut_short = f"printf '#!/bin/sh\\necho SELECT' > {program}"
-    inside(shop, "web-1", "db", cut_short)
+def test_a_repository_that_fails_blocks_no_deployment(shop):
+    shop.run("web-2", "mv backups elsewhere")
     write(shop, 2)
-    output = shop.deploy(status=1)
-    assert "the backup has failed: the database in db-1 cannot be dumped" in output
-    assert "add --skip-backup" in output
-    assert shop.get("web-1", DOMAIN) == "1"
+    assert "revision 3 is good" in shop.deploy()
     nightly(shop)
-    assert snapshots(shop) == before
-    assert "the backup has failed" in shop.proa("apps")
+    assert "the backup has failed: the repository does not exist" in shop.proa("apps")
     assert shop.run("web-1", "sudo proactl health") == "healthy"
-    assert "revision 3 is good" in shop.deploy("--skip-backup")
+    shop.run("web-2", "mv elsewhere backups")
+    shop.run("web-1", "sudo systemctl start --wait proa-apps-upload.service")
+    assert [snapshot["reason"] for snapshot in snapshots(shop)[-2:]] == ["before-deployment"] * 2
 
 
 def test_a_restore_asks_first_and_saves_what_it_replaces(shop):
@@ -242,7 +239,7 @@ def test_a_restore_asks_first_and_saves_what_it_replaces(shop):
 def test_an_interrupted_restore_starts_nothing_and_is_finished_later(shop):
     psql(shop, "web-1", "DELETE FROM orders")
     with shop.start("apps", "restore", "shop", "--yes") as restore:
-        loading = "until docker inspect proa-restore-shop > /dev/null 2>&1; do sleep 0.3; done"
+        loading = "until pgrep -f [r]estore.*--delete > /dev/null; do sleep 0.05; done"
         shop.run("web-1", f"sudo sh -c '{loading}; systemctl kill -s KILL \"run-*.service\"'")
         restore.communicate(timeout=300)
     assert "a restore has not finished" in listed(shop)["backup_problem"]

@@ -7,28 +7,22 @@ from datetime import datetime
 from pathlib import PurePosixPath
 
 import pytest
-from proa.machine.apps.backup.places import Place
-from proa.machine.apps.backup.snapshots import Stored
 
-from proa.machine.apps.backup import (
-    access,
-    changes,
-    places,
-    postgresql,
-    record,
-    save,
-    servers,
-    snapshots,
-)
+from proa.machine.apps.backup import access, catalog, changes, record, restic, save
+from proa.machine.apps.backup.catalog import Stored
 from proa.machine.apps.backup.record import Record, Restoring
 from proa.machine.apps.backup.restic import Repository, ResticError, Status
+from proa.machine.apps.data import places
+from proa.machine.apps.data.places import Place
+from proa.machine.apps.databases import postgresql, servers
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import Completed, System
 from proa.remote import backups
 from proa.wire import app_backups, app_settings
 from proa.wire.app_backups import PASSWORD
-from proa.wire.apps import Action, Task
+from proa.wire.app_report import PassedDrill
+from proa.wire.apps import Action, Outcome, Task
 from proa.wire.errors import UserError
 
 URL = "s3:s3.example/bucket"
@@ -75,8 +69,11 @@ def test_an_invalid_repository_is_not_repeated(given):
 
 def test_only_the_variables_of_the_repositorys_kind_leave_the_shell():
     shell = {"AWS_ACCESS_KEY_ID": "a", "B2_ACCOUNT_KEY": "b", PASSWORD: "p", "AWS_PROFILE": "x"}
-    assert app_backups.from_environment(URL, shell) == {"AWS_ACCESS_KEY_ID": "a", PASSWORD: "p"}
-    assert app_backups.from_environment("/srv/restic", shell) == {PASSWORD: "p"}
+    assert app_backups.from_environment(URL, shell, str) == {
+        "AWS_ACCESS_KEY_ID": "a",
+        PASSWORD: "p",
+    }
+    assert app_backups.from_environment("/srv/restic", shell, str) == {PASSWORD: "p"}
 
 
 class Storage:
@@ -183,13 +180,13 @@ def test_only_a_setting_turns_backups_off(app):
     assert record.status(app) is None
 
 
-def test_a_failed_backup_refuses_a_new_revision_but_no_rollback(app):
+def test_without_a_snapshot_a_failed_backup_refuses_a_new_revision_but_no_rollback(app):
+    (app.data / "orders").mkdir(parents=True)
     record.change(app, repository=URL, since=NOW)
     app.add_keys(app_backups.as_keys(URL, {PASSWORD: "p"}))
     with pytest.raises(Unavailable, match="the backup has failed: this release has no restic"):
-        changes.before_change(app, REVISION, QUIET, skip=False)
-    changes.before_change(app, REVISION, QUIET, skip=True)
-    changes.before_change(app, replace(REVISION, verdict="good"), QUIET, skip=False)
+        changes.instead_of_snapshot(app, REVISION, QUIET)
+    changes.instead_of_snapshot(app, replace(REVISION, verdict="good"), QUIET)
     assert record.status(app).problem == "the backup has failed: this release has no restic"
 
 
@@ -198,7 +195,7 @@ def test_nothing_starts_during_an_unfinished_restore(app):
     changes.check_not_restoring(app)  # it was interrupted before it had touched any data
     app.change_state(current=0)
     with pytest.raises(Unavailable):
-        changes.before_change(app, replace(REVISION, verdict="good"), QUIET, skip=True)
+        changes.check_not_restoring(app)
 
 
 @pytest.mark.parametrize(
@@ -282,19 +279,106 @@ def stored(time, machine, **tags):
 
 def test_a_machine_restores_its_own_backup_but_not_what_a_restore_has_saved():
     found = [stored(1, "a"), stored(2, "b"), stored(3, "a", reason="before-restore")]
-    assert snapshots.newest(found, "a", "a").id == "1"
+    assert catalog.newest(found, "a", "a").id == "1"
 
 
 def test_an_empty_machine_restores_the_last_in_a_line_of_replacements():
     found = [stored(1, "a"), stored(2, "b", replaces="a"), stored(3, "b", replaces="a")]
-    assert snapshots.newest(found, "new", "a").id == "3"
+    assert catalog.newest(found, "new", "a").id == "3"
     found.append(stored(4, "a"))  # b was only a copy
-    assert snapshots.newest(found, "new", "a").id == "4"
+    assert catalog.newest(found, "new", "a").id == "4"
     with pytest.raises(AppError, match="several machines"):
-        snapshots.newest(found, "new", "c")
+        catalog.newest(found, "new", "c")
 
 
 def test_only_old_parts_without_a_backup_are_deleted():
     parts = [stored(1, "a"), stored(2, "a"), stored(3, "b"), stored(NOW, "a")]
     found = [*(replace(part, is_part=True) for part in parts), stored(4, "a", parts="1")]
-    assert snapshots.unused_parts(found, "a", NOW) == ["2"]
+    assert catalog.unused_parts(found, "a", NOW) == ["2"]
+
+
+def test_a_backup_that_may_be_inconsistent_is_only_the_last_resort():
+    doubtful = [stored(2, "a", reason="maybe-inconsistent")]
+    assert catalog.newest(doubtful, "a", "a").id == "2"
+    assert catalog.newest([stored(1, "a"), *doubtful], "a", "a").id == "1"
+    assert catalog.superseded([stored(1, "a"), *doubtful, stored(3, "b")], "a") == []
+    assert catalog.superseded([*doubtful, stored(3, "a")], "a") == ["2"]
+
+
+@pytest.mark.parametrize(
+    ("days", "values", "is_due"),
+    [
+        (6, {}, False),
+        (7, {}, True),
+        (-3, {}, True),  # the clock was wrong
+        (0.5, {"drill_problem": "damaged"}, False),
+        (1, {"drill_problem": "damaged"}, True),
+        (1, {"is_drilling": True}, True),
+        (99, {"success": 0}, False),
+    ],
+)
+def test_a_drill_is_due_after_a_week_or_a_day_after_a_failure(days, values, is_due):
+    passed = Record(repository=URL, success=1, drill=PassedDrill(1, 1))
+    last = replace(passed, drill_began=NOW - days * 24 * HOUR, **values)
+    assert record.is_drill_due(last, NOW) == is_due
+
+
+def test_an_extension_is_created_in_the_version_that_was_dumped():
+    create = b"CREATE EXTENSION IF NOT EXISTS timescaledb WITH SCHEMA public;\n"
+    rows = [b"COPY public.t (a) FROM stdin;\n", create, b"\\.\n"]
+    facts = {"quoted_owner": "postgres", "sql": "", "extensions": '{"a": {"timescaledb": "2.27"}}'}
+    first, *others = postgresql.statements([create, *rows], facts)
+    assert b"WITH SCHEMA public VERSION" in first
+    assert others == [create, *rows, b""]
+
+
+def test_a_login_that_expires_is_never_kept_for_the_night(tmp_path):
+    vault = backups.Vault(tmp_path, "shop")
+    shell = {"AWS_ACCESS_KEY_ID": "a", "AWS_SESSION_TOKEN": "t", PASSWORD: "p"}
+    task = backups.task_for(Action.OPEN_BACKUPS, vault, URL, shell)
+    with pytest.raises(UserError, match="AWS_SESSION_TOKEN expires"):
+        backups.without_temporary_login(task, [Outcome(name="shop")])
+    known = Outcome(name="shop", keys=app_backups.as_keys(URL, {PASSWORD: "p"}))
+    assert backups.without_temporary_login(task, [known]).credentials == {PASSWORD: "p"}
+
+
+def test_the_key_file_of_google_reaches_restic_as_a_file(app, tmp_path):
+    (tmp_path / "key.json").write_text("the key")
+    shell = {"GOOGLE_APPLICATION_CREDENTIALS": f"{tmp_path}/key.json", "GOOGLE_ACCESS_TOKEN": "t"}
+    task = backups.task_for(Action.OPEN_BACKUPS, backups.Vault(tmp_path, "shop"), "gs:b:/", shell)
+    assert not app_backups.temporary_login(task.credentials)
+    variables = Repository(app, task.repository, task.credentials)._environment()
+    assert "the key" not in variables.values()
+    file = app.directory / variables["GOOGLE_APPLICATION_CREDENTIALS"]
+    assert (file.read_text(), file.stat().st_mode & 0o777) == ("the key", 0o600)
+
+
+@pytest.mark.parametrize(
+    ("printed", "status"),
+    [
+        (
+            "Stat(<config/>) returned error, retrying: The specified bucket does not exist",
+            "MISSING",
+        ),
+        ("Save(<data/1f>) returned error, retrying: unexpected HTTP response (507)", "FULL"),
+        ("Save(<data/1f>) failed: write /r/data/1f: no space left on device", "FULL"),
+        ("Save(<data/1f>) failed: Access Denied", "UPLOAD_FAILED"),
+        ("", "TIMED_OUT"),
+    ],
+)
+def test_restic_is_ended_when_waiting_is_hopeless(app, monkeypatch, printed, status):
+    hanging = ["sh", "-c", 'echo "$0" >&2; exec sleep 600', printed]
+    monkeypatch.setattr(Repository, "_command", lambda *_: hanging)
+    monkeypatch.setattr(restic, "_STALL_SECONDS", 0.4)
+    with pytest.raises(ResticError) as error:
+        Repository(app, URL, {}).write("backup", failure="")
+    assert error.value.status == Status[status]
+
+
+def test_only_vanished_files_are_no_error():
+    vanished = "xattr.list /data/gitea.db-journal: no such file or directory"
+    end = "Warning: at least one source file could not be read"
+    assert ResticError("", 3, f"{vanished}\n{end}").has_only_vanished_files
+    assert not ResticError(
+        "", 3, f"read /a: input/output error\n{vanished}"
+    ).has_only_vanished_files

@@ -179,9 +179,12 @@ def _fetch_revision(
     local = (pin.reference for pin in revision.images.values() if not pin.is_in_registry)
     if any(images.describe(app.system, reference) is None for reference in local):
         reporter.progress("restoring the local images")
-        with repository.stream(content.images, manifest.IMAGES) as archive:
-            blocks = iter(functools.partial(archive.read, 1 << 20), b"")
-            dumps.feed(["docker", "load", "--quiet"], blocks, "the images cannot be loaded")
+        try:
+            with repository.stream(content.images, manifest.IMAGES) as archive:
+                blocks = iter(functools.partial(archive.read, 1 << 20), b"")
+                dumps.feed(["docker", "load", "--quiet"], blocks, "the images cannot be loaded")
+        except AppError as error:  # the data matters more
+            reporter.note(error.message)
 
 
 def _available_images(app: App, revision: Revision, reporter: Reporter) -> dict[str, Pin]:
@@ -203,6 +206,8 @@ def _available_images(app: App, revision: Revision, reporter: Reporter) -> dict[
             reporter.note(f"the backup's image of {name} is gone, so it keeps the one that runs")
             continue
         try:
+            if not pin.name:
+                raise AppError(f"the image that was built for {name} is gone")
             service = {**revision.services[name], "image": pin.name.partition("@")[0]}
             pins[name] = images.pin_newest(app, service, reporter)
             reporter.note(f"the backup's image of {name} is gone, so it gets today's {pin.name}")
