@@ -100,6 +100,8 @@ def test_a_full_repository_fails_quickly_and_blocks_nothing(lab, leave_free):
     with lab.shop(WEB, "full", "postgresql") as shop:
         shop.sudo("mkdir /mnt/small; mount -t tmpfs -o size=12m none /mnt/small")
         shop.send(shop.project(), "--backup", "/mnt/small/r")
+        shop.sudo("mount -o remount,size=1g /mnt/small; proactl apps backup full")
+        shop.sudo("mount -o remount,size=$(($(du -sm /mnt/small | cut -f1) + 12))m /mnt/small")
         shop.client.fill(100)
         assert "is good" in shop.send(shop.project(schema=2), "--backup", "/mnt/small/r")
         leave_free(600)
@@ -109,6 +111,11 @@ def test_a_full_repository_fails_quickly_and_blocks_nothing(lab, leave_free):
         assert shop.sudo("pgrep -c pg_dump || true") == "0"
         shop.sudo("systemctl start --wait proa-apps-backup.service")
         assert "the repository is full" in shop.listed()["backup_problem"]
+        shop.sudo("rm /ballast")
+        assert "the present data is kept as a snapshot" in shop.apps("restore", "--yes")
+        assert shop.client.wait() == 1
+        shop.apps("rollback", "--with-data", "--to", "2", "--yes")
+        assert shop.client.check()["megabytes"] >= 100
 
 
 def test_a_stalled_repository_blocks_no_rollback(lab, leave_free):

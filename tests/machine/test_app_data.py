@@ -112,6 +112,7 @@ def test_a_power_cut_completes_a_revision_that_has_accepted_writes(lab):
         ("db:/var/lib/postgresql/data", "db:/var/lib/postgresql"),
         ("db:/var/lib/postgresql/data", "db:/var/lib/postgresql/data"),
         ("db:/var/lib/postgresql", "db:/var/lib/postgresql"),
+        ("db:/var/lib/postgresql/data", "new:/var/lib/postgresql"),
         ("", ""),
     ],
 )
@@ -119,6 +120,7 @@ def test_a_new_major_version_of_postgresql_takes_one_deployment(lab, old_mount, 
     def project(mount, **options):
         written = shop.project(**options)
         written["services"]["db"]["volumes"] = [mount] if mount else []
+        written["volumes"]["new"] = None
         return written
 
     with lab.shop(WEB, "major", "postgresql") as shop:

@@ -32,7 +32,9 @@ class Restoring:
     revision: int
     """The revision to start when the data is back."""
     saved: str = ""
-    """The snapshot with the data that it replaces."""
+    """The backup with the data that it replaces."""
+    kept: str = ""
+    """The snapshot on the machine with that data, if the repository has not taken it."""
     previous: int = 0
     """The revision that ran with that data."""
 

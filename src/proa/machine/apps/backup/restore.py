@@ -35,9 +35,9 @@ from proa.machine.apps.backup import access, catalog, changes, manifest, record,
 from proa.machine.apps.backup.catalog import Stored
 from proa.machine.apps.backup.manifest import Manifest
 from proa.machine.apps.backup.record import Restoring
-from proa.machine.apps.backup.restic import Repository
+from proa.machine.apps.backup.restic import Repository, ResticError
 from proa.machine.apps.backup.source import Source
-from proa.machine.apps.data import mirror, mounts, places, snapshots, upgrade, volumes
+from proa.machine.apps.data import mirror, mounts, places, protection, snapshots, upgrade, volumes
 from proa.machine.apps.data.places import Kind, Place
 from proa.machine.apps.databases import dumps
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
@@ -85,14 +85,16 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     pins = _available_images(app, content.revision, reporter)
     content = replace(content, revision=replace(content.revision, images=pins))
     saved = ""
+    kept = ""
     if replaced or previous:
-        saved = _stop_and_save(repository, content.revision, existing, reporter)
+        saved, kept = _stop_and_save(repository, content.revision, existing, reporter)
     revision = _new_revision(app, task, repository.url, chosen, content)
     plan = Restoring(
         repository=repository.url,
         snapshot=chosen.id,
         revision=revision.number,
         saved=unfinished.saved if unfinished else saved,
+        kept=unfinished.kept if unfinished else kept,
         previous=unfinished.previous if unfinished else previous,
     )
     is_own = chosen.machine_id == restic.machine_id(app.system)
@@ -119,7 +121,11 @@ def finish(app: App, reporter: Reporter) -> str:
     except FAILURES as error:
         failure = error if isinstance(error, AppError) else AppError(str(error))
         failure.hint = f"{app.name} is stopped; the machine tries again every hour"
-        if plan.previous and plan.snapshot != plan.saved:
+        if any(snapshot.id == plan.kept for snapshot in snapshots.read_all(app)):
+            app.write(snapshots.RETURN_TO, plan.kept)
+            record.change(app, restoring=None)
+            failure.hint = f"{app.name} returns to revision {plan.previous}, with its data"
+        elif plan.saved and plan.previous and plan.snapshot != plan.saved:
             reporter.progress("returning to the data from before")
             way_back = replace(plan, snapshot=plan.saved, revision=plan.previous)
             record.change(app, restoring=way_back)
@@ -220,8 +226,11 @@ def _available_images(app: App, revision: Revision, reporter: Reporter) -> dict[
 
 def _stop_and_save(
     repository: Repository, fallback: Revision, existing: Sequence[Place], reporter: Reporter
-) -> str:
-    """Stop the application, and copy its data. That works even if a database is damaged."""
+) -> tuple[str, str]:
+    """Stop the application, and save its data. That works even if a database is damaged.
+
+    Return the ID of a backup, or if the repository takes none, that of a snapshot as the second.
+    """
     app = repository.app
     current = app.current()
     reporter.progress("stopping it")
@@ -232,7 +241,18 @@ def _stop_and_save(
         upgrade.stop_helpers(app)
         containers.stop(app, containers.find(app))
         source = Source(revision=current or fallback, places=tuple(existing))
-        return save.upload(repository, source, Reason.RESTORE, reporter)
+        try:
+            return save.upload(repository, source, Reason.RESTORE, reporter), ""
+        except ResticError as error:
+            if current is None:
+                raise
+            limits = protection.WHILE_STOPPED
+            kept = protection.keep_present(app, existing, current.number, Reason.RESTORE, limits)
+            reporter.note(
+                f"{error.message}, so the present data is kept as a snapshot; to get it back:"
+                f" proa apps rollback {app.name} --with-data --to {current.number}"
+            )
+            return "", kept.id
     except FAILURES as error:
         if current is not None:
             trial.restore(app, reporter)

@@ -54,6 +54,9 @@ class Capture:
         self._mirrors: list[Mirror] = []
         self._flushed = 0
         """When the last flush began, in nanoseconds since 1970."""
+        self._clones = {
+            place for place in wanted if _can_clone(Path(place.path), self._storage[place])
+        }
         self.places = self._choose(wanted)
         self.left_out = tuple(place for place in wanted if place not in self.places)
 
@@ -66,7 +69,8 @@ class Capture:
         chosen = []
         for place in sorted(local, key=costs.__getitem__):
             size = costs[place][0]
-            if size <= min(room[self._storage[place]], affordable):
+            fits = size <= min(room[self._storage[place]], affordable)
+            if self._has_room(place) if place in self._clones else fits:
                 room[self._storage[place]] -= size
                 affordable -= size
                 chosen.append(place)
@@ -74,9 +78,15 @@ class Capture:
             raise TooCostly("its files change faster than this disk can copy them")
         return tuple(chosen)
 
+    def _has_room(self, place: Place) -> bool:
+        """Return whether a copy may go on. A clone takes no space, so it may use the reserve."""
+        if place in self._clones:
+            return not snapshots.is_disk_critical(self._storage[place])
+        return snapshots.room(self._storage[place]) >= 0
+
     def _cost(self, place: Place) -> tuple[int, int]:
         """Return the bytes that a copy takes, and those that it must read again while frozen."""
-        if _can_clone(Path(place.path), self._storage[place]):
+        if place in self._clones:
             return 0, 0
         recently = self._app.system.now() - _BUSY_SECONDS
         size = 0
@@ -152,7 +162,6 @@ class Capture:
         """Return a function that raises an error when the time or the space has run out."""
         monotonic = self._app.system.monotonic
         deadline = monotonic() + seconds
-        disks = {self._storage[place] for place in self.places}
         next_look = -math.inf
 
         def check() -> None:
@@ -162,7 +171,7 @@ class Capture:
             next_look = now + 0.02
             if now > deadline:
                 raise TooCostly("copying its data takes too long")
-            if any(snapshots.room(storage) < 0 for storage in disks):
+            if not all(map(self._has_room, self.places)):
                 raise TooCostly("the disk has no room for a copy of its data")
 
         return check

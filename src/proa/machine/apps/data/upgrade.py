@@ -25,6 +25,7 @@ from proa.machine.health.containers import HELPER
 from proa.machine.system import disk
 
 _START_SECONDS = 1800
+_CONVERTED = "proa-converted"
 _SETTINGS = ("postgresql.conf", "postgresql.auto.conf", "pg_hba.conf", "pg_ident.conf")
 
 
@@ -154,9 +155,10 @@ def convert(app: App, upgrade: Upgrade, container: Model, reporter: Reporter) ->
     path = places.behind(app, container, PurePosixPath(directory))
     if path is None:
         raise AppError(f"{upgrade.service} has no volume at {directory}")
-    if not _overlap(path, old.path) and _major_of(path):
-        hint = "move it away, or mount an empty volume"
-        raise AppError(f"{directory} of {upgrade.service} already has a database", hint=hint)
+    is_taken = not _overlap(path, old.path) and _major_of(path) != 0
+    if is_taken and not (path / _CONVERTED).exists():  # the owner has moved the data by hand
+        reporter.note(f"{upgrade.service} already has a database in {directory}, and uses that")
+        return
     with snapshots.scratch(app) as scratch_id:
         file = snapshots.directory(app, scratch_id) / "dump.zst"
         reporter.progress(f"dumping PostgreSQL {old.major} in {upgrade.service}")
@@ -164,13 +166,15 @@ def convert(app: App, upgrade: Upgrade, container: Model, reporter: Reporter) ->
         settings = {name: _read_setting(old.path / name) for name in _SETTINGS}
         _retire(old.path, path)
         _create_directory(path, dump)
+        if is_taken:  # by a conversion that was undone
+            _empty(path)
         reporter.progress(f"loading the dump into PostgreSQL {upgrade.major}")
         with subprocess.Popen(["zstd", "-qdc", file], stdout=subprocess.PIPE) as unpacking:
             new = replace(dump, program="postgres", directory=directory)
             dumps.load(app, new, cast(IO[bytes], unpacking.stdout), container, path)
         if unpacking.returncode != 0:
             raise AppError(f"the dump of {upgrade.service} cannot be read")
-    for name, content in settings.items():
+    for name, content in {**settings, _CONVERTED: b""}.items():
         if content is not None:
             app.system.files.replace(path / name, content, 0o600)
             os.lchown(path / name, dump.uid, dump.gid)
@@ -238,11 +242,15 @@ def _retire(old: Path, new: Path) -> None:
     if not _overlap(old, new):
         (old / "PG_VERSION").rename(old / "PG_VERSION.replaced")
         return
-    for entry in disk.listing(old):
-        if entry.name != "lost+found" and not entry.is_mount():
-            trees.remove(entry)
+    _empty(old)
     if new != old:
         old.chmod(0o755)
+
+
+def _empty(directory: Path) -> None:
+    for entry in disk.listing(directory):
+        if entry.name != "lost+found" and not entry.is_mount():
+            trees.remove(entry)
 
 
 def _create_directory(path: Path, dump: Dump) -> None:

@@ -102,6 +102,8 @@ def load(app: App, dump: Dump, lines: Iterable[bytes], container: Model, path: P
     A server of its own loads the dump, without a network and without the image's entrypoint.
     """
     engine = ENGINES[Engine(dump.engine)]
+    if (path / _NEW).resolve() == path / _NEW:
+        trees.remove(path / _NEW)  # from a load that has failed
     # The server needs its account, which many images add only in their entrypoint.
     users = app.system.run_dir / f"apps-passwd-{app.name}"
     own_user = f"database:x:{dump.uid}:{dump.gid}::{_SCRATCH}:/bin/sh"
