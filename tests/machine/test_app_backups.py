@@ -184,6 +184,7 @@ def test_the_nightly_backup_has_the_files_of_one_instant_and_is_drilled(shop):
     fill = f"for file in {FILES}; do echo $file | cut -d/ -f2 > $file; done"
     inside(shop, "web-1", "web", f"{fill}; chown 1234:4321 /named; chmod 750 /named")
     assert content(shop, "web-1") == CONTENT
+    kept = shop.run("web-1", f"sudo ls {APP}/snapshots")
     nightly(shop)
     row = listed(shop)
     assert (row["backup_problem"], row["backed_up"] > 0) == ("", True)
@@ -194,7 +195,8 @@ def test_the_nightly_backup_has_the_files_of_one_instant_and_is_drilled(shop):
         assert name in files
     assert "docker.sock" not in files
     assert (row["drill_problem"], row["drill"]["omitted"]) == ("", "")
-    assert shop.run("web-1", f"sudo ls {APP}/snapshots; sudo docker ps -aqf name=drill") == ""
+    assert shop.run("web-1", f"sudo ls {APP}/snapshots") == kept
+    assert shop.run("web-1", "sudo docker ps --all --quiet --filter name=drill") == ""
     password = (shop.machines.site.home / "backups/shop.password").read_text().strip()
     for secret in (SECRET, password):
         assert secret not in shop.run("web-1", "sudo journalctl --all")

@@ -6,6 +6,7 @@ import time
 import pytest
 
 from proa.lab.services import ledger
+from support import apps
 from support.apps import ledgers
 
 pytestmark = [pytest.mark.machine, pytest.mark.slow]
@@ -219,7 +220,7 @@ def test_a_reboot_gives_a_container_its_own_time_to_stop(lab):
         project["services"]["web"] |= slow
         shop.send(project, "--no-domain")
         boot = shop.sudo("cat /proc/sys/kernel/random/boot_id")
-        shop.sudo("systemctl reboot", check=False)
+        shop.sudo("systemd-run --on-active=1 systemctl reboot")
         lab.machines.machines[WEB].wait_until(
             lab.machines.shells[WEB],
             lambda shell: shell.run("cat /proc/sys/kernel/random/boot_id") != boot or None,
@@ -227,7 +228,8 @@ def test_a_reboot_gives_a_container_its_own_time_to_stop(lab):
             timeout=400,
         )
         assert shop.sudo("cat /var/lib/docker/volumes/slow_data/_data/end") == "flushed"
-        shop.sudo("docker ps; docker kill slow-web-1", check=False)
+        apps.wait_for_boot(lab.machines, WEB)
+        shop.sudo("docker kill slow-web-1")
 
 
 def test_a_snapshot_counts_for_no_health_check_and_never_leaves_it_frozen(lab):

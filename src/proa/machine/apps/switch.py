@@ -202,9 +202,8 @@ class Switch:
         in_place = {name for name in changed if not self._starts_beside(name)}
         holds_for_jobs = runs_jobs and not self._revision.settings.beside
         if holds_for_jobs or self._protection.upgrades or in_place & self._needed - found:
-            self._reporter.progress(
-                f"stopping {', '.join(sorted(found))}" if found else "switching"
-            )
+            if found:
+                self._reporter.progress(f"stopping {', '.join(sorted(found))}")
             self._stop([container for container in self._found if container.service in found])
             self.hold()
             return found

@@ -163,14 +163,14 @@ def excluded_paths(app: App, revision: Revision) -> list[Path]:
         elif first in declared:
             found += _in_volume(app, declared[first]["name"], rest)
         elif service in revision.services and target.startswith("/"):
-            found += _in_service(app, revision, service, PurePosixPath(target))
+            found += in_service(app, revision, service, PurePosixPath(target))
         else:
             hint = "write VOLUME, VOLUME/PATH, ./PATH, /PATH or SERVICE:/PATH"
             raise AppError(f"exclude: {entry} is not in a volume or a mount", hint=hint)
     return found
 
 
-def _in_service(app: App, revision: Revision, name: str, path: PurePosixPath) -> list[Path]:
+def in_service(app: App, revision: Revision, name: str, path: PurePosixPath) -> list[Path]:
     """Return the path on the machine for one in a service's container, if it is in a mount."""
     declared = revision.model.get("volumes", {})
     sources = {

@@ -113,12 +113,19 @@ def find(app: App, revision: Revision, images: Mapping[str, Model]) -> list[Upgr
         major = _major_in(images.get(name, {})) if name in revision.services else 0
         if major > cluster.major:
             found.append(Upgrade(name, cluster, major))
-        elif 0 < major < cluster.major:
+        elif 0 < major < cluster.major and _own_major(app, revision, name, images[name]) != major:
             raise AppError(
                 f"PostgreSQL {major} cannot read the data of {name}, which is from {cluster.major}",
                 hint=f"`proa apps rollback {app.name} --with-data` returns to the earlier data",
             )
     return found
+
+
+def _own_major(app: App, revision: Revision, name: str, image: Model) -> int:
+    """Return the version of the data that a service would start with, or 0."""
+    variables = versions.variables(image) | revision.services[name].get("environment", {})
+    paths = places.in_service(app, revision, name, PurePosixPath(variables.get("PGDATA") or "/"))
+    return _major_of(paths[0]) if paths else 0
 
 
 def check_covered(upgrade: Upgrade, saved: Sequence[Place]) -> None:
