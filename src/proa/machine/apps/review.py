@@ -144,9 +144,10 @@ def check_existing(kind: str, key: str, wanted: Model, existing: Model) -> None:
         "ipam": subnets - {None} <= actual_subnets,
     }
     if changed := [option for option, is_same in comparisons.items() if not is_same]:
+        option = ", and add --allow new-volumes" if kind == "volume" else ""
         raise AppError(
             f"Docker cannot change {', '.join(changed)} of the {kind} {key}",
-            hint=f"rename it to get a new, empty {kind}; the old one stays",
+            hint=f"rename it to get a new, empty {kind}{option}; the old one stays",
         )
 
 

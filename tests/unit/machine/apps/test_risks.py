@@ -73,6 +73,7 @@ def mounting(**services):
         (mounting(sql="db-data:/db", web="/srv/a:/a"), [Risk.NEW_VOLUMES]),
         (mounting(db="db_data:/db", web="/srv/b:/a"), [Risk.NEW_VOLUMES]),
         (mounting(db="db_data:/db", web="/srv/moved:/a"), [None]),
+        (mounting(web="/srv/a:/a", search="media:/index"), [None]),
         (mounting(web="/srv/a:/a media:/media"), [None]),
         (mounting(sql="db_data:/other", web="/srv:/a media:/media"), []),
     ],

@@ -83,6 +83,7 @@ class Storage:
     service: str
     source: str
     """Docker's name of the volume, a path, or "" for an unnamed volume that does not exist yet."""
+    target: str
     title: str
     is_writable: bool = True
 
@@ -97,14 +98,16 @@ def storage(revision: Revision, images: Mapping[str, Model]) -> list[Storage]:
             is_writable = not mount.get("read_only")
             if mount["type"] == "bind":
                 title = f"the mount at {mount['target']} of {name}"
-                found.append(Storage(name, source, title, is_writable))
+                found.append(Storage(name, source, mount["target"], title, is_writable))
             elif source in declared:
                 title = f"the volume {source}"
-                found.append(Storage(name, declared[source]["name"], title, is_writable))
+                found.append(
+                    Storage(name, declared[source]["name"], mount["target"], title, is_writable)
+                )
         recorded = revision.volumes.get(name, {})
         for target in sorted({*recorded, *volumes.unnamed_targets(service, images.get(name, {}))}):
             title = f"the unnamed volume at {target} of {name}"
-            found.append(Storage(name, recorded.get(target, ""), title))
+            found.append(Storage(name, recorded.get(target, ""), target, title))
     return found
 
 
@@ -112,7 +115,7 @@ def of_volumes(
     new: Collection[Storage], old: Collection[Storage], with_data: Collection[str]
 ) -> Iterator[Finding]:
     """Yield a finding for each volume that is left behind. ``with_data`` are sources."""
-    services = [{entry.service for entry in side} for side in (new, old)]
+    known = {entry.service for entry in old}
     empty = [
         entry
         for entry in new
@@ -126,9 +129,14 @@ def of_volumes(
         if not any(_overlap(entry.source, other.source) for other in new)
     }
     for entry in dropped.values():
-        # A service that has lost all its mounts may have been renamed.
-        successors = {entry.service} if entry.service in services[0] else services[0] - services[1]
-        if replacement := next((other for other in empty if other.service in successors), None):
+        # A new service with a mount at the same path is probably the old one, renamed.
+        successors = (
+            other
+            for other in empty
+            if other.service == entry.service
+            or (other.service not in known and other.target == entry.target)
+        )
+        if replacement := next(successors, None):
             yield Finding(
                 f"{entry.title} would no longer be used, and {replacement.title} would start empty",
                 Risk.NEW_VOLUMES,

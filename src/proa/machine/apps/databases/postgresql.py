@@ -131,7 +131,9 @@ def damage(server: Server) -> str:
     available = "SELECT count(*) FROM pg_available_extensions WHERE name = 'amcheck'"
     has_program = server.run("pg_amcheck", "--version", variables={}).returncode == 0
     # It reads every row. Without --no-sync, it fails to flush /dev/null.
-    checks = [("pg_dumpall", "--no-role-passwords", "--no-sync", "--file=/dev/null")]
+    checks: list[tuple[str, ...]] = [
+        ("pg_dumpall", "--no-role-passwords", "--no-sync", "--file=/dev/null")
+    ]
     if has_program and answer["is_superuser"] and login.ask(available):
         checks.append(("pg_amcheck", "--all", "--install-missing"))
     for words in checks:
