@@ -35,7 +35,8 @@ def leave_free(lab):
 
 
 def backups(shop):
-    return json.loads(shop.apps("backup", "--list", "--json"))["snapshots"]
+    listed = shop.sudo(f"proactl apps backup {shop.name} --list --json 2> /dev/null")
+    return json.loads(listed)["snapshots"]
 
 
 def restic(shop, arguments):
@@ -80,7 +81,7 @@ def test_a_copy_that_may_be_inconsistent_is_never_called_good(lab, leave_free):
             assert "a file has changed while it was read" in shop.apps("backup", status=1)
             refusal = shop.send(shop.project(schema=2), status=1)
         assert "add --skip-backup" in refusal
-        assert backups(shop)[0]["reason"] == "maybe-inconsistent"
+        assert backups(shop)[-1]["reason"] == "maybe-inconsistent"
         assert "the backup has failed" in shop.listed()["backup_problem"]
         assert good["id"] in shop.apps("restore", status=5)
 
@@ -108,7 +109,7 @@ def test_a_full_repository_fails_quickly_and_blocks_nothing(lab, leave_free):
         began = time.monotonic()
         assert "the repository is full" in shop.apps("backup", status=1)
         assert time.monotonic() - began < 90
-        assert shop.sudo("pgrep -c pg_dump || true") == "0"
+        assert shop.sudo("sleep 1; pgrep -c pg_dump || true") == "0"
         shop.sudo("systemctl start --wait proa-apps-backup.service")
         assert "the repository is full" in shop.listed()["backup_problem"]
         shop.sudo("rm /ballast")

@@ -275,7 +275,11 @@ class Repository:
         for name, value in self.credentials.items():
             if value and re.search("PASSWORD|SECRET|KEY$|TOKEN|SAS", name):
                 text = text.replace(value, "***")
-        lines = (re.sub(r", retrying after \S+:", ":", line) for line in text.splitlines())
+        lines = (
+            re.sub(r", retrying after \S+:", ":", line)
+            for line in text.splitlines()
+            if "signal interrupt received" not in line
+        )
         return "\n".join(dict.fromkeys(map(_plain, lines)))
 
 

@@ -72,7 +72,10 @@ def frozen(
         snapshot = _take(app, found, _QUICK, lock, stack, is_whole=True)
         if snapshot is None:
             # Dumps come first, so that the files which their rows name are in the backup.
-            source = replace(source, dumps=_save_dumps(repository, found, reporter))
+            try:
+                source = replace(source, dumps=_save_dumps(repository, found, reporter))
+            finally:
+                servers.end_abandoned_commands(app.system)
             logged = [
                 path for place in found for path in sqlite.find(place) if sqlite.has_log(path)
             ]

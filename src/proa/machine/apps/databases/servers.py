@@ -6,8 +6,10 @@ the image does not matter.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
+import signal
 import subprocess
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -16,8 +18,11 @@ from pathlib import Path, PurePosixPath
 
 from proa.machine.apps.data import places
 from proa.machine.apps.store import App, Model
+from proa.machine.system import disk
+from proa.machine.system.machine import System
 
 _PROGRAMS = re.compile("postgres|postmaster|mariadbd|mysqld")  # also such as .postgres-wrapped
+_OWNER = "PROA_STARTED_BY"
 _DEEPEST = 4  # such as ./volumes/db/18/docker
 _SECONDS = 120
 CHECK_SECONDS = 6 * 3600
@@ -54,7 +59,7 @@ class Server:
         It has only the names of the ``variables``. Docker takes their values from its environment.
         """
         options = (f"--user={user or f'{self.uid}:{self.gid}'}", "--workdir=/")
-        names = (f"--env={name}" for name in variables)
+        names = [f"--env={name}" for name in variables] + [f"--env={_OWNER}={os.getpid()}"]
         shell = ("sh", "-c", 'PATH="${0%/*}:$PATH" && exec "$@"', self.program)
         return ["docker", "exec", *options, *names, self.container_id, *shell, *words]
 
@@ -98,6 +103,19 @@ class Plan:
     """What a complete dump has in its last lines."""
     facts: Mapping[str, str] = field(repr=False)
     """What a new server must know, and the dump lacks."""
+
+
+def end_abandoned_commands(system: System) -> None:
+    """End what this process, or one that has died, has started beside a server.
+
+    A dump whose reader is gone would otherwise keep its transaction open for ever.
+    """
+    for process in disk.listing(system.path("/proc"), "[0-9]*"):
+        with contextlib.suppress(OSError):  # it may have ended
+            variables = (process / "environ").read_bytes().decode(errors="replace").split("\0")
+            owner = dict(entry.partition("=")[::2] for entry in variables).get(_OWNER)
+            if owner and (owner == str(os.getpid()) or not (process.parent / owner).exists()):
+                os.kill(int(process.name), signal.SIGKILL)
 
 
 def engine_of(directory: Path) -> Engine | None:

@@ -6,9 +6,12 @@ import contextlib
 import os
 import sqlite3
 import stat
+import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
+from typing import IO, cast
 
 from proa.machine.apps.data import places
 from proa.machine.apps.data.places import Place
@@ -20,6 +23,7 @@ _HEADER = b"SQLite format 3\0"
 _SMALLEST_PAGE = 512
 _LOCK_SECONDS = 30
 _CHECKPOINTS = 20
+_PINNED = "pinned"
 
 
 def find(place: Place) -> list[Path]:
@@ -50,18 +54,33 @@ def _header(path: Path) -> bytes:
 def pinned(path: Path) -> Iterator[None]:
     """Keep the main file of a database complete and unchanged, by reading in a transaction.
 
-    Only other processes may open the file meanwhile, because closing it here would end the lock.
+    Another process does that, because a process loses its locks whenever it closes the file.
     """
+    command = [sys.executable, "-P", "-m", __name__, str(path)]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as reader:
+        answer = cast(IO[bytes], reader.stdout).readline().decode().strip()
+        if answer != _PINNED:
+            raise AppError(
+                f"a database of SQLite cannot be read: {answer or 'the reader has died'}"
+            )
+        yield
+        if reader.poll() is not None:
+            raise AppError("the reader of a database of SQLite has died")
+
+
+def _hold(path: Path) -> None:
+    """Read in a transaction until standard input ends."""
     is_logged = has_log(path)
-    with _connected(path) as reader:
-        try:
+    try:
+        with _connected(path) as reader:
             if is_logged:
                 _begin_at_checkpoint(path, reader)
             else:
                 _begin(reader)
-        except sqlite3.Error as error:
-            raise AppError(f"a database of SQLite cannot be read: {error}") from None
-        yield
+            print(_PINNED, flush=True)
+            sys.stdin.read()
+    except sqlite3.Error as error:
+        print(error)
 
 
 def _begin(reader: sqlite3.Connection) -> None:
@@ -104,3 +123,7 @@ def _connected(path: Path) -> contextlib.closing[sqlite3.Connection]:
     uri = f"{path.as_uri()}?mode=rw"
     connection = sqlite3.connect(uri, timeout=_LOCK_SECONDS, isolation_level=None, uri=True)
     return contextlib.closing(connection)
+
+
+if __name__ == "__main__":
+    _hold(Path(sys.argv[1]))
