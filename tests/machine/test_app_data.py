@@ -85,7 +85,7 @@ def test_data_stays_after_a_write_until_the_owner_takes_it_back(lab):
         assert "its data was not rolled back: it has had connections" in output
         assert "proa apps rollback late --on web-1 --with-data --to 1" in output
         question = shop.apps("rollback", "--with-data", status=5)
-        assert "takes back all that was written since" in question
+        assert "discards what was written since" in question
         assert "back at revision 1, with its data" in shop.apps("rollback", "--with-data", "--yes")
         assert shop.client.entries() == before
         shop.apps("rollback", "--with-data", "--to", "1", "--yes", status=4)  # it has schema 2

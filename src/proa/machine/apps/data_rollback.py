@@ -91,13 +91,13 @@ def _choose(app: App, task: Task) -> Snapshot:
 def _question(app: App, snapshot: Snapshot) -> str:
     when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(snapshot.time))
     changes = [
-        f"{count(changed, 'file')} in {place.title}"
+        f"{count(changed, 'file')} of {place.title}"
         for number, place in enumerate(snapshot.places)
         if (changed := _changed_files(app, snapshot, number))
     ]
-    sentences = [f"Revision {snapshot.revision} gets its data of {when}."]
+    sentences = [f"Revision {snapshot.revision} gets its data from {when}."]
     if changes:
-        sentences.append(f"That takes back all that was written since: {', '.join(changes)}.")
+        sentences.append(f"This discards what was written since, in {', '.join(changes)}.")
     if snapshot.left_out:
         titles = ", ".join(place.title for place in snapshot.left_out)
         sentences.append(f"The snapshot lacks {titles}, which stays as it is.")

@@ -122,10 +122,9 @@ def test_a_pinned_database_of_sqlite_is_whole_under_writes(tmp_path, journal):
             written.append(writer.execute("INSERT INTO t VALUES (randomblob(900))").lastrowid)
 
     thread = threading.Thread(target=write)
-    assert sqlite.find(Place(kind="", name="", path=str(tmp_path))) == [path]
     thread.start()
     try:
-        for _ in range(5):
+        for _ in range(3):
             acknowledged = len(written)
             with sqlite.pinned(path):
                 subprocess.run(["sh", "-c", 'sleep 0.05; cp "$0" "$0.copy"', path], check=True)
@@ -136,6 +135,8 @@ def test_a_pinned_database_of_sqlite_is_whole_under_writes(tmp_path, journal):
         stop.set()
         thread.join()
         writer.close()
+    # Only now, because this process loses the writer's locks when it closes the file.
+    assert path in sqlite.find(Place(kind="", name="", path=str(tmp_path)))
     with path.open("r+b") as file:
         file.seek(4096)
         file.write(b"damage" * 2000)

@@ -14,7 +14,7 @@ from pathlib import Path
 from proa.machine.apps import containers, images, store
 from proa.machine.apps.backup import access, catalog, drill_copy, manifest, record, restic
 from proa.machine.apps.backup.manifest import Manifest
-from proa.machine.apps.backup.restic import Repository
+from proa.machine.apps.backup.restic import Repository, ResticError
 from proa.machine.apps.data import freezer, snapshots
 from proa.machine.apps.databases import sqlite
 from proa.machine.apps.errors import FAILURES, AppError, Reporter
@@ -81,8 +81,7 @@ def _drill(app: App, reporter: Reporter) -> tuple[str, list[str]]:
         return backup[:8], ["the disk has no room for a copy, so the backup was only read"]
     with snapshots.scratch(app) as scratch_id:
         root = snapshots.make_room(app, scratch_id, 0, storage)
-        failure = "the backup cannot be restored"
-        repository.read("restore", backup, f"--target={root}", "--sparse", failure=failure)
+        _download(repository, "restore", backup, f"--target={root}", "--sparse")
         return backup[:8], _check(repository, content, root, size, reporter)
 
 
@@ -93,7 +92,18 @@ def _size(repository: Repository, snapshot: str) -> int:
 
 def _read(repository: Repository, snapshot: str) -> None:
     """Download all of a snapshot. Restic checks the hash of each piece."""
-    repository.read("dump", snapshot, "/", "--target=/dev/null", failure="the backup is damaged")
+    _download(repository, "dump", snapshot, "/", "--target=/dev/null")
+
+
+def _download(repository: Repository, *arguments: str) -> None:
+    try:
+        repository.read(*arguments, failure="the backup cannot be restored")
+    except ResticError as error:
+        error.hint = (
+            "if the repository is damaged, later backups can share that damage; deploy with"
+            " --backup and a new one, or follow the advice of `restic check --read-data`"
+        )
+        raise
 
 
 def _check(
@@ -125,7 +135,7 @@ def _check_sqlite(content: Manifest, root: Path, reporter: Reporter) -> list[str
                 continue
             if damage:
                 output = f"/{path.relative_to(root)}\n{damage}"
-                raise AppError(f"a database of SQLite in {place.title} is damaged", output=output)
+                raise AppError(f"in the copy, SQLite in {place.title} is damaged", output=output)
     return omitted
 
 

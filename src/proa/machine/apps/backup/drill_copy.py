@@ -196,7 +196,9 @@ class RunningCopy:
                     refusal = error
                     continue
                 if damage:
-                    raise AppError(f"the database in {server.container} is damaged", output=damage)
+                    raise AppError(
+                        f"in the copy, the database of {server.container} is damaged", output=damage
+                    )
                 unchecked.remove(server.path)
             if unchecked and self._system.monotonic() - began > expected.grace:
                 names = [name for name, paths in wanted.items() if paths & unchecked]
