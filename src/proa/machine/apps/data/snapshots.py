@@ -141,7 +141,14 @@ def storage_for(app: App, place: Place, places: Sequence[Place]) -> Path:
         return app.directory
     top = mounts.point_of(app.system, path)
     is_visible = any(top.is_relative_to(other.path) for other in places)
-    return app.directory if is_visible or mounts.is_shared(app.system, top) else top
+    is_usable = not is_visible and not mounts.is_shared(app.system, top) and _is_private(top)
+    return top if is_usable else app.directory
+
+
+def _is_private(top: Path) -> bool:
+    """Return whether nobody else can replace the directory for copies at the top of a disk."""
+    status = top.stat()
+    return status.st_uid == os.geteuid() and not status.st_mode & 0o022
 
 
 def make_room(app: App, snapshot_id: str, number: int, storage: Path) -> Path:
