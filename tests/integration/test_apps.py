@@ -81,13 +81,14 @@ def test_if_the_second_machine_gets_worse_both_return_and_no_request_fails(shop)
         output = shop.deploy(status=4)
     assert "✗ web-2  shop, revision 2 is bad: web keeps restarting" in output
     assert "│ the settings are invalid" in output
-    assert "↩ web-1  shop is back at revision 1" in output
+    assert "↩ web-1  shop is back at revision 1; its data was not rolled back" in output
+    assert "↩ web-2  shop is back at revision 1, with its data" in output
     assert (first["failures"], first["answers"]) == ([], ["1", "2"])
     assert (second["failures"], second["answers"]) == ([], ["1"])
-    for name in ("web-1", "web-2"):
+    # The job ran for each deployment, and not for the rollback. Only web-1 had taken requests.
+    for name, log in (("web-1", ["1", "2"]), ("web-2", ["1"])):
         assert shop.get(name, DOMAIN) == "1"
-        # The job ran for each deployment, and not for the rollback. The volume was kept.
-        assert shop.get(name, DOMAIN, "/file/data/log").split() == ["1", "2"]
+        assert shop.get(name, DOMAIN, "/file/data/log").split() == log
     listed = json.loads(shop.proa("apps", "--json"))
     assert [(row["revision"], row["health"]) for row in listed] == [(1, "healthy")] * 2
 
@@ -104,6 +105,6 @@ def test_removing_an_application_keeps_its_data(shop):
     output = shop.proa("apps", "remove", "shop")
     assert "the volume shop_data stays" in output
     assert shop.run("web-2", "sudo docker ps --all --quiet") == ""
-    assert shop.run("web-2", "sudo cat /var/lib/docker/volumes/shop_data/_data/log") == "1\n2"
+    assert shop.run("web-1", "sudo cat /var/lib/docker/volumes/shop_data/_data/log") == "1\n2"
     assert shop.run("web-2", "sudo grep -r horse /var/lib/proa", check=False) == ""
     assert shop.run("web-2", "sudo proactl health") == "healthy"
