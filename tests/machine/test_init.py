@@ -126,7 +126,10 @@ def test_new_damaged_and_enlarged_disks_boot(disk: Disk) -> None:
     disk.write(start + 108, b"X")
     assert "checked the root file system" in disk.boot(STARTED)
 
-    # The boot has ended with a power cut, so only `xfs_repair -L` could repair it now.
+    # With changes in the log, a repair would lose data, so the owner must decide.
+    with disk.mounted_root() as root:
+        (root / "in-the-log").touch()
+        subprocess.run(["xfs_io", "-x", "-c", "shutdown -f", root], check=True)
     disk.write(start + 108, b"Y")
     disk.boot("cannot start this system.*: cannot repair the root file system on .*xfs_repair")
 
