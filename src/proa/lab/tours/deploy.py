@@ -13,9 +13,9 @@ from contextlib import AbstractContextManager
 
 from proa.lab import hosting, releases, up
 from proa.lab.hosting import Hosting
-from proa.lab.machines import cluster, machine
+from proa.lab.machines import cluster
 from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST
-from proa.lab.services import daemon, images, software, visitors
+from proa.lab.services import backup_server, images, visitors
 from proa.lab.services.visitors import Record, Request, Server
 from proa.lab.tours import actions
 from proa.lab.tours.tour import Step, StepFailed, Tour, expect, transcript
@@ -23,6 +23,7 @@ from proa.lab.tours.tour import Step, StepFailed, Tour, expect, transcript
 NAMES = ("web-1", "web-2")
 READER = "reader.example.org"
 HELLO = "hello.example.org"
+BACKUPS = "backup-server"
 
 _UNDONE = 4
 _MINIFLUX = """\
@@ -80,7 +81,7 @@ def start(tour: Tour) -> list[str]:
 
 
 def deploy_miniflux(tour: Tour) -> list[str]:
-    lab = _hosting(tour)
+    lab = hosting_of(tour)
     compose = _MINIFLUX.format(
         miniflux=lab.registry.push(images.MINIFLUX, "miniflux:latest"),
         postgres=lab.registry.push(images.POSTGRES, "postgres:17"),
@@ -93,22 +94,22 @@ def deploy_miniflux(tour: Tour) -> list[str]:
     return [
         "miniflux$ cat compose.yaml",
         *_indented(compose),
-        *_type(tour, "miniflux", command, "revision 1 is good", record),
+        *type_command(tour, "miniflux", command, "revision 1 is good", record),
     ]
 
 
 def create_record(tour: Tour) -> list[str]:
-    _hosting(tour).point(READER, ["web-1"])
-    return _type(tour, "miniflux", "proa deploy compose.yaml", f"https://{READER} answers.")
+    hosting_of(tour).point(READER, ["web-1"])
+    return type_command(tour, "miniflux", "proa deploy compose.yaml", f"https://{READER} answers.")
 
 
 def change_miniflux(tour: Tour) -> list[str]:
     """Replace the container in place. Each category that Miniflux has accepted is stored once."""
-    lab = _hosting(tour)
+    lab = hosting_of(tour)
     lab.registry.push(images.MINIFLUX, "miniflux:latest", {"POLLING_FREQUENCY": "30"})
     before = _categories(lab, "web-1")
     with _reading(lab) as record:
-        evidence = _type(tour, "miniflux", "proa deploy compose.yaml", "revision 2 is good")
+        evidence = type_command(tour, "miniflux", "proa deploy compose.yaml", "revision 2 is good")
     summary = _check(record)
     added = len(_categories(lab, "web-1")) - len(before)
     expect(added == len(record.answered["POST"]), f"{summary}, but Miniflux has stored {added}")
@@ -116,18 +117,20 @@ def change_miniflux(tour: Tour) -> list[str]:
 
 
 def break_miniflux(tour: Tour) -> list[str]:
-    lab = _hosting(tour)
+    lab = hosting_of(tour)
     lab.registry.push(images.MINIFLUX, "miniflux:latest", {"LISTEN_ADDR": "0.0.0.0:808080"})
     expected = ("revision 3 is bad", "808080", "back at revision 2")
     with _reading(lab) as record:
-        evidence = _type(tour, "miniflux", "proa deploy compose.yaml", *expected, status=_UNDONE)
+        evidence = type_command(
+            tour, "miniflux", "proa deploy compose.yaml", *expected, status=_UNDONE
+        )
     lab.registry.push(images.MINIFLUX, "miniflux:latest", {"POLLING_FREQUENCY": "30"})
     return [*evidence, _check(record)]
 
 
 def deploy_hello(tour: Tour) -> list[str]:
     """Both machines get a certificate, although the authority reaches only the second one."""
-    lab = _hosting(tour)
+    lab = hosting_of(tour)
     image = lab.registry.push(images.HELLO, "hello:latest", {"VERSION": "1"})
     lab.workstation.write("hello/compose.yaml", _HELLO.format(image=image))
     lab.point(HELLO, ["web-2"])
@@ -137,7 +140,7 @@ def deploy_hello(tour: Tour) -> list[str]:
     )
     # A new domain reloads the proxy, which closes idle connections.
     with _reading(lab, keep_alive=False) as record:
-        evidence = _type(tour, "hello", command, f"https://{HELLO} answers.")
+        evidence = type_command(tour, "hello", command, f"https://{HELLO} answers.")
     for name in NAMES:
         serial = _certificate(lab.server(HELLO, name))
         evidence.append(f"{name} has the certificate {serial}")
@@ -146,29 +149,31 @@ def deploy_hello(tour: Tour) -> list[str]:
 
 
 def change_hello(tour: Tour) -> list[str]:
-    lab = _hosting(tour)
+    lab = hosting_of(tour)
     lab.registry.push(images.HELLO, "hello:latest", {"VERSION": "2"})
     servers = [lab.server(HELLO, name) for name in NAMES]
     with visitors.visiting(servers) as record:
-        evidence = _type(tour, "hello", "proa deploy compose.yaml", f"https://{HELLO} answers.")
+        evidence = type_command(
+            tour, "hello", "proa deploy compose.yaml", f"https://{HELLO} answers."
+        )
     _expect_version(servers, b"2")
     return [*evidence, _check(record)]
 
 
 def break_hello(tour: Tour) -> list[str]:
-    lab = _hosting(tour)
+    lab = hosting_of(tour)
     lab.registry.push(images.HELLO, "hello:latest", {"VERSION": "3", "STATUS": "500 Broken"})
     servers = [lab.server(HELLO, name) for name in NAMES]
     with visitors.visiting(servers) as record:
         command = "proa deploy compose.yaml"
-        evidence = _type(tour, "hello", command, "answers with status 500", status=_UNDONE)
+        evidence = type_command(tour, "hello", command, "answers with status 500", status=_UNDONE)
     _expect_version(servers, b"2")
     return [*evidence, _check(record)]
 
 
 def update(tour: Tour) -> list[str]:
     """Update one machine after the other. Its applications are part of the verdict."""
-    lab = _hosting(tour)
+    lab = hosting_of(tour)
     evidence = actions.build(tour, "1.1.0")
     up.publish(tour.site, "1.1.0")
     categories = _categories(lab, "web-1")
@@ -184,26 +189,26 @@ def update(tour: Tour) -> list[str]:
         evidence.append(f"{name} has rebooted: {status['version']} is {status['condition']}")
     tour.machine = tour.shell = None
     expect(_categories(lab, "web-1") == categories, "Miniflux has lost data")
-    return [*evidence, *_type(tour, ".", "proa apps", "healthy")]
+    return [*evidence, *type_command(tour, ".", "proa apps", "healthy")]
 
 
 def back_up(tour: Tour) -> list[str]:
-    lab = _hosting(tour)
-    repository = _start_backup_server(tour)
+    lab = hosting_of(tour)
+    repository = f"{start_backup_server(tour)}/miniflux"
     with _reading(lab) as record:
         command = f"proa deploy compose.yaml --backup {repository}"
-        evidence = _type(tour, "miniflux", command, "is good")
+        evidence = type_command(tour, "miniflux", command, "is good")
     summary = _check(record)
-    return [*evidence, summary, *_type(tour, "miniflux", "proa apps backup miniflux")]
+    return [*evidence, summary, *type_command(tour, "miniflux", "proa apps backup miniflux")]
 
 
 def restore(tour: Tour) -> list[str]:
-    lab = _hosting(tour)
+    lab = hosting_of(tour)
     categories = _categories(lab, "web-1")
     lab.machines.remove("web-1")
     _start_machines(tour, ["web-3"])
     lab.point(READER, ["web-3"])
-    evidence = _type(tour, ".", "proa apps restore miniflux --on web-3")
+    evidence = type_command(tour, ".", "proa apps restore miniflux --on web-3")
     _certificate(lab.server(READER, "web-3"))
     restored = _categories(lab, "web-3")
     expect(restored == categories, f"web-3 has {len(restored)} of {len(categories)} categories")
@@ -214,7 +219,7 @@ def restore(tour: Tour) -> list[str]:
     ]
 
 
-def _hosting(tour: Tour) -> Hosting:
+def hosting_of(tour: Tour) -> Hosting:
     if tour.hosting is None:
         raise StepFailed("no machines run: an earlier step has failed")
     return tour.hosting
@@ -227,27 +232,21 @@ def _start_machines(tour: Tour, names: Sequence[str]) -> None:
         "coreos": {"update": {"group": up.CHANNEL, "server": server, "reboot-strategy": "off"}},
         "proa": {"firewall": [80, 443], "update": {"health_timeout": actions.HEALTH_TIMEOUT}},
     }
-    _hosting(tour).start(names, settings)
+    hosting_of(tour).start(names, settings)
 
 
-def _start_backup_server(tour: Tour) -> str:
-    """Start restic's REST server, and return the URL of a repository on it."""
-    directory = tour.site.home / "backup-server"
-    directory.mkdir()
-    port = machine.free_port()
-    programs = software.ensure(tour.site.cache, software.REST_SERVER, tour.report)
-    options = ("--no-auth", f"--listen=127.0.0.1:{port}", f"--path={directory}")
-    command = programs.command("restic-rest-server", *options)
-    tour.services.enter_context(
-        daemon.running(command, directory / "rest.log", ready="start server")
-    )
-    return f"rest:http://{HOST_SEEN_FROM_GUEST}:{port}/miniflux"
+def start_backup_server(tour: Tour) -> str:
+    """Start restic's REST server, and return its URL."""
+    server = backup_server.running(tour.site.home / BACKUPS, tour.site.cache, tour.report)
+    return tour.services.enter_context(server)
 
 
-def _type(tour: Tour, directory: str, command: str, *expected: str, status: int = 0) -> list[str]:
+def type_command(
+    tour: Tour, directory: str, command: str, *expected: str, status: int = 0
+) -> list[str]:
     """Run a command on the workstation, check its status and output, and return both as shown."""
     tour.report(command)
-    done = _hosting(tour).workstation.run(command, directory)
+    done = hosting_of(tour).workstation.run(command, directory)
     prompt = "$" if directory == "." else f"{directory}$"
     return transcript(f"{prompt} {command}", done, expected, status)
 
