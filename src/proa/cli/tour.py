@@ -16,6 +16,7 @@ from proa.lab.tours import (
     autopilot,
     cluster,
     containers,
+    data,
     deploy,
     health,
     install,
@@ -47,6 +48,7 @@ examples:
   proa tour autopilot         a security fix appears in Debian, and reaches three machines
   proa tour containers        run an application in four ways, then update the system
   proa tour deploy            deploy Compose files with HTTPS, lose a machine, restore its data
+  proa tour data              undo a migration, find a damaged backup, and upgrade PostgreSQL
   proa tour kubernetes        four nodes serve without a gap while they reboot and update
   proa tour install           an empty machine boots from the network; Proa is installed
   proa tour takeover          a server with Debian becomes a machine with Proa, over SSH
@@ -73,6 +75,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "autopilot": autopilot.STEPS,
     "containers": containers.STEPS,
     "deploy": deploy.STEPS,
+    "data": data.STEPS,
     "kubernetes": kubernetes.STEPS,
     "install": install.STEPS,
     "takeover": takeover.STEPS,
@@ -108,7 +111,7 @@ def run(args: argparse.Namespace) -> int:
         hint = 'run it with sudo, such as: sudo "$(command -v proa)" tour'
         raise UserError("this tour needs root", hint=hint, kind=ErrorKind.USAGE)
     with tour.stage(paths.cache_dir(), keep=args.keep, emulated=args.qemu) as new_tour:
-        if not args.qemu and args.topic != "kubernetes":  # which builds other releases
+        if not args.qemu and args.topic not in ("kubernetes", "data"):  # they need none of these
             new_tour.later_releases = tuple(actions.RELEASES)
         for step in steps:
             with progress.announced(step.title) as current:

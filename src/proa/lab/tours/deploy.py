@@ -23,7 +23,6 @@ from proa.lab.tours.tour import Step, StepFailed, Tour, expect, transcript
 NAMES = ("web-1", "web-2")
 READER = "reader.example.org"
 HELLO = "hello.example.org"
-BACKUPS = "backup-server"
 
 _UNDONE = 4
 _MINIFLUX = """\
@@ -235,9 +234,9 @@ def _start_machines(tour: Tour, names: Sequence[str]) -> None:
     hosting_of(tour).start(names, settings)
 
 
-def start_backup_server(tour: Tour) -> str:
+def start_backup_server(tour: Tour, directory: str = "backup-server") -> str:
     """Start restic's REST server, and return its URL."""
-    server = backup_server.running(tour.site.home / BACKUPS, tour.site.cache, tour.report)
+    server = backup_server.running(tour.site.home / directory, tour.site.cache, tour.report)
     return tour.services.enter_context(server)
 
 
