@@ -52,7 +52,7 @@ def roll_back(app: App, task: Task, reporter: Reporter) -> Outcome:
         except FAILURES:
             trial.restore(app, reporter)
             raise
-        app.change_state(is_returning=True)
+        app.change_state(is_replacing_data=True)
         app.write(snapshots.RETURN_TO, snapshot.id)
         problem = trial.restore(app, reporter)
     problem = problem or (requests.ask_guard(app) if revision.routes else "")
@@ -75,6 +75,7 @@ def _choose(app: App, task: Task) -> Snapshot:
         found = [snapshot for snapshot in kept if snapshot.id == task.snapshot]
     elif task.revision:
         found = [snapshot for snapshot in kept if snapshot.revision == task.revision]
+        found.sort(key=lambda snapshot: snapshot.reason != Reason.FAILURE)
     else:
         recent = (current, max((number for number in good if number < current), default=0))
         found = [s for s in kept if s.reason == Reason.DEPLOYMENT and s.revision in recent]

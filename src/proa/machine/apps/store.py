@@ -111,8 +111,8 @@ class State:
     """The revision that is being switched to. After an interruption, ``current`` runs again."""
     is_serving: bool = False
     """Whether ``trial`` has become ready, and may have changed the data. It is then completed."""
-    is_returning: bool = False
-    """Whether the data is being replaced by a snapshot. That must be finished, come what may."""
+    is_replacing_data: bool = False
+    """Whether the data is being converted or put back, so that it is incomplete."""
     is_incomplete: bool = False
     """Whether the return to ``current`` has failed, so that the next boot tries it again."""
     highest: int = 0

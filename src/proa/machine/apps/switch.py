@@ -231,13 +231,12 @@ class Switch:
         self._stop(self._found)
         self._was_stopped = True
         self._protection.begin(self._reporter)
-        for planned in self._protection.upgrades:
-            name = planned.service
-            self._up([name], self._addresses([name], keep=True), "--no-start")
-            container = places.numbered(places.inspect(self._app))[f"{name}-1"]
-            upgrade.convert(self._app, planned, container, self._reporter)
-        if not self._protection.can_return:
-            self._protection.give_up()
+        with self._protection.converting():
+            for planned in self._protection.upgrades:
+                name = planned.service
+                self._up([name], self._addresses([name], keep=True), "--no-start")
+                container = places.numbered(places.inspect(self._app))[f"{name}-1"]
+                upgrade.convert(self._app, planned, container, self._reporter)
 
     def _run_job(self, name: str) -> None:
         self._protection.begin(self._reporter)

@@ -70,10 +70,12 @@ def attempt(
             )
         finally:
             protected.stop_watching()
-    if protected.snapshot is not None and not skip_backup:
-        backups.send_later(app, protected.snapshot)
-    with contextlib.suppress(*FAILURES):  # a timer does it again
+    try:
+        if protected.snapshot is not None and not skip_backup:
+            backups.send_later(app, protected.snapshot)
         snapshots.expire(app.system)
+    except FAILURES as error:  # the verdict stands
+        reporter.note(f"cannot look after its snapshots: {error}")
     return outcome
 
 

@@ -87,8 +87,8 @@ def _keep_data(app: App) -> None:
     from proa.machine.apps.data import snapshots
 
     with app.locked("return"):
-        if app.state().is_returning:
-            raise MachineError(Code.UNEXPECTED, f"{app.name} is returning to its earlier data")
+        if app.state().is_replacing_data:
+            raise MachineError(Code.UNEXPECTED, f"the data of {app.name} is being replaced")
         app.system.files.remove(app.directory / snapshots.RETURN_TO)
 
 

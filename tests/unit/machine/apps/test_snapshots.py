@@ -32,10 +32,10 @@ def app(tmp_path, monkeypatch):
     return app
 
 
-def take(app, age):
+def take(app, age, reason="before-deployment"):
     with snapshots.scratch(app) as snapshot_id:
         snapshots.make_room(app, snapshot_id, 0, app.directory)
-        snapshot = Snapshot(id=snapshot_id, time=NOW - age, revision=1, reason="", places=())
+        snapshot = Snapshot(id=snapshot_id, time=NOW - age, revision=1, reason=reason, places=())
         snapshots.save(app, snapshot)
     return snapshot
 
@@ -46,6 +46,20 @@ def test_only_the_last_three_of_a_week_stay(app):
     assert snapshots.read_all(app) == kept
     snapshots.expire(replace(app.system, now=lambda: NOW + 3.5 * DAY))
     assert snapshots.read_all(app) == kept[-1:]
+
+
+def test_attempts_at_a_repair_do_not_push_out_the_snapshot_of_the_deployment(app):
+    wanted = take(app, 9)
+    for age, reason in enumerate(["after-failure", "before-rollback"] * 2):
+        take(app, age, reason)
+    snapshots.expire(app.system)
+    assert wanted in snapshots.read_all(app)
+
+
+def test_no_snapshot_makes_way_in_vain(app):
+    kept = take(app, 1)
+    assert not snapshots.make_way(app, 1)
+    assert snapshots.read_all(app) == [kept]
 
 
 def test_the_oldest_ones_go_until_the_disk_has_room(app, monkeypatch):

@@ -84,7 +84,8 @@ def instead_of_snapshot(app: App, revision: Revision, reporter: Reporter) -> Non
 
 def send_later(app: App, snapshot: Snapshot) -> None:
     """Let the snapshot of a change become a backup, without waiting for the repository."""
-    if _has_repository(app) and snapshot.revision and not snapshot.left_out:
+    is_usable = snapshot.revision and not snapshot.left_out and snapshot.reason != Reason.FAILURE
+    if is_usable and _has_repository(app):
         snapshots.save(app, replace(snapshot, needs_backup=True))
         # If that service is busy, its next run sends this snapshot.
         app.system.run(["systemctl", "start", "--no-block", _UPLOAD], 60)

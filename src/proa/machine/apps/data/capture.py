@@ -57,6 +57,8 @@ class Capture:
         self._clones = {
             place for place in wanted if _can_clone(Path(place.path), self._storage[place])
         }
+        self.missing_bytes = 0
+        """How much more room it would need for the next place that it leaves out."""
         self.places = self._choose(wanted)
         self.left_out = tuple(place for place in wanted if place not in self.places)
 
@@ -74,6 +76,8 @@ class Capture:
                 room[self._storage[place]] -= size
                 affordable -= size
                 chosen.append(place)
+            elif size <= affordable and not self.missing_bytes:
+                self.missing_bytes = max(size - room[self._storage[place]], 0)
         if sum(costs[place][1] for place in chosen) > self._limits.frozen * _CACHED_DISK:
             raise TooCostly("its files change faster than this disk can copy them")
         return tuple(chosen)

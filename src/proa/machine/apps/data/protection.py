@@ -111,6 +111,16 @@ class Protection:
         if self.can_return:
             threading.Thread(target=self._watch, daemon=True).start()
 
+    @contextlib.contextmanager
+    def converting(self) -> Iterator[None]:
+        """Keep the promise whatever happens, while all services are stopped and the data changes."""
+        with self._lock:
+            self._app.change_state(is_replacing_data=True)
+            yield
+            self._app.change_state(is_replacing_data=False)
+            if not self.can_return:
+                self.give_up()
+
     def _watch(self) -> None:
         while not self._ending.wait(_POLL_SECONDS):
             with self._lock:
@@ -142,7 +152,7 @@ class Protection:
             elif changed := _changed_without_copy(self.snapshot):
                 self.give_up(f"{changed.title} has changed, and is too large for a snapshot")
             else:
-                self._app.change_state(is_returning=True)
+                self._app.change_state(is_replacing_data=True)
                 self.close()
 
     def stop_watching(self) -> None:
@@ -174,6 +184,8 @@ def prepared(
         else:
             blocker = _blocker(app, [revision, current], wanted, shares)
             reason = Reason.ROLLBACK if is_rollback else Reason.DEPLOYMENT
+            if app.state().is_incomplete:  # the current revision does not work with this data
+                reason = Reason.FAILURE
             protection = Protection(app, capture, reason, blocker, upgrades)
         yield protection
 
@@ -203,8 +215,8 @@ def _copy_ahead(
 ) -> Capture:
     reporter.progress("copying its data")
     capture = Capture(app, snapshot_id, wanted, limits)
-    if capture.left_out:  # older snapshots may be in the way
-        snapshots.make_way(app)
+    is_urgent = limits is _ROLLBACK  # and its owner may want the last snapshot next
+    if capture.missing_bytes and not is_urgent and snapshots.make_way(app, capture.missing_bytes):
         capture = Capture(app, snapshot_id, wanted, limits)
     for planned in upgrades:
         upgrade.check_covered(planned, capture.places)
@@ -277,7 +289,7 @@ def put_back(app: App, reporter: Reporter) -> None:
     """
     with app.locked("return"):
         if (snapshot := snapshots.to_return_to(app)) is not None:
-            app.change_state(is_returning=True)
+            app.change_state(is_replacing_data=True)
     if snapshot is not None:
         reporter.progress("returning to its earlier data")
         upgrade.stop_helpers(app)
@@ -293,8 +305,8 @@ def put_back(app: App, reporter: Reporter) -> None:
             raise AppError(f"its data cannot be put back: {error.strerror}") from None
         app.change_state(current=snapshot.revision)
     app.system.files.remove(app.directory / RETURN_TO)
-    if app.state().is_returning:
-        app.change_state(is_returning=False)
+    if app.state().is_replacing_data:
+        app.change_state(is_replacing_data=False)
     gate.remove(app)
 
 

@@ -184,13 +184,16 @@ def put_back(app: App, snapshot: Snapshot) -> None:
 # --- Deleting -------------------------------------------------------------------------------------
 
 
+def _importance(snapshot: Snapshot) -> tuple[bool, float]:
+    """Return a key that sorts the snapshots which an owner is most likely to need last."""
+    return snapshot.reason in (Reason.DEPLOYMENT, Reason.RESTORE), snapshot.time
+
+
 def expired(snapshots: Sequence[Snapshot], now: float) -> list[Snapshot]:
-    """Return those that are too old or too many, of an application's snapshots in their order."""
-    return [
-        snapshot
-        for snapshot in snapshots
-        if snapshot not in snapshots[-KEPT:] or now - snapshot.time > KEPT_SECONDS
-    ]
+    """Return those of an application's snapshots that are too old or too many."""
+    recent = [snapshot for snapshot in snapshots if now - snapshot.time <= KEPT_SECONDS]
+    kept = sorted(recent, key=_importance)[-KEPT:]
+    return [snapshot for snapshot in snapshots if snapshot not in kept]
 
 
 def expire(system: System) -> list[str]:
@@ -207,7 +210,7 @@ def expire(system: System) -> list[str]:
             if delete(app, snapshot):
                 deleted.append(f"{app.name}: the snapshot of revision {snapshot.revision} expired")
         kept += [(app, snapshot) for snapshot in snapshots if snapshot not in old]
-    for app, snapshot in sorted(kept, key=lambda pair: pair[1].time):
+    for app, snapshot in sorted(kept, key=lambda pair: _importance(pair[1])):
         copies = (path for path in disk.listing(directory(app, snapshot.id)) if path.is_dir())
         if any(room(copy) < 0 for copy in copies) and delete(app, snapshot):
             deleted.append(
@@ -217,11 +220,19 @@ def expire(system: System) -> list[str]:
     return deleted
 
 
-def make_way(app: App) -> None:
-    """Delete an application's snapshots for a new one, unless they have the only copy of data."""
-    for snapshot in read_all(app):
-        if snapshot.reason != Reason.RESTORE:
-            delete(app, snapshot)
+def make_way(app: App, size: int) -> bool:
+    """Delete older snapshots of an application if that frees ``size`` bytes for a new one.
+
+    Those with the only copy of replaced data stay. Return whether any was deleted.
+    """
+    chosen = []
+    for snapshot in sorted(read_all(app), key=_importance):
+        if size > 0 and snapshot.reason != Reason.RESTORE:
+            chosen.append(snapshot)
+            indexes = (read_index(app, snapshot.id, n) for n in range(len(snapshot.places)))
+            size -= sum(file.size for index in indexes for file in index.values())
+    deleted = [delete(app, snapshot) for snapshot in chosen if size <= 0]
+    return any(deleted)
 
 
 def delete(app: App, snapshot: Snapshot) -> bool:
