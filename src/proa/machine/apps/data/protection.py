@@ -113,7 +113,7 @@ class Protection:
 
     @contextlib.contextmanager
     def converting(self) -> Iterator[None]:
-        """Keep the promise whatever happens, while all services are stopped and the data changes."""
+        """Keep the promise whatever happens, while the stopped application gets new data."""
         with self._lock:
             self._app.change_state(is_replacing_data=True)
             yield
