@@ -62,7 +62,7 @@ def test_without_room_for_a_snapshot_a_database_is_saved_by_its_own_means(lab, l
         assert writer.failures == []
         assert "the disk has no room for a copy, so the backup was only read" in shop.apps("drill")
         shop.sudo("rm /ballast")
-        assert "restore drill passed, in" in shop.apps("drill")
+        assert "restore drill passed and took" in shop.apps("drill")
         shop.apps("restore", "--yes")
         shop.client.wait()
         assert shop.client.check()["megabytes"] >= 20
@@ -174,7 +174,7 @@ def test_the_copy_of_a_drill_reaches_nothing(lab, leave_free):
         shop.send(project, "--backup", "/mnt/r/alone", "--exclude", "/srv/share")
         marker = "/var/lib/docker/volumes/alone_data/_data/copy"
         shop.sudo(f"touch {marker}; proactl apps backup alone; rm {marker}")
-        assert "restore drill passed, in" in shop.apps("drill")
+        assert "restore drill passed and took" in shop.apps("drill")
         assert shop.sudo("proactl health") == "healthy"
 
 

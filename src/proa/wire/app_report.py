@@ -62,7 +62,7 @@ class PassedDrill:
     def describe(self, now: float | None = None) -> str:
         """Return a sentence. With ``now``, it says how long ago the drill was."""
         when = "" if now is None else f" {duration(now - self.time)} ago"
-        sentence = f"restore drill passed{when}, in {duration(self.seconds)}"
+        sentence = f"restore drill passed{when} and took {duration(self.seconds)}"
         if self.omitted:
             return f"{sentence.replace('passed', 'passed in part')}: {self.omitted}"
         return sentence

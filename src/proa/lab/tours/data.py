@@ -233,7 +233,7 @@ def _remembered(tour: Tour) -> set[int]:
 
 def _pass_drill(tour: Tour) -> list[str]:
     return [
-        *_type(tour, "proa apps drill ledger", "restore drill passed, in"),
+        *_type(tour, "proa apps drill ledger", "restore drill passed and took"),
         *_type(tour, "proa apps", "restore drill passed"),
     ]
 
