@@ -45,7 +45,7 @@ for number in range({FILES}):
     with open(f"{{number // 500}}/{{number}}", "wb") as file:
         file.write(os.urandom(4096))
 """
-_PGBENCH = "docker exec shop-db-1 pgbench --username=ledger"
+_PGBENCH = "docker exec --env PGUSER=ledger shop-db-1 pgbench"
 
 
 @dataclass(frozen=True)
@@ -61,6 +61,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("--gigabytes", type=float, default=10, help="the size of the database")
     gigabytes = parser.parse_args().gigabytes
+    os.environ["PYTHONPATH"] = str(paths.PACKAGE.parent)  # `proa` runs in another directory
     results = sys.stdout
     sys.stdout = sys.stderr  # the helpers print each command
     with tour.stage(paths.cache_dir(), keep=False) as stage:
