@@ -30,7 +30,7 @@ from proa.server.fleet.pace import Load
 from proa.server.model import stamp
 from proa.server.store import tables
 from proa.wire import omaha
-from proa.wire.app_report import AppHealth, AppWarning, ReportedApp, WarningKind
+from proa.wire.app_report import AppHealth, AppWarning, PassedDrill, ReportedApp, WarningKind
 from proa.wire.omaha import Event
 from support import browser, fleet
 from support.hosts import Host
@@ -300,7 +300,7 @@ def test_the_other_pages_are_accessible(world, name):
 @pytest.mark.skipif(not EVERY_LOOK, reason="only with --all or PROA_SCREENSHOTS")
 def test_an_application_leads_to_its_machines(world):
     shop = ReportedApp(name="shop", revision=4, health=AppHealth.HEALTHY, urls=("https://a.test",))
-    shop = replace(shop, backed_up=int(time.time()) - 7200)
+    shop = replace(shop, backed_up=int(time.time()) - 7200, drill=PassedDrill(int(time.time()), 48))
     warning = AppWarning(WarningKind.BACKUP_FAILED, "the repository is full")
     broken = replace(shop, revision=3, health=AppHealth.UNHEALTHY, problem=HTML)
     broken = replace(broken, warnings=(warning,))

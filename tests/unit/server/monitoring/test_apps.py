@@ -13,7 +13,7 @@ from proa.server.monitoring.apps import RevisionCount
 from proa.server.store import machines as stored_machines
 from proa.server.store import tables
 from proa.wire import health_report
-from proa.wire.app_report import AppHealth, AppWarning, ReportedApp, WarningKind
+from proa.wire.app_report import AppHealth, AppWarning, PassedDrill, ReportedApp, WarningKind
 from proa.wire.errors import UserError
 from proa.wire.health_report import HealthReport, ReportedPart
 from support.fleet import app, report_apps
@@ -121,3 +121,13 @@ def test_a_report_of_a_later_release_is_understood_as_far_as_possible():
     assert report.apps == (replace(SHOP, health=AppHealth.UNKNOWN),)
     for rows in ([["../shop", *row[1:]]], [["shop", -1, *row[2:]]], [None], "shop"):
         assert health_report.load(json.dumps(document | {"apps": rows})) is None
+
+
+def test_a_failed_drill_is_a_problem_and_the_last_good_one_stays_known(server):
+    passed = PassedDrill(time=1_800_000_000, seconds=48)
+    failed = AppWarning(WarningKind.DRILL_FAILED, "the restore drill has failed")
+    report_apps(server, "m1", replace(SHOP, drill=passed, warnings=(failed,)))
+    assert [problem.kind for problem in app_problems(server)] == ["app-drill-failed"]
+    assert apps.list_app_instances(server.context).instances[0].drill == passed
+    report_apps(server, "m1", replace(SHOP, drill=passed))
+    assert app_problems(server) == []
