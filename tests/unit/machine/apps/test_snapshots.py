@@ -10,8 +10,9 @@ from dataclasses import replace
 import pytest
 
 from proa.machine.apps import trial
-from proa.machine.apps.data import snapshots
+from proa.machine.apps.data import snapshots, unshare
 from proa.machine.apps.data.capture import Capture, Limits, TooCostly
+from proa.machine.apps.data.mirror import Signature
 from proa.machine.apps.data.places import Place
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.databases import sqlite
@@ -106,6 +107,25 @@ def test_a_snapshot_leaves_out_what_does_not_fit(app, tmp_path, monkeypatch):
         monkeypatch.setattr(shutil, "disk_usage", lambda _: Usage(10 << 20, 1 << 20))
         with pytest.raises(TooCostly, match="no room"):
             capture.prepare()
+
+
+def test_only_the_logs_of_an_active_database_get_their_own_blocks(app, tmp_path):
+    def file(size, days):
+        return Signature(1, size, (NOW - days * DAY) * 10**9, 0, False, True)
+
+    index = {
+        "wal/written": file(1 << 20, 0),
+        "wal/recycled": file(2 << 20, 9),
+        "base/table": file(1 << 30, 0),
+        "uploads/photo": file(5_000_001, 0),
+        "archive/old": file(1 << 20, 9),
+    }
+    assert unshare.logs(index, NOW) == ["wal/written", "wal/recycled"]
+    log = tmp_path / "log"
+    log.write_bytes(bytes(range(256)) * 8192)
+    before = (log.read_bytes(), log.stat().st_mtime_ns)
+    unshare.run(tmp_path, {"log": file(2 << 20, 0)}, NOW)
+    assert (log.read_bytes(), log.stat().st_mtime_ns) == before
 
 
 def test_a_failed_clean_up_still_ends_the_trial(app):

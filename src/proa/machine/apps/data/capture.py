@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.machine.apps.data import freezer, mirror, mounts, places, snapshots
+from proa.machine.apps.data import freezer, mirror, mounts, places, snapshots, unshare
 from proa.machine.apps.data.mirror import Mirror
 from proa.machine.apps.data.places import Place
 from proa.machine.apps.data.snapshots import Snapshot
@@ -140,6 +140,13 @@ class Capture:
             places=self.places,
             left_out=self.left_out,
         )
+
+    def unshare_logs(self) -> None:
+        """Keep a finished snapshot from slowing down the commits of a database."""
+        for number, place in enumerate(self.places):
+            if place in self._clones:
+                copy = snapshots.copy_of(self._app, self._id, number)
+                unshare.run(copy, self._mirrors[number].index, self._app.system.now())
 
     def _live_pass(self, check: Callable[[], None]) -> float:
         # A write to a mapped file changes its time only if the page has been flushed before.

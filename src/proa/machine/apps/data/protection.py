@@ -188,6 +188,9 @@ def prepared(
                 reason = Reason.FAILURE
             protection = Protection(app, capture, reason, blocker, upgrades)
         yield protection
+        if protection.snapshot is not None and not is_rollback:
+            with contextlib.suppress(OSError):  # it only makes the application faster
+                capture.unshare_logs()
 
 
 def of_revisions(app: App, revisions: Sequence[Revision | None]) -> tuple[list[Place], list[str]]:
