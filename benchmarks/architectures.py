@@ -9,8 +9,8 @@ from proa.factory.debian import snapshot
 from proa.factory.debian.index import Index
 from proa.factory.progress import Report
 from proa.lab import releases
-from proa.lab.site import Site
 from proa.lab.tours import tour
+from proa.testbed.site import Site
 from proa.wire import debian, variant
 from proa.wire.errors import UserError
 

@@ -32,12 +32,13 @@ import yaml
 
 from proa import paths
 from proa.factory import build, cache, recipe
-from proa.lab.machines import accelerator, debian, machine, shell
-from proa.lab.machines.configdrive import cloud_config
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import Accelerator, Firmware, Hardware
-from proa.lab.machines.shell import ShellError
+from proa.lab.machines import debian
+from proa.testbed.machines import accelerator, machine, shell
+from proa.testbed.machines.configdrive import cloud_config
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import Accelerator, Firmware, Hardware
+from proa.testbed.machines.shell import ShellError
 from proa.wire.errors import UserError
 from proa.wire.version import parse
 

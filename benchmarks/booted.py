@@ -29,14 +29,14 @@ from pathlib import Path
 from benchmarks import pairs
 
 from proa import paths
-from proa.lab import up
-from proa.lab.machines import accelerator, machine, shell
-from proa.lab.machines.configdrive import cloud_config
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import Firmware
-from proa.lab.machines.shell import Shell
-from proa.lab.site import Site, server_port
+from proa.testbed import up
+from proa.testbed.machines import accelerator, machine, shell
+from proa.testbed.machines.configdrive import cloud_config
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.machines.shell import Shell
+from proa.testbed.site import Site, server_port
 from proa.wire.errors import UserError
 
 OLD = "1.0.0"

@@ -16,10 +16,10 @@ from pathlib import Path
 
 from proa import paths
 from proa.lab import releases
-from proa.lab.machines.shell import ShellError
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
-from proa.server.fleet import machines
+from proa.server.updates import machines
+from proa.testbed.machines.shell import ShellError
 from proa.wire.errors import UserError
 
 RUNS = 9

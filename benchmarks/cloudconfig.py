@@ -42,9 +42,9 @@ from benchmarks.cloudconfig_guest import Boot
 
 from proa import paths
 from proa.factory import cache, privileges
-from proa.lab.machines import accelerator
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Accelerator
+from proa.testbed.machines import accelerator
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Accelerator
 from proa.wire.errors import UserError
 
 HERE = Path(__file__).parent

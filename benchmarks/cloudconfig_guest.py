@@ -25,9 +25,9 @@ from proa.factory.debian.tree import make_initrd, unpack
 from proa.factory.image import rootfs
 from proa.factory.progress import Report
 from proa.lab import metadata
-from proa.lab.machines import qemu
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Accelerator
+from proa.testbed.machines import qemu
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Accelerator
 from proa.wire.errors import UserError
 
 # The packages that all of them need, or that Debian's cloud images have for the same purpose.

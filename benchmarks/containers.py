@@ -18,11 +18,11 @@ import time
 from pathlib import Path
 
 from proa import paths
-from proa.lab.machines.shell import ShellError
 from proa.lab.services import lxc
 from proa.lab.tours import actions, tour
 from proa.lab.tours.actions import PAGE
 from proa.lab.tours.tour import Tour
+from proa.testbed.machines.shell import ShellError
 from proa.wire.errors import UserError
 
 RUNS = 15

@@ -27,9 +27,9 @@ from proa import paths
 from proa.lab import hosting, releases
 from proa.lab.hosting import Hosting
 from proa.lab.machines import cluster
-from proa.lab.machines.shell import ShellError
 from proa.lab.services import images, software, visitors
 from proa.lab.tours import actions, tour
+from proa.testbed.machines.shell import ShellError
 from proa.wire.errors import UserError
 
 ROUNDS = 3

@@ -15,14 +15,16 @@ from concurrent.futures import ThreadPoolExecutor
 
 from proa.factory import build, system
 from proa.factory.debian import tree
-from proa.lab import kubernetes, process
-from proa.lab.machines import debian, machine, node, nspawn, shell
+from proa.lab import kubernetes
+from proa.lab.machines import debian
 from proa.lab.machines.cluster import Cluster
 from proa.lab.machines.rented import PLUG_IN
 from proa.lab.services.kubernetes import RELEASES, containerd, programs
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PATIENCE, PLANES, VERSION, WORKER
 from proa.lab.tours.tour import Tour
+from proa.testbed import process
+from proa.testbed.machines import machine, node, nspawn, shell
 
 _PACKAGES = (*debian.PACKAGES.split(), "containernetworking-plugins", "jq", "runc")
 _CONTAINERD = "unix:///run/kubernetes-containerd/containerd.sock"

@@ -24,12 +24,12 @@ from benchmarks import kubeadm, kubernetes_update
 
 from proa import paths
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.shell import ShellError
 from proa.lab.tours import kubernetes, tour
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PATIENCE, PLANES, VERSION, WORKER
 from proa.lab.tours.tour import Tour, expect
 from proa.machine.kubernetes import api
+from proa.testbed.machines.shell import ShellError
 from proa.wire.errors import UserError
 
 _NAMES = (*PLANES, WORKER)

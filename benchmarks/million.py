@@ -12,9 +12,9 @@ from dataclasses import dataclass
 
 import numpy as np
 
-from proa.server.fleet import admission, judging, pace, sizing
-from proa.server.fleet.evidence import Evidence
 from proa.server.model import Bucket, Machine, Rollout, RolloutState, Rules, Stage, Trust
+from proa.server.updates import admission, judging, pace, sizing
+from proa.server.updates.evidence import Evidence
 
 MINUTE = 60
 UPDATE = 8 * MINUTE

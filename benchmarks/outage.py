@@ -18,15 +18,16 @@ import yaml
 from benchmarks.boot import Server
 
 from proa import paths
-from proa.lab import up
-from proa.lab.machines import accelerator, debian, machine, shell
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import Firmware
-from proa.lab.machines.shell import Shell, ShellError
+from proa.lab.machines import debian
 from proa.lab.services import poller
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
+from proa.testbed import up
+from proa.testbed.machines import accelerator, machine, shell
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.machines.shell import Shell, ShellError
 from proa.wire.errors import UserError
 
 SERVICE = f"""\

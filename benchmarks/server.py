@@ -36,18 +36,18 @@ from starlette.routing import Route
 
 from proa import paths
 from proa.factory import cache
-from proa.lab import process
-from proa.lab.machines.machine import free_port, port_in_use
-from proa.lab.process import Process
-from proa.lab.services import fleet, simulated
-from proa.lab.site import Site
+from proa.lab.services import simulated, simulation
 from proa.server import model
 from proa.server.accounts import users
-from proa.server.fleet import health
 from proa.server.model import Status, Trust
 from proa.server.repository import catalogue
 from proa.server.store import events, health_reports, history, machines
 from proa.server.store.database import Store
+from proa.server.updates import health
+from proa.testbed import process
+from proa.testbed.machines.machine import free_port, port_in_use
+from proa.testbed.process import Process
+from proa.testbed.site import Site
 from proa.wire import manifest, omaha, report, version
 from proa.wire.errors import UserError
 
@@ -177,7 +177,7 @@ def _requests(bench: Bench, signed: bool) -> Iterator[bytes]:
     numbers = [n for n in range(1 + signed, bench.options.machines + 1, 2) if not _has_failed(n)]
     random.shuffle(numbers)
     for number in itertools.cycle(numbers):
-        yield fleet.message(_after_first_check(number), time.time_ns() // 1000)
+        yield simulation.message(_after_first_check(number), time.time_ns() // 1000)
 
 
 def _wrk(bench: Bench, server: Server, requests: Sequence[bytes], expected: str) -> Round:
@@ -378,7 +378,7 @@ def _first_check(number: int, variant: str, now: datetime) -> health.HealthUpdat
         first_seen=stamp,
         last_seen=stamp,
         hash=machines.hash_of(app.machine_id),
-        public_key=report.public_key(fleet.private_key(machine)) if signs else "",
+        public_key=report.public_key(simulation.private_key(machine)) if signs else "",
         due=3600,
         signs_lock=int(app.signs_lock),
     )

@@ -1,6 +1,6 @@
 #!/bin/bash
 # Run a proa command on a server, in a root directory with Debian 13's Python and libraries.
-# This works on Proa, and on the Debian or Ubuntu that Proa replaces. proa.fleet.builder describes
+# This works on Proa, and on the Debian or Ubuntu that Proa replaces. proa.fleet.first_machine.builder describes
 # the directories.
 set -euo pipefail
 umask 022

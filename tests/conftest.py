@@ -20,7 +20,7 @@ from hypothesis.internal.conjecture import providers
 from support import effort
 
 if TYPE_CHECKING:
-    from proa.lab.site import Site
+    from proa.testbed.site import Site
     from support.payload_machine import Network, Pair
 
 SEED = os.environ.get("PROA_SEED") or "0"
@@ -52,7 +52,7 @@ ORDER = (
     *(f"machine/test_{n}.py" for n in ("tour_end", "released", "update", "boot")),
     "integration/test_tour.py",
     "unit/test_static.py",
-    "unit/server/fleet/test_year.py",
+    "unit/server/updates/test_year.py",
     "unit/machine/",
     "integration/test_cluster.py",
     *(f"integration/test_{n}.py" for n in ("released", "documents")),
@@ -130,7 +130,7 @@ def in_memory():
 
 @pytest.fixture(scope="session", autouse=True)
 def prefer_qemu():
-    from proa.lab.machines import machine
+    from proa.testbed.machines import machine
     from support.priority import prefer
 
     start = machine.Machine.start

@@ -7,7 +7,7 @@ from datetime import UTC, datetime
 import pytest
 from tuf.api.exceptions import UnsignedMetadataError
 
-from proa.cli import revoke_builder
+from proa.cli.signing import revoke_builder
 from proa.factory.remote.mirror import Mirror
 from proa.factory.signing import keys, repository, retention, storage
 from proa.factory.signing.accept import Publisher

@@ -9,7 +9,6 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from proa.lab import process
 from proa.lab.machines.cluster import Cluster
 from proa.lab.tours import cluster
 from proa.lab.tours.cluster import wait_for
@@ -19,6 +18,7 @@ from proa.machine.system import etcd_settings
 from proa.server.cluster import authority
 from proa.server.cluster.state import ClusterState, list_states
 from proa.server.store import clusters
+from proa.testbed import process
 from support import nspawn, steps
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -23,12 +23,12 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from proa.lab.services import fleet as simulation
+from proa.lab.services import simulation
 from proa.lab.services.simulated import REASON, Behaviour, Fate, Machine
-from proa.server.fleet import machines
-from proa.server.fleet.pace import Load
 from proa.server.model import stamp
 from proa.server.store import tables
+from proa.server.updates import machines
+from proa.server.updates.pace import Load
 from proa.wire import omaha
 from proa.wire.app_report import AppHealth, AppWarning, PassedDrill, ReportedApp, WarningKind
 from proa.wire.omaha import Event

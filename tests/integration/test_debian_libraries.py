@@ -9,7 +9,7 @@ import pytest
 from proa import paths
 from proa.factory.debian import archive
 from proa.factory.debian.sdk import Sdk
-from proa.fleet import inputs
+from proa.fleet.first_machine import inputs
 
 pytestmark = pytest.mark.slow
 

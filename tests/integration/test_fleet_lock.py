@@ -10,7 +10,7 @@ import pytest
 from proa.server import context, run
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Scope
-from proa.server.fleet import channels
+from proa.server.updates import channels
 from support import released, server
 
 # This runs with the code and the simulated disks of the machine's commit.

@@ -28,7 +28,7 @@ from proa.machine.update import signing
 from proa.server import context, run
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Scope
-from proa.server.fleet import machines, quota, reboots
+from proa.server.updates import machines, quota, reboots
 from proa.server.web import budget, log_filter
 from proa.wire import omaha, report
 from proa.wire.omaha import Event, Request

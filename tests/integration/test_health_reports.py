@@ -9,15 +9,16 @@ from collections.abc import Callable
 
 import pytest
 
-from proa.lab import releases, up
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.shell import ShellError
+from proa.lab import releases
 from proa.lab.tours import actions
 from proa.lab.tours.tour import Tour
 from proa.server.context import find_machine
-from proa.server.fleet import machines
 from proa.server.model import Machine
 from proa.server.monitoring.workload import PresentHealth, present_health
+from proa.server.updates import machines
+from proa.testbed import up
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.shell import ShellError
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

@@ -9,11 +9,11 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from proa.cli import main
-from proa.lab import process, site
-from proa.lab.services import fleet
-from proa.lab.services.fleet import Fleet
+from proa.lab.services import simulation
 from proa.lab.services.simulated import Behaviour
-from proa.lab.site import Site
+from proa.lab.services.simulation import Fleet
+from proa.testbed import process, site
+from proa.testbed.site import Site
 from proa.wire.errors import UserError
 from support.releases import make_release
 
@@ -108,4 +108,4 @@ def test_an_unknown_group_ends_the_command(served):
 )
 def test_only_http_on_the_loopback_interface_is_a_valid_address(url):
     with pytest.raises(UserError, match="only to this host"):
-        fleet.address(url)
+        simulation.address(url)

@@ -12,12 +12,12 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import process
-from proa.lab.machines import machine, qemu, qmp
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import Accelerator, Firmware
-from proa.lab.machines.shell import ShellError
+from proa.testbed import process
+from proa.testbed.machines import machine, qemu, qmp
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import Accelerator, Firmware
+from proa.testbed.machines.shell import ShellError
 from proa.wire.errors import UserError
 
 

@@ -18,8 +18,8 @@ import pytest
 from proa.cli import main
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Scope
-from proa.server.fleet.checks import CheckRequest
 from proa.server.run import ServerSettings
+from proa.server.updates.checks import CheckRequest
 from proa.wire.omaha import Request
 from support import fleet, released, server, wires
 from support.nodes import ROLLED_BACK

@@ -23,7 +23,6 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
 
-from proa.lab.machines.machine import free_port
 from proa.lab.services.metadata.model import (
     EXAMPLE_KEY,
     Instance,
@@ -45,6 +44,7 @@ from proa.machine.cloudconfig.sources.clouds import CLOUDS
 from proa.machine.cloudconfig.sources.detect import Candidate
 from proa.machine.cloudconfig.sources.race import Racer, race
 from proa.machine.system import CommandFailed, FetchError
+from proa.testbed.machines.machine import free_port
 from proa.wire.record import replace
 
 QUICK = Patience(request=5, deadline=20, first_pause=0.01, longest_pause=0.05, grace=0.2)

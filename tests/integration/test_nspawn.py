@@ -11,12 +11,12 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab import process, up
-from proa.lab.machines import machine
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.nspawn import Machine
-from proa.lab.machines.shell import Shell, ShellError
-from proa.lab.site import Site
+from proa.testbed import process, up
+from proa.testbed.machines import machine
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.nspawn import Machine
+from proa.testbed.machines.shell import Shell, ShellError
+from proa.testbed.site import Site
 from support.nspawn import started
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

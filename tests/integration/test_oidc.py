@@ -20,7 +20,7 @@ from proa.server.accounts.oidc import config as rules
 from proa.server.accounts.oidc import provider
 from proa.server.accounts.oidc.config import OidcConfig
 from proa.server.accounts.users import Role
-from proa.server.fleet import activity_log
+from proa.server.updates import activity_log
 from proa.server.web.dashboard import access
 from proa.server.web.site import Site
 from proa.wire.errors import UserError

@@ -19,7 +19,7 @@ from proa.factory.debian import sdk
 from proa.factory.platforms import iso, make
 from proa.factory.platforms.table import PLATFORMS
 from proa.factory.signing import keys, secureboot, ssh
-from proa.lab.machines.emulator import Emulator
+from proa.testbed.machines.emulator import Emulator
 from proa.wire.errors import UserError
 from support.machine import make_release
 

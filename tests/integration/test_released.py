@@ -17,12 +17,14 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import process, releases, up
-from proa.lab.machines import cluster, machine
-from proa.lab.site import Site
+from proa.lab import releases
+from proa.lab.machines import cluster
 from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Tour
+from proa.testbed import process, up
+from proa.testbed.machines import machine
+from proa.testbed.site import Site
 from support import owner, released
 from support.released import OldSite
 

@@ -16,11 +16,11 @@ import pytest
 from proa.client import connect, results
 from proa.server import operations
 from proa.server.accounts import tokens, users
-from proa.server.fleet import autopilot, machines, rollouts
 from proa.server.model import Stage, Status
 from proa.server.monitoring.issue import IssueKind
 from proa.server.run import ServerSettings
 from proa.server.store import machines as stored
+from proa.server.updates import autopilot, machines, rollouts
 from proa.server.web import earlier_clients
 from proa.wire import omaha
 from proa.wire.app_report import AppHealth, AppWarning, ReportedApp, WarningKind

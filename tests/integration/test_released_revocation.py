@@ -8,9 +8,11 @@ import shutil
 import pytest
 
 from proa import paths
-from proa.lab import releases, up
-from proa.lab.machines import cluster, machine
+from proa.lab import releases
+from proa.lab.machines import cluster
 from proa.lab.tours import actions, tour
+from proa.testbed import up
+from proa.testbed.machines import machine
 from support import released, thief
 from support.released import OldSite
 from support.releases import make_release

@@ -15,9 +15,9 @@ from proa.machine.system.errors import Code
 from proa.machine.update import ENROL_TOKEN, REPORT_KEY, leaving
 from proa.server import context
 from proa.server.accounts import tokens
-from proa.server.fleet import machines, rollouts
 from proa.server.model import Stage
 from proa.server.monitoring.workload import present_health
+from proa.server.updates import machines, rollouts
 from proa.wire import omaha
 from support.machine import make_release
 from support.updater import World, world_at

@@ -26,7 +26,7 @@ from proa.factory.signing.renewal import refresher
 from proa.machine.reboot.gates import Reboot
 from proa.machine.reboot.lock import FleetLock
 from proa.server import context, run
-from proa.server.fleet import channels, inventory
+from proa.server.updates import channels, inventory
 from proa.server.web import connection
 from proa.wire import manifest, omaha
 from proa.wire.errors import UserError

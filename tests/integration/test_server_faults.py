@@ -18,8 +18,8 @@ import pytest
 
 from proa.cli.main import main
 from proa.client.http import Client
-from proa.server.fleet import autopilot, inventory
 from proa.server.store import machines
+from proa.server.updates import autopilot, inventory
 from support import nodes, wires
 from support import postgres as postgresql
 from support.nodes import ROLLED_BACK, UPDATED, Node, eventually

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from proa.factory.takeover import small
+from proa.install import small
 
 
 def test_a_small_server_keeps_little_of_usr_in_memory(release: Path, tmp_path: Path) -> None:

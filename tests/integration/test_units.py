@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab.site import Site
 from proa.machine.cloudconfig.absent import lists
+from proa.testbed.site import Site
 from support.nspawn import started
 
 pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")

@@ -25,7 +25,7 @@ from proa.machine.system.machine import Completed, run_command
 from proa.machine.update import progress
 from proa.machine.update.state import Store
 from proa.server import context
-from proa.server.fleet import machines, rollouts
+from proa.server.updates import machines, rollouts
 from proa.wire import manifest, omaha
 from proa.wire.event import Event
 from support import thief

@@ -12,9 +12,9 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from proa.lab import process, site, up
 from proa.server import operations
 from proa.server.web.dashboard.pages import PAGES
+from proa.testbed import process, site, up
 from proa.wire import omaha
 from support import released
 from support.hosts import Host

@@ -11,7 +11,7 @@ from packaging.utils import canonicalize_name
 
 from proa import __version__, paths
 from proa.factory import system
-from proa.lab import up
+from proa.testbed import up
 from support.releases import make_release
 from support.wheel import Installed
 

@@ -7,8 +7,9 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from proa.lab import releases, site
+from proa.lab import releases
 from proa.lab.tours import actions
+from proa.testbed import site
 from support import released
 from support.apps import ledgers, table
 from support.apps.table import WEB

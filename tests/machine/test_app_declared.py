@@ -12,11 +12,11 @@ from dataclasses import dataclass
 import pytest
 import yaml
 
-from proa.lab import process
 from proa.lab.machines import cluster
 from proa.lab.services import images, registry
-from proa.lab.site import server_port
 from proa.lab.tours.cluster import wait_for
+from proa.testbed import process
+from proa.testbed.site import server_port
 from support import apps
 
 pytestmark = pytest.mark.machine

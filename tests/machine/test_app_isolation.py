@@ -15,10 +15,11 @@ import yaml
 
 from proa.autopilot import apps, machine
 from proa.autopilot.settings import AppSettings, MachineSettings
-from proa.lab import releases, trial, up
-from proa.lab.isolation import TABLE, Isolation
+from proa.lab import releases
 from proa.lab.services import registry
 from proa.lab.tours import actions
+from proa.testbed import trial, up
+from proa.testbed.isolation import TABLE, Isolation
 from proa.wire.errors import UserError
 from support import released
 

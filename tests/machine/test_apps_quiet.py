@@ -5,12 +5,13 @@ import json
 import pytest
 
 from proa import paths
-from proa.lab import hosting, process, releases, up
-from proa.lab.machines import machine, qemu, qmp
-from proa.lab.machines.emulator import Emulator
+from proa.lab import hosting, releases
 from proa.lab.services import images, visitors
 from proa.lab.services.visitors import Request, Server
 from proa.lab.tours import actions, tour
+from proa.testbed import process, up
+from proa.testbed.machines import machine, qemu, qmp
+from proa.testbed.machines.emulator import Emulator
 
 pytestmark = pytest.mark.machine
 

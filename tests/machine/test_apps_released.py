@@ -7,9 +7,10 @@ import subprocess
 
 import pytest
 
-from proa.lab import releases, site, up
+from proa.lab import releases
 from proa.lab.machines import cluster
 from proa.lab.tours import actions
+from proa.testbed import site, up
 from support import apps, released
 
 pytestmark = pytest.mark.machine

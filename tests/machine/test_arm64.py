@@ -11,11 +11,12 @@ from benchmarks.architectures import NEW, OLD
 from proa import paths
 from proa.factory.debian import sdk, store
 from proa.factory.debian.extract import extract
-from proa.lab import releases, site, up
-from proa.lab.machines import machine
-from proa.lab.machines.qemu import Firmware
+from proa.lab import releases
 from proa.lab.services import registry
 from proa.lab.tours import actions, tour
+from proa.testbed import site, up
+from proa.testbed.machines import machine
+from proa.testbed.machines.qemu import Firmware
 from proa.wire.architecture import AMD64, ARCHITECTURES, ARM64
 
 pytestmark = pytest.mark.machine

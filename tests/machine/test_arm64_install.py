@@ -9,11 +9,12 @@ from benchmarks import architectures
 from benchmarks.architectures import NEW
 
 from proa import paths
-from proa.lab import releases, site
-from proa.lab.machines import qemu
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Accelerator, Firmware
+from proa.lab import releases
 from proa.lab.tours import actions, tour
+from proa.testbed import site
+from proa.testbed.machines import qemu
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Accelerator, Firmware
 from proa.wire.architecture import ARM64
 
 pytestmark = pytest.mark.machine

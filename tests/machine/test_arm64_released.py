@@ -5,9 +5,10 @@ from benchmarks import architectures
 from benchmarks.architectures import NEW
 
 from proa import paths
-from proa.lab import releases, site, up
+from proa.lab import releases
 from proa.lab.machines import cluster
 from proa.lab.tours import actions, tour
+from proa.testbed import site, up
 from support import released
 
 pytestmark = pytest.mark.machine

@@ -12,15 +12,15 @@ import pytest
 
 from proa.autopilot import settings, steps, tell
 from proa.autopilot.context import Autopilot
-from proa.cli import progress
+from proa.cli.common import progress
 from proa.client.http import Client
-from proa.lab import process
 from proa.lab.tours import actions, autopilot, health
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.rollout import NAMES, SHOPS
 from proa.lab.tours.tour import Tour
 from proa.release.keys import Keys
 from proa.release.repository import ServerRepository
+from proa.testbed import process
 from support import steps as tour_steps
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]

@@ -16,14 +16,14 @@ from typing import Any
 
 import pytest
 
-from proa.lab import up
-from proa.lab.machines import accelerator, machine, shell
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import Firmware
-from proa.lab.machines.shell import Shell, ShellError
-from proa.lab.site import Site
 from proa.lab.tours import actions
+from proa.testbed import up
+from proa.testbed.machines import accelerator, machine, shell
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.machines.shell import Shell, ShellError
+from proa.testbed.site import Site
 
 pytestmark = pytest.mark.machine
 

@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab import process, up
-from proa.lab.machines import accelerator, machine, shell
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Record
-from proa.lab.machines.qemu import Firmware
-from proa.lab.site import Site, server_port
+from proa.testbed import process, up
+from proa.testbed.machines import accelerator, machine, shell
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Record
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.site import Site, server_port
 
 pytestmark = pytest.mark.machine
 

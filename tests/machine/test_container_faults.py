@@ -10,12 +10,12 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import up
-from proa.lab.machines.emulator import Emulator
 from proa.lab.services import lxc
 from proa.lab.tours import actions, tour
 from proa.lab.tours.containers import start, with_docker
 from proa.lab.tours.tour import Tour
+from proa.testbed import up
+from proa.testbed.machines.emulator import Emulator
 from support import registry
 from support.containers import WEB, containers, declare
 

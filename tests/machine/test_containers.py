@@ -9,9 +9,9 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab.machines.qemu import Firmware
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
+from proa.testbed.machines.qemu import Firmware
 from support.nodes import eventually
 
 pytestmark = pytest.mark.machine

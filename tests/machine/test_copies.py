@@ -7,9 +7,9 @@ import pytest
 
 from proa import paths
 from proa.lab import releases
-from proa.lab.machines import node, nspawn
 from proa.lab.tours import cluster, tour
 from proa.lab.tours.cluster import NAMES
+from proa.testbed.machines import node, nspawn
 
 pytestmark = [pytest.mark.machine, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
 

@@ -9,12 +9,14 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import releases, site, up
-from proa.lab.machines import configdrive, machine, metal, qemu
-from proa.lab.machines.qemu import Firmware
-from proa.lab.machines.shell import ShellError, make_key
+from proa.lab import releases
+from proa.lab.machines import metal
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
+from proa.testbed import site, up
+from proa.testbed.machines import configdrive, machine, qemu
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.machines.shell import ShellError, make_key
 
 pytestmark = pytest.mark.machine
 

@@ -17,7 +17,7 @@ import pytest
 
 from proa import paths
 from proa.factory import build, recipe
-from proa.lab.machines import configdrive
+from proa.testbed.machines import configdrive
 from support import guest
 from support.clouds import DMI, KEY, USER_DATA, WIRE_SERVER, metadata_service, smbios
 

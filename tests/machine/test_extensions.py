@@ -7,11 +7,12 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import releases, site, up
-from proa.lab.machines import machine
-from proa.lab.machines.qemu import Firmware
+from proa.lab import releases
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
+from proa.testbed import site, up
+from proa.testbed.machines import machine
+from proa.testbed.machines.qemu import Firmware
 
 pytestmark = pytest.mark.machine
 

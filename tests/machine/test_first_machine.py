@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from proa.fleet import builder
-from proa.lab import own_fleet
-from proa.lab.own_fleet import wait_for_version
+from proa.fleet.first_machine import builder
+from proa.lab import owner_files
+from proa.lab.owner_files import wait_for_version
 from support import rented
 
 pytestmark = pytest.mark.machine
@@ -16,7 +16,7 @@ pytestmark = pytest.mark.machine
 def lab(stage):
     with rented.running(stage.site) as provider:
         provider.type("proa init my-fleet", directory=".")
-        own_fleet.adapt(provider, check_seconds=20, health_seconds=90)
+        owner_files.adapt(provider, check_seconds=20, health_seconds=90)
         for name in ("web-1", "web-2"):
             address = provider.rent_container(name)
             provider.type(f"proa install root@{address} --yes {name} --signing automatic")
@@ -25,7 +25,7 @@ def lab(stage):
 
 def test_a_release_that_breaks_the_server_is_undone_with_its_database(lab):
     lab.type("proa backup proa.backup --no-releases")
-    script = own_fleet.PUBLISH_BROKEN_SERVER.encode()
+    script = owner_files.PUBLISH_BROKEN_SERVER.encode()
     lab.machines.shells["web-1"].run("sudo sh -e", stdin=script, timeout=1200)
     lab.type("proa rollout start stable 1.0.9")
     lab.wait_for("proa rollout", "stopped", 900)

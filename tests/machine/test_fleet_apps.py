@@ -11,12 +11,12 @@ import pytest
 
 from proa.autopilot import apps as test_apps
 from proa.autopilot.settings import AppSettings, MachineSettings
-from proa.lab import guest, process, up
-from proa.lab.machines import machine
-from proa.remote import machines as connections
 from proa.server.accounts import tokens
-from proa.server.fleet import machines as fleet_machines
 from proa.server.monitoring import apps as fleet_apps
+from proa.server.updates import machines as fleet_machines
+from proa.ssh import machines as connections
+from proa.testbed import guest, process, up
+from proa.testbed.machines import machine
 from proa.wire.errors import UserError
 from support import apps
 

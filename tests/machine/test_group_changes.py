@@ -9,11 +9,12 @@ import pytest
 import yaml
 
 from proa import paths
-from proa.lab import releases, site
+from proa.lab import releases
 from proa.lab.machines import cluster
-from proa.lab.machines.shell import ShellError
 from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
+from proa.testbed import site
+from proa.testbed.machines.shell import ShellError
 from support import registry, released
 
 pytestmark = pytest.mark.machine

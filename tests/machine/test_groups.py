@@ -10,12 +10,13 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import releases, site
+from proa.lab import releases
 from proa.lab.machines import cluster
-from proa.lab.machines.shell import ShellError
 from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
 from proa.machine.cluster import upgrade
+from proa.testbed import site
+from proa.testbed.machines.shell import ShellError
 
 pytestmark = pytest.mark.machine
 

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab.machines import configdrive
+from proa.testbed.machines import configdrive
 from support import guest
 from support.guest import Answer
 from support.guide import Example, examples

@@ -12,10 +12,12 @@ import re
 import pytest
 
 from proa import paths
-from proa.lab import releases, site, up
-from proa.lab.machines import machine, metal, qemu
-from proa.lab.machines.qemu import Firmware
+from proa.lab import releases
+from proa.lab.machines import metal
 from proa.lab.tours import actions, tour
+from proa.testbed import site, up
+from proa.testbed.machines import machine, qemu
+from proa.testbed.machines.qemu import Firmware
 from proa.wire import manifest, pe
 
 pytestmark = [

@@ -18,10 +18,10 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab.machines import qemu
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Accelerator
 from proa.machine.boot import gpt
+from proa.testbed.machines import qemu
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Accelerator
 from proa.wire import manifest
 from support.priority import prefer
 

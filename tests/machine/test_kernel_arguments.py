@@ -5,10 +5,10 @@ import json
 import pytest
 
 from proa import paths
-from proa.lab import up
-from proa.lab.machines import machine
-from proa.lab.machines.qemu import Firmware
 from proa.lab.tours import actions, tour
+from proa.testbed import up
+from proa.testbed.machines import machine
+from proa.testbed.machines.qemu import Firmware
 
 pytestmark = pytest.mark.machine
 

@@ -2,8 +2,8 @@
 
 import pytest
 
-from proa.lab import own_fleet
-from proa.lab.own_fleet import DOMAIN, edit, wait_for_version
+from proa.lab import owner_files
+from proa.lab.owner_files import DOMAIN, edit, wait_for_version
 from proa.lab.provider import FLEET
 from proa.wire.errors import ErrorKind
 from support import kubernetes_fleet
@@ -25,7 +25,7 @@ def lab(stage):
 def test_three_machines_run_a_shop_without_kubernetes(lab):
     lab.type(f"echo web-1 | {as_printed(lab, 'proa install')[0]}", "web-1 runs Proa 1.0.0")
     kubernetes_fleet.install_the_others(lab)
-    own_fleet.write_shop(lab, print)
+    owner_files.write_shop(lab, print)
     lab.type(f"proa deploy ~/shop/compose.yaml web-1 --domain {DOMAIN}", f"{DOMAIN} answers.")
 
 

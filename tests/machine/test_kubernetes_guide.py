@@ -2,7 +2,7 @@
 
 import pytest
 
-from proa.lab.own_fleet import wait_for_version
+from proa.lab.owner_files import wait_for_version
 from proa.lab.tours.kubernetes import PATIENCE
 from support import kubernetes_fleet
 from support.kubernetes_fleet import NAMES, as_printed

@@ -4,11 +4,12 @@ import json
 
 import pytest
 
-from proa.lab import releases, up
+from proa.lab import releases
 from proa.lab.kubernetes import recipe
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import BROKEN, HARMLESS, PAGE, PATIENCE, STATUS, VERSION, kubectl
+from proa.testbed import up
 
 pytestmark = pytest.mark.machine
 

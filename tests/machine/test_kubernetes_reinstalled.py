@@ -6,11 +6,11 @@ import subprocess
 
 import pytest
 
-from proa.lab.machines import node
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, VERSION, in_pod, kubectl
 from proa.machine.cluster.members import REPLACE_SECONDS
+from proa.testbed.machines import node
 from support.kubernetes_nodes import wait_until_connected
 
 pytestmark = pytest.mark.machine

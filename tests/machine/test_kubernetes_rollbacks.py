@@ -2,12 +2,13 @@
 
 import pytest
 
-from proa.lab import releases, up
+from proa.lab import releases
 from proa.lab.kubernetes import recipe
 from proa.lab.machines import soft_reboot
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PAGE, PATIENCE, STATUS, VERSION, in_pod, kubectl
+from proa.testbed import up
 
 pytestmark = pytest.mark.machine
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from proa import paths
-from proa.lab import up
 from proa.lab.machines import metal as hardware
-from proa.lab.machines import qemu, qmp
 from proa.lab.tours import actions, metal, tour
 from proa.lab.tours.tour import Tour
+from proa.testbed import up
+from proa.testbed.machines import qemu, qmp
 from support import steps
 
 pytestmark = [

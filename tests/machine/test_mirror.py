@@ -12,10 +12,12 @@ import os
 import pytest
 
 from proa import paths
-from proa.lab import releases, site, up
-from proa.lab.machines import machine, metal
-from proa.lab.machines.qemu import Firmware
+from proa.lab import releases
+from proa.lab.machines import metal
 from proa.lab.tours import actions, tour
+from proa.testbed import site, up
+from proa.testbed.machines import machine
+from proa.testbed.machines.qemu import Firmware
 
 pytestmark = [
     pytest.mark.machine,

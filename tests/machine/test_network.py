@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from proa.lab.machines import configdrive
+from proa.testbed.machines import configdrive
 from support import guest
 
 pytestmark = pytest.mark.machine

@@ -20,11 +20,11 @@ from proa import paths
 from proa.factory.debian import sdk
 from proa.factory.platforms import make
 from proa.factory.signing import ssh
-from proa.lab import up
-from proa.lab.machines import configdrive, qemu, shell
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Accelerator
-from proa.lab.site import Site
+from proa.testbed import up
+from proa.testbed.machines import configdrive, qemu, shell
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Accelerator
+from proa.testbed.site import Site
 from support.clouds import DMI, NAMESPACE, WIRE_SERVER, metadata_service
 from support.priority import prefer
 

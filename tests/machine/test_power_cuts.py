@@ -25,15 +25,15 @@ from typing import Any
 import pytest
 
 from proa import paths
-from proa.lab import process, site, up
-from proa.lab.machines import accelerator, machine, qemu, shell
-from proa.lab.machines.configdrive import cloud_config
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import Firmware
-from proa.lab.machines.shell import Shell, ShellError
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
+from proa.testbed import process, site, up
+from proa.testbed.machines import accelerator, machine, qemu, shell
+from proa.testbed.machines.configdrive import cloud_config
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.machines.shell import Shell, ShellError
 
 pytestmark = pytest.mark.machine
 

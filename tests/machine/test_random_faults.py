@@ -15,11 +15,12 @@ from typing import NamedTuple
 import pytest
 
 from proa import paths
-from proa.lab import releases, site, up
+from proa.lab import releases
 from proa.lab.machines import cluster
-from proa.lab.machines.shell import ShellError
 from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
+from proa.testbed import site, up
+from proa.testbed.machines.shell import ShellError
 from support import faults
 from support.faults import GROUP, KEEP
 

@@ -8,10 +8,11 @@ import json
 import pytest
 
 from proa import paths
-from proa.lab import releases, up
-from proa.lab.machines import accelerator, machine, nspawn, shell
-from proa.lab.machines.emulator import Emulator
+from proa.lab import releases
 from proa.lab.tours import tour
+from proa.testbed import up
+from proa.testbed.machines import accelerator, machine, nspawn, shell
+from proa.testbed.machines.emulator import Emulator
 from support import released
 from support.nodes import eventually
 

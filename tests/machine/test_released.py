@@ -5,12 +5,13 @@ from __future__ import annotations
 import pytest
 
 from proa import paths
-from proa.lab import releases, up
-from proa.lab.machines import accelerator, machine, shell
-from proa.lab.machines.configdrive import cloud_config
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Firmware
+from proa.lab import releases
 from proa.lab.tours import actions, tour
+from proa.testbed import up
+from proa.testbed.machines import accelerator, machine, shell
+from proa.testbed.machines.configdrive import cloud_config
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Firmware
 from support import released
 
 pytestmark = pytest.mark.machine

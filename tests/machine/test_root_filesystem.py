@@ -5,10 +5,12 @@ from __future__ import annotations
 import pytest
 
 from proa import paths
-from proa.lab import releases, site, up
-from proa.lab.machines import machine, metal
+from proa.lab import releases
+from proa.lab.machines import metal
 from proa.lab.tours import actions, tour
 from proa.machine.system.errors import Code
+from proa.testbed import site, up
+from proa.testbed.machines import machine
 from support import released
 
 pytestmark = pytest.mark.machine

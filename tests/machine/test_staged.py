@@ -3,11 +3,11 @@
 import pytest
 
 from proa import paths
-from proa.lab import up
-from proa.lab.machines import machine
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Firmware
 from proa.lab.tours import actions, tour
+from proa.testbed import up
+from proa.testbed.machines import machine
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Firmware
 
 pytestmark = pytest.mark.machine
 

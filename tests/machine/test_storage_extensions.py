@@ -6,11 +6,12 @@ import pytest
 import yaml
 
 from proa import paths
-from proa.lab import releases, site, up
-from proa.lab.machines import accelerator, machine, shell
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST, Firmware
+from proa.lab import releases
 from proa.lab.tours import actions, tour
+from proa.testbed import site, up
+from proa.testbed.machines import accelerator, machine, shell
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import HOST_SEEN_FROM_GUEST, Firmware
 from support import nfs
 
 pytestmark = [

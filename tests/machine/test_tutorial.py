@@ -6,8 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from proa.lab import own_fleet
-from proa.lab.own_fleet import DOMAIN, edit, wait_for_version
+from proa.lab import owner_files
+from proa.lab.owner_files import DOMAIN, edit, wait_for_version
 from support import rented
 
 pytestmark = pytest.mark.machine
@@ -30,7 +30,7 @@ def lab(stage):
 
 def test_the_first_machine_builds_its_release_and_runs_the_fleet(lab):
     lab.type(as_printed(lab, 0), directory=".")
-    own_fleet.adapt(lab, check_seconds=20, health_seconds=90)
+    owner_files.adapt(lab, check_seconds=20, health_seconds=90)
     lab.rent_container("web-1")
     lab.type(f"echo web-2 | {as_printed(lab, 1)}", "nothing was changed", status=2)
     assert not (lab.laptop.home / "my-fleet/proa-fleet.json").exists()
@@ -47,7 +47,7 @@ def test_a_repeated_installation_continues(lab):
 
 
 def test_the_shop_answers_by_https(lab):
-    own_fleet.write_shop(lab, print)
+    owner_files.write_shop(lab, print)
     lab.type(as_printed(lab, 2), f"https://{DOMAIN} answers.")
 
 

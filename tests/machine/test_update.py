@@ -7,10 +7,10 @@ from collections.abc import Iterator
 import pytest
 
 from proa import paths
-from proa.lab import up
-from proa.lab.machines import machine
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Step, Tour
+from proa.testbed import up
+from proa.testbed.machines import machine
 from support import steps
 
 pytestmark = pytest.mark.machine

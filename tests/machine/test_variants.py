@@ -12,12 +12,13 @@ import pytest
 
 from proa import paths
 from proa.factory.platforms import live
-from proa.lab import releases, site
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Firmware
+from proa.lab import releases
 from proa.lab.services.mirror import Mirror
-from proa.lab.site import Site
 from proa.lab.tours import actions, tour
+from proa.testbed import site
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.site import Site
 from support import nodes
 
 pytestmark = pytest.mark.machine

@@ -6,8 +6,9 @@ The machine carries the rows of the table of verdicts that need no extension.
 import pytest
 
 from proa import paths
-from proa.lab import releases, up
+from proa.lab import releases
 from proa.lab.tours import actions, tour
+from proa.testbed import up
 from support import released
 from support.table import EXTENSIONS, Table
 from support.workloads import WAYS

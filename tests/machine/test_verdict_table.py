@@ -9,8 +9,9 @@ import json
 import pytest
 
 from proa import paths
-from proa.lab import releases, up
+from proa.lab import releases
 from proa.lab.tours import actions, tour
+from proa.testbed import up
 from proa.wire import findings, health
 from proa.wire.findings import Kind
 from support.table import EXTENSIONS, Table

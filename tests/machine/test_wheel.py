@@ -6,7 +6,7 @@ import httpx
 import pytest
 
 from proa import paths
-from proa.lab.site import Site
+from proa.testbed.site import Site
 from support.wheel import Installed
 
 pytestmark = [pytest.mark.machine, pytest.mark.slow]

@@ -9,11 +9,12 @@ import json
 import pytest
 
 from proa import paths
-from proa.lab import releases, site, up
-from proa.lab.machines import machine
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.qemu import Firmware
+from proa.lab import releases
 from proa.lab.tours import actions, tour
+from proa.testbed import site, up
+from proa.testbed.machines import machine
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.qemu import Firmware
 from proa.wire import findings, health
 
 pytestmark = pytest.mark.machine

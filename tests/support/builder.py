@@ -17,9 +17,9 @@ from proa.factory import build, digest, recipe
 from proa.factory.debian import lock, store
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.lock_file import LockResult
-from proa.lab.app_copy import AppCopy
-from proa.lab.trial import Boot, Image, MachineVerdict
-from proa.server.fleet import channels
+from proa.server.updates import channels
+from proa.testbed.app_copy import AppCopy
+from proa.testbed.trial import Boot, Image, MachineVerdict
 from proa.wire import manifest
 from proa.wire.apps import Outcome, Task
 from proa.wire.errors import ErrorKind, UserError

@@ -9,8 +9,8 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.lab.machines.machine import free_port
 from proa.machine.cluster.etcd import Etcd as Client
+from proa.testbed.machines.machine import free_port
 
 # Runs a program of the release with the release's own libraries. The mount ends with the process.
 _RUN = r"""

@@ -10,8 +10,8 @@ import time
 from pathlib import Path
 from typing import NamedTuple
 
-from proa.lab.machines.shell import ShellError
 from proa.lab.tours.cluster import wait_for
+from proa.testbed.machines.shell import ShellError
 
 KEEP = 4
 GROUP = "alpha"

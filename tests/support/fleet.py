@@ -15,13 +15,13 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from proa.factory.signing import keys, repository
 from proa.server.cluster import admin, joining, reports
 from proa.server.context import RequestContext
-from proa.server.fleet import channels, checks, inventory, rollouts
-from proa.server.fleet.checks import CheckRequest
-from proa.server.fleet.pace import Load
-from proa.server.fleet.supervisor import Supervisor
 from proa.server.repository.catalogue import CatalogueReader
 from proa.server.store import machines
 from proa.server.store.database import Store
+from proa.server.updates import channels, checks, inventory, rollouts
+from proa.server.updates.checks import CheckRequest
+from proa.server.updates.pace import Load
+from proa.server.updates.supervisor import Supervisor
 from proa.wire import cluster_state, health_report, join, omaha
 from proa.wire.app_report import ReportedApp
 from proa.wire.cluster_state import GroupState, Instance, Machine, Service, Summary

@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa import paths
-from proa.lab.machines import accelerator, qemu
-from proa.lab.machines.emulator import Emulator
+from proa.testbed.machines import accelerator, qemu
+from proa.testbed.machines.emulator import Emulator
 from support.cpio import newc
 from support.priority import prefer
 

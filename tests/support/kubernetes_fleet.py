@@ -6,8 +6,8 @@ import re
 import ssl
 from pathlib import Path
 
-from proa.lab import kubernetes, own_fleet
-from proa.lab.own_fleet import edit
+from proa.lab import kubernetes, owner_files
+from proa.lab.owner_files import edit
 from proa.lab.provider import FLEET
 from proa.lab.services.kubernetes import programs, serving
 from proa.lab.tours.kubernetes import PATIENCE, VERSION
@@ -87,7 +87,7 @@ def _tls_of_the_registry(services):
 
 
 def _adapt(lab, services, mirror):
-    own_fleet.adapt(lab, check_seconds=60, health_seconds=400)
+    owner_files.adapt(lab, check_seconds=60, health_seconds=400)
     with (lab.laptop.home / FLEET / "server.env").open("a") as variables:
         variables.writelines(f"{name}={url}\n" for name, url in mirror.items())
     certificate = services.images.certificate.read_text()

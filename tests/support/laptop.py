@@ -22,10 +22,10 @@ LINUX_ONLY = {
 
 
 def stand_in_for_kexec():
-    from proa.factory.takeover import disks, look
-    from proa.remote.install import Installation
+    from proa.install import disks, preflight
+    from proa.install.installation import Installation
 
-    parse = look.parse
+    parse = preflight.parse
     run = Installation.run
 
     def parse_container(output, mirror):
@@ -58,7 +58,7 @@ def stand_in_for_kexec():
             raise KeyboardInterrupt
         return None
 
-    look.parse = parse_container
+    preflight.parse = parse_container
     Installation.run = ask_provider
 
 

@@ -18,11 +18,11 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from proa import paths
-from proa.lab.machines.machine import free_port
 from proa.server import context, operations
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Scope
 from proa.server.store import machines, tables
+from proa.testbed.machines.machine import free_port
 from proa.wire import omaha, report
 from support.fleet import app
 

@@ -6,14 +6,14 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from proa.lab import up
-from proa.lab.machines import nspawn, shell
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.configdrive import cloud_config
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.nspawn import Machine
-from proa.lab.machines.shell import Shell
-from proa.lab.site import Site
+from proa.testbed import up
+from proa.testbed.machines import nspawn, shell
+from proa.testbed.machines.configdrive import cloud_config
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.nspawn import Machine
+from proa.testbed.machines.shell import Shell
+from proa.testbed.site import Site
 
 
 def drop(machines: Cluster, name: str, *packets: str) -> None:

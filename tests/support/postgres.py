@@ -15,8 +15,8 @@ from pathlib import Path
 
 import psycopg
 
-from proa.lab.machines.machine import free_port
 from proa.server.store.database import Store
+from proa.testbed.machines.machine import free_port
 
 
 class Postgres:

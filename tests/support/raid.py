@@ -7,8 +7,8 @@ import subprocess
 import uuid
 from pathlib import Path
 
-from proa.lab.machines import machine, qemu
 from proa.lab.machines.metal import Metal
+from proa.testbed.machines import machine, qemu
 
 _MIB = 2048  # sectors
 # Start and size in MiB. An array's data begins 1 MiB after the start of its partition.

@@ -16,7 +16,7 @@ import pytest
 from proa import paths
 from proa.factory import cache
 from proa.factory.debian import archive, snapshot
-from proa.lab.site import Site
+from proa.testbed.site import Site
 
 CHECKOUT = Path(__file__).parents[2]
 

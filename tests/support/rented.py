@@ -5,9 +5,10 @@ import shutil
 from pathlib import Path
 
 from proa.factory.image import assemble
-from proa.lab import process, up
-from proa.lab.machines import nspawn, rented
+from proa.lab.machines import rented
 from proa.lab.provider import FLEET, Provider
+from proa.testbed import process, up
+from proa.testbed.machines import nspawn
 
 
 class FastProvider(Provider):

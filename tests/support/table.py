@@ -9,11 +9,11 @@ import tarfile
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from proa.lab import site
-from proa.lab.machines import machine
-from proa.lab.machines.qemu import Firmware
-from proa.lab.machines.shell import ShellError
 from proa.lab.tours import actions, tour
+from proa.testbed import site
+from proa.testbed.machines import machine
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.machines.shell import ShellError
 from proa.wire import findings, health
 from proa.wire.findings import Kind
 from proa.wire.health import Change

@@ -16,8 +16,8 @@ from typing import cast
 from proa.factory.signing import keys, repository
 from proa.machine.commands import proactl
 from proa.server import context
-from proa.server.fleet import channels, inventory
 from proa.server.run import ServerSettings
+from proa.server.updates import channels, inventory
 from proa.wire import manifest, report
 from support.machine import Machine, Release, make_release
 from support.server import running

@@ -17,12 +17,12 @@ from pathlib import Path
 from proa.factory.signing import keys, repository
 from proa.lab.services import simulated
 from proa.lab.services.simulated import Behaviour, Fate, Phase
-from proa.server.fleet import machines, rollouts
-from proa.server.fleet.pace import Load
-from proa.server.fleet.supervisor import Supervisor
 from proa.server.model import RolloutState, Rules
 from proa.server.store import channels
 from proa.server.store.database import Store
+from proa.server.updates import machines, rollouts
+from proa.server.updates.pace import Load
+from proa.server.updates.supervisor import Supervisor
 from support.fleet import START, Server
 from support.releases import make_release
 

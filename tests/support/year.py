@@ -11,10 +11,10 @@ from collections import Counter
 from dataclasses import dataclass, field
 
 from proa.lab.services.simulated import Phase
-from proa.server.fleet import channels, machines, rollouts
 from proa.server.model import RolloutState
 from proa.server.monitoring import status
 from proa.server.store import machines as stored_machines
+from proa.server.updates import channels, machines, rollouts
 from proa.wire.errors import UserError
 from support.world import CHANNEL, DAY, FIRST_VERSION, HOUR, MINUTE, WEEK, Flaw, Habits, Host, World
 

@@ -11,7 +11,7 @@ import pytest
 from proa import paths
 from proa.factory import digest, publish
 from proa.factory.signing import repository, sweep
-from proa.fleet import transfer
+from proa.ssh import transfer
 from proa.wire.errors import ErrorKind, UserError
 from support import fleet
 from support.releases import make_release
@@ -19,16 +19,18 @@ from support.unreadable import unreadable
 
 # The code that manages the owner's data: keys, repositories, backups, fleets and applications.
 DATA_MODULES = (
-    "cli/backup.py",
-    "cli/lock.py",
-    "cli/options.py",
+    "cli/building/lock.py",
+    "cli/common/options.py",
+    "cli/serving/backup.py",
+    "deploy/*.py",
     "factory/publish.py",
     "factory/remote/*.py",
     "factory/signing/*.py",
     "fleet/**/*.py",
+    "install/installation.py",
     "release/**/*.py",
-    "remote/**/*.py",
     "server/**/*.py",
+    "ssh/*.py",
 )
 
 

@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from proa.autopilot import copies
-from proa.lab.isolation import Isolation
-from proa.lab.trial import TrialMachine
-from proa.remote import bundle, deploy, project
-from proa.remote.bundle import Bundle
-from proa.remote.project import Project
+from proa.deploy import bundle, project, rolling
+from proa.deploy.bundle import Bundle
+from proa.deploy.project import Project
+from proa.testbed.isolation import Isolation
+from proa.testbed.trial import TrialMachine
 from proa.wire import app_settings
 from proa.wire.app_settings import Settings
 from proa.wire.apps import Task, summary
@@ -111,7 +111,7 @@ def deploy_all(
 def _pack(app: AppSettings, directory: Path) -> tuple[Task, Bundle]:
     found = _load(app)
     packed = bundle.pack(found, directory / found.name, _ignore)
-    return deploy.task_for(found, packed, options(app, found)), packed
+    return rolling.task_for(found, packed, options(app, found)), packed
 
 
 def _load(app: AppSettings) -> Project:

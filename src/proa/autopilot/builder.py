@@ -12,7 +12,7 @@ from proa.factory import build, lock_file, worker
 from proa.factory.build import BuildOptions
 from proa.factory.lock_file import LockOptions, LockResult
 from proa.factory.progress import Report
-from proa.lab.trial import TrialMachine
+from proa.testbed.trial import TrialMachine
 
 
 class Builder(Protocol):

@@ -10,13 +10,13 @@ from enum import StrEnum
 
 from proa.autopilot.state import ReleaseRecord
 from proa.client.server import Server
-from proa.server.fleet import channels, inventory, rollouts
-from proa.server.fleet.overview import Overview
 from proa.server.model import RolloutState, Trust
 from proa.server.monitoring import status
 from proa.server.releases import publications, release_list
 from proa.server.repository.listing import PublishedRelease
 from proa.server.repository.waiting import Waiting
+from proa.server.updates import channels, inventory, rollouts
+from proa.server.updates.overview import Overview
 from proa.wire import variant
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.version import parse

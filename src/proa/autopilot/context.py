@@ -25,12 +25,12 @@ from proa.autopilot.state import AutopilotState
 from proa.client.server import Server
 from proa.factory import atomic
 from proa.factory.debian import store
-from proa.lab import up
-from proa.lab.progress import within
-from proa.lab.site import Site
 from proa.release.fetch import fetch
 from proa.release.keys import Keys
 from proa.release.repository import Repository
+from proa.testbed import up
+from proa.testbed.progress import within
+from proa.testbed.site import Site
 from proa.wire import manifest
 from proa.wire.errors import ErrorKind, UserError
 

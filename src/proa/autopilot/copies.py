@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.lab.app_copy import AppCopy, CopyFailed, NeedsNetwork
-from proa.lab.isolation import Isolation
-from proa.lab.trial import TrialMachine
-from proa.remote.bundle import Bundle
+from proa.deploy.bundle import Bundle
+from proa.testbed.app_copy import AppCopy, CopyFailed, NeedsNetwork
+from proa.testbed.isolation import Isolation
+from proa.testbed.trial import TrialMachine
 from proa.wire.apps import Outcome, Task
 
 

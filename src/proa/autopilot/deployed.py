@@ -11,9 +11,9 @@ from pathlib import Path
 
 from proa import paths
 from proa.autopilot import copies
-from proa.lab.isolation import Isolation
-from proa.lab.trial import TrialMachine
-from proa.remote.bundle import Bundle
+from proa.deploy.bundle import Bundle
+from proa.testbed.isolation import Isolation
+from proa.testbed.trial import TrialMachine
 from proa.wire import apps
 
 DIRECTORY = "deployed-apps"

@@ -18,16 +18,16 @@ from proa import paths
 from proa.autopilot import apps
 from proa.autopilot.settings import MachineSettings
 from proa.factory.progress import Report
-from proa.lab import process, up
-from proa.lab.guest import Guest
-from proa.lab.machines import accelerator, machine, nspawn, shell
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Record
-from proa.lab.machines.qemu import Accelerator, Firmware
-from proa.lab.machines.shell import ShellError
-from proa.lab.site import Site
 from proa.machine.apps import DECLARED
 from proa.machine.cloudconfig import examine
+from proa.testbed import process, up
+from proa.testbed.guest import Guest
+from proa.testbed.machines import accelerator, machine, nspawn, shell
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Record
+from proa.testbed.machines.qemu import Accelerator, Firmware
+from proa.testbed.machines.shell import ShellError
+from proa.testbed.site import Site
 from proa.wire import pe
 from proa.wire.architecture import ARCHITECTURES, HOST
 from proa.wire.errors import ErrorKind, UserError

@@ -18,7 +18,7 @@ from proa.autopilot.state import AutopilotState, Block, Hold, Job, Update, Updat
 from proa.factory import build, recipe
 from proa.factory.debian import lock
 from proa.factory.progress import Report
-from proa.lab import up
+from proa.testbed import up
 from proa.wire import variant
 from proa.wire.errors import ErrorKind
 from proa.wire.manifest import Manifest

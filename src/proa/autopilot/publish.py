@@ -17,11 +17,11 @@ from proa.autopilot.state import AutopilotState, Block, Hold, Job, ReleaseRecord
 from proa.factory.debian import lock
 from proa.factory.progress import WARNING
 from proa.factory.signing import keys
-from proa.lab.progress import within
 from proa.release.prune import prune
 from proa.release.publish import PublishOptions, publish
 from proa.release.submit import SubmitOptions, submit
-from proa.server.fleet import rollouts
+from proa.server.updates import rollouts
+from proa.testbed.progress import within
 from proa.wire.errors import ErrorKind
 from proa.wire.version import parse
 

@@ -15,10 +15,10 @@ from proa.autopilot.channel import ReleaseStatus
 from proa.autopilot.context import Autopilot
 from proa.autopilot.message import Message
 from proa.autopilot.state import AutopilotState, Hold, UpdateKind
-from proa.server.fleet import autopilot
 from proa.server.monitoring import chat, webhook
 from proa.server.monitoring.issue import Level
 from proa.server.store.autopilots import HeldPackage
+from proa.server.updates import autopilot
 from proa.wire.errors import UserError
 
 # Mirrors are often inconsistent for an hour, so a failure is news only after that.

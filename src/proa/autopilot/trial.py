@@ -25,13 +25,13 @@ from proa.factory.image import assemble
 from proa.factory.publish import extensions
 from proa.factory.signing import keys
 from proa.factory.signing.targets import variant_directory
-from proa.lab import up
-from proa.lab.machines.shell import ShellError
-from proa.lab.site import Site
-from proa.lab.trial import Baseline, Outcome, TrialMachine, TrialResult, observe, try_update
 from proa.release.payloads import PayloadOptions
 from proa.release.publish import PublishOptions
-from proa.server.fleet.channels import set_channel
+from proa.server.updates.channels import set_channel
+from proa.testbed import up
+from proa.testbed.machines.shell import ShellError
+from proa.testbed.site import Site
+from proa.testbed.trial import Baseline, Outcome, TrialMachine, TrialResult, observe, try_update
 from proa.wire import variant
 from proa.wire.errors import ErrorKind, UserError
 

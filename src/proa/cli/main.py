@@ -19,27 +19,29 @@ from types import FrameType
 from typing import Any
 
 from proa import __version__, paths
-from proa.cli import exits, host
+from proa.cli import host
+from proa.cli.common import exits
 from proa.wire.errors import ErrorKind, UserError
 
-# In the order of `proa --help`. Each is a module here: its docstring describes the command, EPILOG
-# and EXITS are the end of its help, arguments() adds its options, and run() returns its exit
-# status. An optional check() rejects wrong arguments. The launcher calls it before it installs
-# anything if the module imports no library, so the commands of a first run import them late.
+# Each group of `proa --help` is a package here, and each command is a module in it. Its docstring
+# describes the command, EPILOG and EXITS are the end of its help, arguments() adds its options, and
+# run() returns its exit status. An optional check() rejects wrong arguments. The launcher calls it
+# before it installs anything if the module imports no library, so the commands of a first run
+# import them late.
 _GROUPS = {
-    "start here": {
+    ("start", "start here"): {
         "up": "build Proa and boot it in a virtual machine",
         "init": "start the directory of a fleet",
         "install": "replace the system of a rented server with Proa",
         "deploy": "run a Compose file with HTTPS, or send what has changed in the directory",
         "status": "show whether anything is wrong with the fleet, or show the test machine",
     },
-    "run applications": {
+    ("applications", "run applications"): {
         "ssh": "open a shell on a machine",
         "apps": "list applications; show their logs and history; roll back or remove them",
         "kubeconfig": "let kubectl on this computer use your Kubernetes",
     },
-    "test machines": {
+    ("testing", "test machines"): {
         "try": "build your recipe, update the machine to it, and show the verdict",
         "console": "open the machine's serial console",
         "down": "remove the machine",
@@ -47,31 +49,31 @@ _GROUPS = {
         "lab": "simulate a fleet of machines, to try rollouts",
         "test": "check and test this checkout",
     },
-    "build a release": {
+    ("building", "build a release"): {
         "config": "check a cloud-config",
         "lock": "choose the exact Debian packages of a release, and keep them",
         "build": "build a release from Debian packages",
         "changes": "compare two releases: packages, security fixes, size, reboot",
         "payload": "make, inspect, apply and verify update payloads",
     },
-    "make images of it": {
+    ("images", "make images of it"): {
         "image": "make images of a release for clouds, hypervisors and network boot",
         "iso": "put a cloud-config into a CD image or a configuration disk",
     },
-    "sign and publish it": {
+    ("signing", "sign and publish it"): {
         "keys": "create and rotate the keys that sign releases",
         "publish": "sign a release and publish it, here or on a server",
         "sign": "review a release from the build machine, sign it, and start its rollout",
         "repo": "list, sign and withdraw published releases",
         "autopilot": "turn Debian's updates into tested releases and rollouts",
     },
-    "ship it to a fleet": {
+    ("shipping", "ship it to a fleet"): {
         "rollout": "ship a release in waves; watch it, stop it, or take it back",
         "channel": "set the version that machines are updated to",
         "group": "set the channel that a group of machines follows",
         "reboots": "show which machines reboot, and limit how many do",
     },
-    "watch a fleet": {
+    ("watching", "watch a fleet"): {
         "dashboard": "open the dashboard in the browser",
         "machines": "list, approve, pin and label machines",
         "why": "explain why a machine runs its version, and what happens next",
@@ -79,20 +81,21 @@ _GROUPS = {
         "activity": "show who changed what on the update server",
         "cluster": "create clusters, and let machines join them",
     },
-    "run the update server": {
+    ("serving", "run the update server"): {
         "serve": "run the update server",
         "user": "add people to the dashboard, and print their login links",
         "token": "create and revoke tokens for the API and for enrolling machines",
         "backup": "save the server's database, repository and online keys",
         "restore": "restore a server from a backup",
     },
-    "set up this computer": {
+    ("setup", "set up this computer"): {
         "login": "let the commands on this computer use an update server",
         "logout": "use the database on this computer again",
         "completion": "set up the Tab key for bash, zsh or fish",
     },
 }
 COMMANDS = {name: summary for group in _GROUPS.values() for name, summary in group.items()}
+_PACKAGES = {name: package for (package, _), group in _GROUPS.items() for name in group}
 
 EPILOG = """\
 examples:
@@ -212,7 +215,7 @@ def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
         )
         # Importing a module also imports what its command needs, so import no others.
         if name == chosen:
-            command = importlib.import_module(f"proa.cli.{name}")
+            command = importlib.import_module(f"proa.cli.{_PACKAGES[name]}.{name}")
             subparser.description = command.__doc__
             subparser.epilog = f"{command.EPILOG}\n{exits.table(getattr(command, 'EXITS', {}))}"
             command.arguments(subparser)
@@ -222,7 +225,7 @@ def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
 
 def _description() -> str:
     lines = ["Build, publish and run Proa, an operating system that updates itself."]
-    for title, commands in _GROUPS.items():
+    for (_, title), commands in _GROUPS.items():
         lines += ["", f"{title}:"]
         lines += [f"  {name:12}{summary}" for name, summary in commands.items()]
     return "\n".join(lines)

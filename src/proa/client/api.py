@@ -10,7 +10,6 @@ from proa import paths
 from proa.client import http, logins
 from proa.client.server import LocalServer, Server, choose_database
 from proa.server import context
-from proa.server.fleet import channels, inventory, machines, overview, rollouts
 from proa.server.model import RolloutState as RolloutState
 from proa.server.model import Rules as Rules
 from proa.server.monitoring import status, why
@@ -18,6 +17,7 @@ from proa.server.monitoring.status import FleetStatus as FleetStatus
 from proa.server.releases import audit, release_list
 from proa.server.releases.changes import Changes as Changes
 from proa.server.repository.listing import Listing as Listing
+from proa.server.updates import channels, inventory, machines, overview, rollouts
 from proa.server.vulnerabilities.audit import Audit
 
 Channel: TypeAlias = channels.ListedChannel

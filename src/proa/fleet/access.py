@@ -13,11 +13,11 @@ from collections.abc import Iterator
 
 from proa import paths
 from proa.client import http, logins
-from proa.factory.takeover.remote import Remote
-from proa.fleet import transfer
 from proa.fleet.directory import PORT, Fleet
-from proa.remote.install import work_directory
+from proa.install.installation import work_directory
 from proa.server.accounts import tokens
+from proa.ssh import transfer
+from proa.ssh.connection import Remote
 from proa.wire.errors import ErrorKind, UserError
 
 SERVER_HOME = "/var/lib/proa-server"

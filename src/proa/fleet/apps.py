@@ -11,12 +11,13 @@ from typing import Any
 from proa import paths
 from proa.autopilot import deployed
 from proa.autopilot.apps import harmless_options
+from proa.deploy import bundle, project, rolling
+from proa.deploy.project import Project
 from proa.factory.progress import Report
-from proa.factory.takeover.remote import Remote
-from proa.fleet import builder, signing, transfer
 from proa.fleet.directory import Fleet, FleetApp
-from proa.remote import bundle, deploy, project
-from proa.remote.project import Project
+from proa.fleet.first_machine import builder, signing
+from proa.ssh import transfer
+from proa.ssh.connection import Remote
 from proa.wire.apps import dump_task
 
 _COPIES = f"{builder.HOME}/home/{deployed.DIRECTORY}"
@@ -75,7 +76,7 @@ def send_copy(fleet: Fleet, first: Remote, found: Project, note: Report) -> None
     with tempfile.TemporaryDirectory(prefix="proa-") as directory:
         packed = bundle.pack(found, Path(directory, deployed.FILES), _ignore)
         slow = app.settings | {"timeout": "15m"}  # most servers must emulate the test machine
-        task = deploy.task_for(found, packed, harmless_options(slow, found))
+        task = rolling.task_for(found, packed, harmless_options(slow, found))
         files: transfer.Files = {deployed.FILES: packed.archive, deployed.TASK: dump_task(task)}
         transfer.send(first, target, files, mark, _ignore)
 

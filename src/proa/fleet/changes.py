@@ -6,12 +6,14 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from enum import StrEnum
 
-from proa.factory.takeover.remote import Remote, Unreachable
-from proa.fleet import access, config, kubernetes, setup, transfer
+from proa.fleet import access, config, kubernetes
 from proa.fleet.directory import Fleet
-from proa.fleet.inputs import Inputs
+from proa.fleet.first_machine import setup
+from proa.fleet.first_machine.inputs import Inputs
 from proa.paths import FLEET_FILE
 from proa.release.progress import Progress
+from proa.ssh import transfer
+from proa.ssh.connection import Remote, Unreachable
 from proa.wire.errors import ErrorKind, UserError
 
 _DEPLOYED = "/etc/proa/fleet/deployed"

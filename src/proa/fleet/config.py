@@ -6,11 +6,11 @@ import contextlib
 import hashlib
 import json
 
-from proa.factory.takeover.remote import Remote, Unreachable
 from proa.fleet import access
 from proa.fleet.directory import Fleet
 from proa.machine.cloudconfig import seed
 from proa.machine.system import CONFIG_TRIAL
+from proa.ssh.connection import Remote, Unreachable
 from proa.wire.errors import UserError
 from proa.wire.text import printable
 

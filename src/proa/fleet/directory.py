@@ -19,7 +19,7 @@ from typing import Any
 
 from proa import paths
 from proa.factory import atomic, cache
-from proa.remote.machines import Address
+from proa.ssh.machines import Address
 from proa.wire.apps import check_name
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import decode

@@ -18,17 +18,19 @@ from pathlib import Path
 from typing import Protocol
 
 from proa.factory.signing import keys, storage
-from proa.factory.takeover.look import MIB_PER_GB, Server
-from proa.factory.takeover.remote import Remote, Unreachable
-from proa.factory.takeover.run import Release
-from proa.fleet import access, changes, inputs, kubernetes, setup, signing, transfer
+from proa.fleet import access, changes, kubernetes
 from proa.fleet.directory import PORT, Fleet
-from proa.fleet.new_server import NewServer, certify
+from proa.fleet.first_machine import inputs, setup, signing
+from proa.fleet.first_machine.new_server import NewServer, certify
+from proa.install import installation as install
+from proa.install.installation import InstallOptions
+from proa.install.preflight import MIB_PER_GB, Server
+from proa.install.takeover import Release
 from proa.release.keys import Keys
 from proa.release.progress import Progress
-from proa.remote import install
-from proa.remote.install import InstallOptions
-from proa.remote.machines import ssh_settings
+from proa.ssh import transfer
+from proa.ssh.connection import Remote, Unreachable
+from proa.ssh.machines import ssh_settings
 from proa.wire import variant
 from proa.wire.architecture import BY_MACHINE
 from proa.wire.errors import ErrorKind, UserError

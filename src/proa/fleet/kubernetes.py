@@ -9,10 +9,9 @@ import yaml
 
 from proa.client.http import Client
 from proa.factory.recipe import Recipe
-from proa.factory.takeover import look
-from proa.factory.takeover.remote import Remote, Unreachable
-from proa.fleet import access, transfer
+from proa.fleet import access
 from proa.fleet.directory import Fleet
+from proa.install import preflight
 from proa.machine.cloudconfig import seed
 from proa.machine.cloudconfig.changes.files import CLUSTER_CONF
 from proa.machine.kubernetes.model import NODE_FILE
@@ -20,6 +19,8 @@ from proa.machine.system import KUBERNETES_CONF
 from proa.machine.update import EXTENSIONS_SERVICE, KUBERNETES_EXTENSION
 from proa.release.progress import Progress
 from proa.server.cluster import admin
+from proa.ssh import transfer
+from proa.ssh.connection import Remote, Unreachable
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.kubernetes import extension, version_of
 
@@ -49,9 +50,9 @@ def in_order(fleet: Fleet) -> list[str]:
 def obstacles(memory: int, position: int) -> Iterator[str]:
     """Yield why so many bytes are too few for the machine at this position of :func:`in_order`."""
     memory_mib = memory >> 20
-    if position == 0 and memory_mib < 4 * look.MIB_PER_GB:
+    if position == 0 and memory_mib < 4 * preflight.MIB_PER_GB:
         yield f"it has {memory_mib} MiB of memory; to build and run Kubernetes, it needs 4 GB"
-    elif position < CONTROL_PLANES and memory_mib < 2 * look.MIB_PER_GB:
+    elif position < CONTROL_PLANES and memory_mib < 2 * preflight.MIB_PER_GB:
         yield f"it has {memory_mib} MiB of memory; a control plane of Kubernetes needs 2 GB"
 
 
@@ -66,7 +67,7 @@ def check_control_planes(fleet: Fleet) -> None:
     for position, name in enumerate(in_order(fleet)[:CONTROL_PLANES]):
         try:
             with access.connected(fleet, name) as remote:
-                memory = look.memory_size(transfer.read(remote, "/proc/meminfo"), "MemTotal")
+                memory = preflight.memory_size(transfer.read(remote, "/proc/meminfo"), "MemTotal")
         except Unreachable as error:
             # The others would wait for it, and not reboot for updates meanwhile.
             message = f"Kubernetes cannot start without {name}: {error.message}"

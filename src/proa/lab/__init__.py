@@ -1,1 +1,1 @@
-"""Test machines in QEMU and systemd-nspawn, and fake cloud services."""
+"""Tours, and the simulated services that they and the tests need."""

@@ -19,14 +19,14 @@ import yaml
 
 from proa import paths
 from proa.factory.progress import Report
-from proa.lab import up
-from proa.lab.machines import root_disk
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.machine import free_port
 from proa.lab.services import pebble, registry
 from proa.lab.services.pebble import Authority
 from proa.lab.services.registry import Registry
 from proa.lab.services.visitors import Server
+from proa.testbed import up
+from proa.testbed.machines import root_disk
+from proa.testbed.machines.machine import free_port
 
 # The mount is private, so only the command sees it.
 _USE_DNS = 'mount --bind "$0" /etc/resolv.conf && exec "$@"'

@@ -13,7 +13,7 @@ from proa.factory.progress import Report
 from proa.lab.services import kubernetes, registry
 from proa.lab.services.images import Image
 from proa.lab.services.software import Software
-from proa.lab.site import Site
+from proa.testbed.site import Site
 
 PAGE = "This page is served by a pod on Proa."
 WEB = Image(

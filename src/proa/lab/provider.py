@@ -12,11 +12,13 @@ from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from proa.factory.progress import Report
-from proa.lab import hosting, process
-from proa.lab.machines import cluster, rented, shell
-from proa.lab.machines.machine import Machine
+from proa.lab import hosting
+from proa.lab.machines import cluster, rented
 from proa.lab.services.mirror import Mirror
-from proa.lab.site import Site
+from proa.testbed import process
+from proa.testbed.machines import shell
+from proa.testbed.machines.machine import Machine
+from proa.testbed.site import Site
 from proa.wire.errors import UserError
 
 FLEET = "my-fleet"

@@ -19,9 +19,9 @@ from proa.factory import cache
 from proa.factory.debian import snapshot
 from proa.factory.recipe import DEFAULT
 from proa.factory.signing import keys, secureboot
-from proa.lab import process, up
-from proa.lab.process import Process
-from proa.lab.site import Report, Site
+from proa.testbed import process, up
+from proa.testbed.process import Process
+from proa.testbed.site import Report, Site
 
 
 def make_keys(site: Site, *, secure_boot: bool = False) -> None:

@@ -21,10 +21,10 @@ from proa.release.prune import PruneResult
 from proa.release.repository import Repository, ServedRepository
 from proa.release.review import ReviewedRelease, review_release
 from proa.release.workspace import directory_of
-from proa.server.fleet import rollouts
 from proa.server.releases import publications, release_list
 from proa.server.releases.publications import Submission
 from proa.server.repository.waiting import Waiting
+from proa.server.updates import rollouts
 from proa.server.vulnerabilities.tracker import Tracker
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable

@@ -17,10 +17,10 @@ from proa.release.part import Part, parts_of
 from proa.release.payloads import PayloadMaker, PayloadOptions
 from proa.release.progress import SILENT, Progress
 from proa.release.repository import Repository, ServedRepository
-from proa.server.fleet import channels
 from proa.server.model import Rules
 from proa.server.releases import publications
 from proa.server.releases.publications import Submitted
+from proa.server.updates import channels
 from proa.wire.candidate import Candidate, CandidateFile
 from proa.wire.manifest import Manifest
 from proa.wire.text import printable

@@ -14,7 +14,9 @@ from proa.server.accounts import tokens, users
 from proa.server.accounts.tokens import Scope
 from proa.server.cluster import admin as clusters
 from proa.server.cluster import state
-from proa.server.fleet import (
+from proa.server.monitoring import apps, status, timeline, why, workload
+from proa.server.releases import audit, maintenance, publications, release_list
+from proa.server.updates import (
     activity_log,
     autopilot,
     channels,
@@ -23,8 +25,6 @@ from proa.server.fleet import (
     reboots,
     rollouts,
 )
-from proa.server.monitoring import apps, status, timeline, why, workload
-from proa.server.releases import audit, maintenance, publications, release_list
 
 PREFIX = "/api/v1"
 ALL_VALUES = "Proa-All-Values"

@@ -24,12 +24,12 @@ from proa.server.accounts.oidc.config import OidcConfig
 from proa.server.accounts.users import LoginLink
 from proa.server.addresses import Announcer
 from proa.server.context import Publisher
-from proa.server.fleet.pace import Load
 from proa.server.monitoring import notifier
 from proa.server.repository.catalogue import CatalogueReader
 from proa.server.repository.metadata import Unreadable
 from proa.server.store import settings as stored
 from proa.server.store.database import Location, Store
+from proa.server.updates.pace import Load
 from proa.server.vulnerabilities import refresh as refreshing
 from proa.server.vulnerabilities.tracker import TrackerLoader
 from proa.server.web import app, log_filter

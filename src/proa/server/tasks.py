@@ -9,12 +9,12 @@ from collections.abc import Callable
 from datetime import datetime
 
 from proa.server.addresses import Announcer
-from proa.server.fleet.lifecycle import ACTOR
-from proa.server.fleet.pace import Load
-from proa.server.fleet.supervisor import Supervisor
 from proa.server.monitoring.notifier import Notifier
 from proa.server.repository import loss_detection, uploads
 from proa.server.store import integrity
+from proa.server.updates.lifecycle import ACTOR
+from proa.server.updates.pace import Load
+from proa.server.updates.supervisor import Supervisor
 from proa.server.web.site import Site
 from proa.wire.errors import UserError
 

@@ -16,7 +16,7 @@ import yaml
 
 from proa.lab.machines import cluster
 from proa.lab.machines.cluster import Cluster
-from proa.lab.site import Site
+from proa.testbed.site import Site
 
 HERE = Path(__file__).parent
 

@@ -12,9 +12,9 @@ import yaml
 
 from proa.lab.machines import cluster
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.machine import free_port
 from proa.lab.services import ledger
-from proa.lab.site import Site
+from proa.testbed.machines.machine import free_port
+from proa.testbed.site import Site
 from support import apps
 
 # The tests start the timer's service themselves.

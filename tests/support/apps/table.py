@@ -14,7 +14,7 @@ import yaml
 from proa.lab.machines import cluster
 from proa.lab.services import backup_server, ledger, registry
 from proa.lab.services.registry import Registry
-from proa.lab.site import Site
+from proa.testbed.site import Site
 from support.apps import ledgers
 
 WEB = "web-1"

@@ -10,8 +10,8 @@ import pytest
 import yaml
 
 from proa.autopilot import apps, deployed, machine, settings
-from proa.lab.app_copy import CopyFailed, NeedsNetwork
-from proa.lab.isolation import Isolation
+from proa.testbed.app_copy import CopyFailed, NeedsNetwork
+from proa.testbed.isolation import Isolation
 from proa.wire import app_settings
 from proa.wire.app_settings import Domain, Settings
 from proa.wire.apps import Action, Task, dump_task

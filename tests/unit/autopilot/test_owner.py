@@ -20,10 +20,10 @@ from proa.autopilot.state import (
     Update,
     UpdateKind,
 )
-from proa.cli import progress
+from proa.cli.common import progress
 from proa.lab.services.inbox import Inbox
-from proa.lab.site import Site
-from proa.server.fleet import autopilot, machines, rollouts
+from proa.server.updates import autopilot, machines, rollouts
+from proa.testbed.site import Site
 from proa.wire.errors import ErrorKind, UserError
 from support import chat, fleet, wires
 

@@ -10,7 +10,7 @@ import pytest
 
 from proa.autopilot import message, steps, tell
 from proa.autopilot.state import AutopilotState
-from proa.cli import autopilot
+from proa.cli.signing import autopilot
 from proa.factory import system
 
 

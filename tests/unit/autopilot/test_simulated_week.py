@@ -15,23 +15,23 @@ from proa.autopilot import settings, steps, tell
 from proa.autopilot.channel import ReleaseStatus
 from proa.autopilot.context import Autopilot
 from proa.autopilot.state import AutopilotState
-from proa.cli import progress
+from proa.cli.common import progress
 from proa.factory import worker
 from proa.factory.build import BuildOptions
 from proa.factory.debian import snapshot, store
 from proa.factory.lock_file import LockOptions
 from proa.factory.signing import builder as builder_keys
 from proa.factory.signing import keys
-from proa.lab.machines.shell import ShellError
 from proa.lab.services.inbox import Inbox
 from proa.lab.services.simulated import Behaviour, Machine
-from proa.lab.site import Site
 from proa.release.keys import Keys
 from proa.release.payloads import PayloadOptions
 from proa.release.publish import PublishOptions
 from proa.release.repository import DirectoryRepository
-from proa.server.fleet import machines
 from proa.server.repository import contents, metadata
+from proa.server.updates import machines
+from proa.testbed.machines.shell import ShellError
+from proa.testbed.site import Site
 from proa.wire.errors import UserError
 from proa.wire.health import Verdict
 from proa.wire.version import parse

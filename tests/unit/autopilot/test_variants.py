@@ -11,8 +11,8 @@ from proa.autopilot.context import manifest_of
 from proa.autopilot.state import UpdateKind
 from proa.factory import recipe
 from proa.factory.debian.lock import Lock, Locked
-from proa.lab.trial import Image
-from proa.server.fleet import machines
+from proa.server.updates import machines
+from proa.testbed.trial import Image
 from proa.wire.errors import UserError
 from support import fleet
 from support.releases import combine, edit, make_release

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from proa.cli import machine_options
+from proa.cli.common import machine_options
 from proa.client import http, logins
-from proa.remote import fleet as remote_fleet
-from proa.remote.machines import Address
-from proa.server.fleet import machines
+from proa.fleet import lookup as remote_fleet
 from proa.server.store import machines as stored_machines
+from proa.server.updates import machines
+from proa.ssh.machines import Address
 from proa.wire.app_report import AppHealth, ReportedApp
 from proa.wire.errors import ErrorKind, UserError
 from support import fleet

@@ -12,9 +12,9 @@ import pytest
 from proa import paths
 from proa.cli import host
 from proa.factory import privileges
-from proa.lab import up
-from proa.lab.machines.shell import ShellError
 from proa.server import run as server
+from proa.testbed import up
+from proa.testbed.machines.shell import ShellError
 from support.releases import make_payload, make_release
 
 

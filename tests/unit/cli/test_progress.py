@@ -6,7 +6,7 @@ import io
 
 import pytest
 
-from proa.cli import progress
+from proa.cli.common import progress
 
 
 class Terminal(io.StringIO):

@@ -10,7 +10,7 @@ from proa.factory.debian import lock, multiarch, sdk
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.image import extensions
 from proa.factory.platforms import make, table
-from proa.remote.install import choose_variant
+from proa.install.installation import choose_variant
 from proa.wire.architecture import AMD64, ARM64, HOST
 from proa.wire.errors import UserError
 from support import releases

@@ -8,13 +8,14 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from proa import paths
-from proa.cli import fleet_deploy, machine_options
+from proa.cli.common import fleet_deploy, machine_options
 from proa.cli.main import main
+from proa.deploy import project
 from proa.factory import build, recipe, system
-from proa.fleet import apps, directory, inputs, new_server, signing
+from proa.fleet import apps, directory
 from proa.fleet.directory import FleetServer
+from proa.fleet.first_machine import inputs, new_server, signing
 from proa.release.keys import Keys
-from proa.remote import project
 from proa.wire.errors import UserError
 
 

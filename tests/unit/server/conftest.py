@@ -1,7 +1,7 @@
 import pytest
 
 from proa.lab.services.simulated import Behaviour, Machine
-from proa.server.fleet import machines
+from proa.server.updates import machines
 
 
 @pytest.fixture

@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from proa.cli import exits
+from proa.cli.common import exits
 from proa.client.http import Client
 from proa.server.web import api
 from proa.wire.errors import ErrorKind, UserError

@@ -1,1 +1,1 @@
-"""Test machines in QEMU and systemd-nspawn, and their networks."""
+"""The machines that only tours and tests need: clusters, rented servers and bare metal."""

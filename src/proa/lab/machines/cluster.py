@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from proa.factory.debian import sdk
-from proa.lab.machines import nspawn, root_disk, shell
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.network import Network
-from proa.lab.machines.nspawn import Machine
-from proa.lab.machines.shell import Shell
-from proa.lab.site import Site
+from proa.testbed.machines import nspawn, root_disk, shell
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.network import Network
+from proa.testbed.machines.nspawn import Machine
+from proa.testbed.machines.shell import Shell
+from proa.testbed.site import Site
 
 
 @dataclass

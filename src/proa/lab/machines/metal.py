@@ -22,12 +22,12 @@ from collections.abc import Callable
 from pathlib import Path
 
 from proa.factory.platforms import live
-from proa.lab.machines import configdrive, machine, qemu, qmp, shell
-from proa.lab.machines import tpm as swtpm
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import Accelerator, Firmware, Hardware, Kernel
-from proa.lab.machines.shell import Shell
+from proa.testbed.machines import configdrive, machine, qemu, qmp, shell
+from proa.testbed.machines import tpm as swtpm
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import Accelerator, Firmware, Hardware, Kernel
+from proa.testbed.machines.shell import Shell
 from proa.wire import manifest
 from proa.wire.errors import UserError
 

@@ -11,10 +11,11 @@ from pathlib import Path
 from proa.factory import build
 from proa.factory.debian import tree
 from proa.factory.progress import Report
-from proa.lab import process
-from proa.lab.machines import accelerator, configdrive, debian, machine, nspawn, qemu, shell
+from proa.lab.machines import debian
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.machine import Machine
+from proa.testbed import process
+from proa.testbed.machines import accelerator, configdrive, machine, nspawn, qemu, shell
+from proa.testbed.machines.machine import Machine
 
 BUILDER_CACHE = "var/lib/proa-builder/cache"
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import shlex
 
-from proa.lab.machines.shell import Shell
+from proa.testbed.machines.shell import Shell
 
 # `open` also tells the machine's /sys on which partition the device is (see ``node``).
 _VERITYSETUP = """\

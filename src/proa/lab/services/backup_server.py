@@ -7,9 +7,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from proa.factory.progress import Report
-from proa.lab.machines.machine import free_port
-from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST
 from proa.lab.services import daemon, software
+from proa.testbed.machines.machine import free_port
+from proa.testbed.machines.qemu import HOST_SEEN_FROM_GUEST
 
 
 @contextlib.contextmanager

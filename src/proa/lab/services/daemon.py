@@ -13,7 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 
-from proa.lab import process
+from proa.testbed import process
 from proa.wire.errors import UserError
 
 _START_SECONDS = 120

@@ -16,9 +16,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory.progress import Report
-from proa.lab.machines.machine import free_port
-from proa.lab.machines.network import Network
 from proa.lab.services import daemon, software
+from proa.testbed.machines.machine import free_port
+from proa.testbed.machines.network import Network
 
 NINETY_DAYS = 90 * 24 * 3600
 

@@ -14,9 +14,9 @@ from email.message import Message
 from pathlib import Path
 
 from proa.factory.progress import Report
-from proa.lab.machines.machine import free_port
 from proa.lab.services import daemon, images, software
 from proa.lab.services.images import Image
+from proa.testbed.machines.machine import free_port
 
 _HOST = "10.0.2.2"
 _MANIFEST = "application/vnd.oci.image.manifest.v1+json"

@@ -11,19 +11,20 @@ from collections.abc import Iterable, Mapping
 from typing import Any
 
 from proa.factory.debian import sdk
-from proa.lab import releases, site, up
-from proa.lab.machines import accelerator, machine, nspawn, shell
-from proa.lab.machines.configdrive import cloud_config
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Record
-from proa.lab.machines.qemu import Accelerator, Firmware
-from proa.lab.machines.shell import Shell, ShellError
+from proa.lab import releases
 from proa.lab.services import poller
 from proa.lab.tours.tour import (
     StepFailed,
     Tour,
     expect,
 )
+from proa.testbed import site, up
+from proa.testbed.machines import accelerator, machine, nspawn, shell
+from proa.testbed.machines.configdrive import cloud_config
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Record
+from proa.testbed.machines.qemu import Accelerator, Firmware
+from proa.testbed.machines.shell import Shell, ShellError
 from proa.wire.architecture import HOST, Architecture
 
 MEMORY_MIB = 512

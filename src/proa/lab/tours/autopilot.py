@@ -7,14 +7,14 @@ import time
 from collections.abc import Sequence
 from dataclasses import replace
 
-from proa.lab import process
 from proa.lab.services.inbox import Inbox
 from proa.lab.services.mirror import Mirror
-from proa.lab.site import Site
 from proa.lab.tours import actions, health, rollout
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.rollout import NAMES, SHOPS, shown
 from proa.lab.tours.tour import Builder, Step, StepFailed, Tour, expect
+from proa.testbed import process
+from proa.testbed.site import Site
 
 # These vulnerabilities are made up.
 FIX = "CVE-2099-0001"

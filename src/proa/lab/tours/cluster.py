@@ -5,12 +5,13 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-from proa.lab import releases, site
+from proa.lab import releases
 from proa.lab.machines import cluster
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.shell import ShellError
 from proa.lab.tours.actions import PAGE, build, container_image
 from proa.lab.tours.tour import Step, StepFailed, Tour
+from proa.testbed import site
+from proa.testbed.machines.shell import ShellError
 
 _HTTPD = '["/bin/busybox", "httpd", "-f", "-h", "/www"]'
 NAMES = ("web-1", "web-2", "web-3")

@@ -6,11 +6,11 @@ import json
 import time
 from collections.abc import Mapping, Sequence
 
-from proa.lab import up
 from proa.lab.services import lxc
 from proa.lab.tours import actions
 from proa.lab.tours.actions import PAGE, container_image
 from proa.lab.tours.tour import Step, StepFailed, Tour
+from proa.testbed import up
 
 # The four ways, and the ports of their web servers.
 UNIT = "unit"

@@ -11,14 +11,15 @@ import secrets
 from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 
-from proa.lab import hosting, releases, up
+from proa.lab import hosting, releases
 from proa.lab.hosting import Hosting
 from proa.lab.machines import cluster
-from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST
 from proa.lab.services import backup_server, images, visitors
 from proa.lab.services.visitors import Record, Request, Server
 from proa.lab.tours import actions
 from proa.lab.tours.tour import Step, StepFailed, Tour, expect, transcript
+from proa.testbed import up
+from proa.testbed.machines.qemu import HOST_SEEN_FROM_GUEST
 
 NAMES = ("web-1", "web-2")
 READER = "reader.example.org"

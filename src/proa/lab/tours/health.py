@@ -5,12 +5,13 @@ from __future__ import annotations
 import json
 from collections.abc import Sequence
 
-from proa.lab import releases, up
+from proa.lab import releases
 from proa.lab.machines.cluster import Cluster
 from proa.lab.tours import cluster, reboots
 from proa.lab.tours.actions import PAGE, build, container_image
 from proa.lab.tours.cluster import NAMES, wait_for
 from proa.lab.tours.tour import Step, StepFailed, Tour
+from proa.testbed import up
 
 TIME_ZONES = "usr/share/zoneinfo/Europe"
 SHOP = """\

@@ -9,14 +9,15 @@ import dataclasses
 import sys
 from collections.abc import Sequence
 
-from proa.lab import process, releases, site, up
-from proa.lab.machines import machine, shell
-from proa.lab.machines.configdrive import cloud_config
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import HOST_SEEN_FROM_GUEST, Accelerator, Firmware, Hardware
+from proa.lab import releases
 from proa.lab.tours.actions import build, reboot_into, run_update, wait_for_commit
 from proa.lab.tours.tour import Step, StepFailed, Tour
+from proa.testbed import process, site, up
+from proa.testbed.machines import machine, shell
+from proa.testbed.machines.configdrive import cloud_config
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import HOST_SEEN_FROM_GUEST, Accelerator, Firmware, Hardware
 
 NAME = "metal-1"
 MEMORY_MIB = 1024

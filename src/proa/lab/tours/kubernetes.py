@@ -7,15 +7,17 @@ import json
 import time
 from collections.abc import Sequence
 
-from proa.lab import kubernetes, releases, site, up
+from proa.lab import kubernetes, releases
 from proa.lab.kubernetes import PAGE
-from proa.lab.machines import accelerator, cluster, machine, nspawn, shell, soft_reboot
+from proa.lab.machines import cluster, soft_reboot
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.qemu import Firmware
-from proa.lab.machines.shell import Shell
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour, expect
 from proa.machine.kubernetes.model import ENDPOINT
+from proa.testbed import site, up
+from proa.testbed.machines import accelerator, machine, nspawn, shell
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.machines.shell import Shell
 
 VERSION = "1.34"
 PLANES = ("node-1", "node-2", "node-3")

@@ -6,12 +6,14 @@ import re
 import time
 from collections.abc import Sequence
 
-from proa.lab import releases, site, up
-from proa.lab.machines import accelerator, metal
-from proa.lab.machines.emulator import Emulator
+from proa.lab import releases
+from proa.lab.machines import metal
 from proa.lab.machines.metal import Metal
 from proa.lab.tours.actions import build, reboot_into, run_update, wait_for_commit
 from proa.lab.tours.tour import Step, StepFailed, Tour, expect
+from proa.testbed import site, up
+from proa.testbed.machines import accelerator
+from proa.testbed.machines.emulator import Emulator
 
 NAME = "metal-1"
 VERSIONS = ("1.0.0", "1.1.0", "1.3.0")

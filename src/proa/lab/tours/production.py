@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from proa.lab import native_builds, own_fleet
-from proa.lab.machines.qemu import Accelerator
-from proa.lab.own_fleet import BROKEN_VERSION, DOMAIN, wait_for_version
+from proa.lab import native_builds, owner_files
+from proa.lab.owner_files import BROKEN_VERSION, DOMAIN, wait_for_version
 from proa.lab.provider import FLEET, Provider
 from proa.lab.tours.tour import Step, StepFailed, Tour, transcript
+from proa.testbed.machines.qemu import Accelerator
 
 _FIRST_MEMORY_MIB = 2048
 _FIX = "CVE-2099-0001"
@@ -33,7 +33,7 @@ def rent(tour: Tour) -> list[str]:
 
 def init(tour: Tour) -> list[str]:
     evidence = _type(tour, f"proa init {FLEET}", directory=".")
-    own_fleet.adapt(_lab(tour), check_seconds=120, health_seconds=240)
+    owner_files.adapt(_lab(tour), check_seconds=120, health_seconds=240)
     return [*evidence, "the tour adds its mirror and its certificate authority, and shorter waits"]
 
 
@@ -42,7 +42,7 @@ def install_first(tour: Tour) -> list[str]:
 
 
 def deploy(tour: Tour) -> list[str]:
-    own_fleet.write_shop(_lab(tour), tour.report)
+    owner_files.write_shop(_lab(tour), tour.report)
     command = f"proa deploy ~/shop/compose.yaml --domain {DOMAIN}"
     return _type(tour, command, f"https://{DOMAIN} answers.")
 
@@ -72,7 +72,7 @@ def fix(tour: Tour) -> list[str]:
 
 def break_server(tour: Tour) -> list[str]:
     lab = _lab(tour)
-    lab.laptop.write("publish-broken-server", own_fleet.PUBLISH_BROKEN_SERVER)
+    lab.laptop.write("publish-broken-server", owner_files.PUBLISH_BROKEN_SERVER)
     _type(tour, "proa ssh web-1 sudo sh -e < ~/publish-broken-server")
     started = _type(tour, f"proa rollout start stable {BROKEN_VERSION}")
     tour.report("waiting for the verdict of web-1")

@@ -8,9 +8,8 @@ import time
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from proa.lab import releases, up
+from proa.lab import releases
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.qemu import Firmware
 from proa.lab.services import poller
 from proa.lab.tours import cluster
 from proa.lab.tours.actions import (
@@ -24,6 +23,8 @@ from proa.lab.tours.actions import (
 )
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, StepFailed, Tour
+from proa.testbed import up
+from proa.testbed.machines.qemu import Firmware
 
 NAMES = ("web-1", "web-2", "web-3", "web-4", "web-5")
 NEEDED = 4

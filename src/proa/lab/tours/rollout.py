@@ -8,12 +8,13 @@ from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
-from proa.lab import releases, site, up
+from proa.lab import releases
 from proa.lab.machines import cluster
 from proa.lab.tours import health
 from proa.lab.tours.actions import HEALTH_TIMEOUT, build
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, StepFailed, Tour, expect
+from proa.testbed import site, up
 
 SIMULATED = 1000
 SHOPS = ("web-1", "web-2")

@@ -8,13 +8,15 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from proa.lab import releases, up
-from proa.lab.machines import accelerator, configdrive, debian, machine, qemu, shell
-from proa.lab.machines.emulator import Emulator
-from proa.lab.machines.machine import Machine, Record
-from proa.lab.machines.qemu import Firmware, Hardware
+from proa.lab import releases
+from proa.lab.machines import debian
 from proa.lab.tours.actions import build
 from proa.lab.tours.tour import Step, StepFailed, Tour
+from proa.testbed import up
+from proa.testbed.machines import accelerator, configdrive, machine, qemu, shell
+from proa.testbed.machines.emulator import Emulator
+from proa.testbed.machines.machine import Machine, Record
+from proa.testbed.machines.qemu import Firmware, Hardware
 from proa.wire.architecture import HOST, Architecture
 
 NAME = "web-1"

@@ -18,12 +18,12 @@ from pathlib import Path
 from subprocess import CompletedProcess
 from typing import TYPE_CHECKING, Any
 
-from proa.lab import process
 from proa.lab.machines.cluster import Cluster
-from proa.lab.machines.machine import Machine
-from proa.lab.machines.shell import Shell, ShellError
-from proa.lab.process import Process
-from proa.lab.site import Site
+from proa.testbed import process
+from proa.testbed.machines.machine import Machine
+from proa.testbed.machines.shell import Shell, ShellError
+from proa.testbed.process import Process
+from proa.testbed.site import Site
 from proa.wire.errors import UserError
 
 if TYPE_CHECKING:

@@ -10,10 +10,6 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any
 
-from proa.lab import up
-from proa.lab.machines import machine
-from proa.lab.machines.qemu import Firmware
-from proa.lab.machines.shell import Shell
 from proa.lab.services import poller
 from proa.lab.tours.actions import (
     MEMORY_MIB,
@@ -36,6 +32,10 @@ from proa.lab.tours.tour import (
     expect,
     switch_off,
 )
+from proa.testbed import up
+from proa.testbed.machines import machine
+from proa.testbed.machines.qemu import Firmware
+from proa.testbed.machines.shell import Shell
 
 IDLE_MEMORY_MIB = 160
 

@@ -12,9 +12,9 @@ from proa.server import tempfiles
 from proa.server.backup import archive, database, files
 from proa.server.backup.archive import DATABASE, Archive
 from proa.server.context import RequestContext, opened
-from proa.server.fleet import rollouts
 from proa.server.model import stamp
 from proa.server.store.database import Location, Store
+from proa.server.updates import rollouts
 from proa.wire.errors import ErrorKind, UserError
 
 

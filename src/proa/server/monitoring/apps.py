@@ -12,10 +12,10 @@ from datetime import UTC, datetime
 from sqlalchemy import Connection
 
 from proa.server.context import RequestContext
-from proa.server.fleet import inventory
 from proa.server.model import Machine, Trust, stamp
 from proa.server.store import apps, health_reports, machines
 from proa.server.store.apps import AppBucket
+from proa.server.updates import inventory
 from proa.wire import health_report
 from proa.wire.app_report import AppHealth, AppWarning, PassedDrill, ReportedApp, WarningKind
 from proa.wire.errors import ErrorKind, UserError

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from dataclasses import dataclass, field
 
-from proa.server.fleet import waves
-from proa.server.fleet.waves import Tally
 from proa.server.model import Bucket, Channel, Rollout
 from proa.server.repository.catalogue import Catalogue
 from proa.server.store import channels, machines
 from proa.server.store.database import Store
+from proa.server.updates import waves
+from proa.server.updates.waves import Tally
 
 OTHER = "(other)"
 """Stands for unknown groups, versions and variants. Anybody can invent any number of those."""

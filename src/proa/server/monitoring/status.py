@@ -7,11 +7,11 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 from proa.server.context import RequestContext
-from proa.server.fleet import waves
 from proa.server.model import Trust, stamp
 from proa.server.monitoring import problems
 from proa.server.monitoring.issue import Issue, Level
 from proa.server.store import channels, history, machines, settings
+from proa.server.updates import waves
 from proa.wire.errors import ErrorKind, UserError
 
 _MAX_POINTS = 120

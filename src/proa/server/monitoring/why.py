@@ -12,24 +12,6 @@ from datetime import datetime, timedelta
 from sqlalchemy import Connection
 
 from proa.server.context import RequestContext, find_machine
-from proa.server.fleet import (
-    admission,
-    blocks,
-    inventory,
-    membership,
-    overview,
-    pace,
-    policy,
-    rollout_summary,
-    rollout_timing,
-    variants,
-    waves,
-)
-from proa.server.fleet.earlier_releases import unsigned
-from proa.server.fleet.evidence import Evidence
-from proa.server.fleet.inventory import ListedMachine
-from proa.server.fleet.policy import Decision, Reason
-from proa.server.fleet.wave_assignment import WaveAssigner
 from proa.server.model import (
     Channel,
     Health,
@@ -44,6 +26,24 @@ from proa.server.model import (
     stamp,
 )
 from proa.server.store import settings
+from proa.server.updates import (
+    admission,
+    blocks,
+    inventory,
+    membership,
+    overview,
+    pace,
+    policy,
+    rollout_summary,
+    rollout_timing,
+    variants,
+    waves,
+)
+from proa.server.updates.earlier_releases import unsigned
+from proa.server.updates.evidence import Evidence
+from proa.server.updates.inventory import ListedMachine
+from proa.server.updates.policy import Decision, Reason
+from proa.server.updates.wave_assignment import WaveAssigner
 from proa.wire.health import Verdict
 from proa.wire.words import duration, time
 

@@ -10,13 +10,13 @@ from sqlalchemy import Connection
 
 from proa.server.accounts.tokens import Denied, Scope
 from proa.server.context import Publisher, RequestContext
-from proa.server.fleet import rollouts, waves
 from proa.server.model import RolloutState, Rules
 from proa.server.repository import metadata, uploads, waiting
 from proa.server.repository.waiting import Waiting as Waiting
 from proa.server.repository.waiting import WaitingEntry
 from proa.server.store import channels, settings
 from proa.server.store.database import Unavailable
+from proa.server.updates import rollouts, waves
 from proa.wire import candidate as candidates
 from proa.wire.candidate import Candidate
 from proa.wire.errors import ErrorKind, UserError

@@ -14,9 +14,9 @@ from starlette.routing import Mount, Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from proa.server import operations
-from proa.server.fleet import supervisor
 from proa.server.repository.metadata import Unreadable
 from proa.server.store.database import Unavailable
+from proa.server.updates import supervisor
 from proa.server.web import api, files, machines, metrics
 from proa.server.web.dashboard import app as dashboard
 from proa.server.web.site import Site

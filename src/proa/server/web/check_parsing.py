@@ -13,8 +13,8 @@ from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import NamedTuple
 
-from proa.server.fleet import checks
-from proa.server.fleet.checks import CheckRequest
+from proa.server.updates import checks
+from proa.server.updates.checks import CheckRequest
 from proa.wire import omaha, report
 from proa.wire.omaha import OmahaError
 from proa.wire.report import ForgedError, Signed

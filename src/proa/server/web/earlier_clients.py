@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from enum import Enum
 from typing import Any
 
-from proa.server.fleet.conditions import Concern
 from proa.server.model import Stage
 from proa.server.monitoring.issue import IssueKind
+from proa.server.updates.conditions import Concern
 from proa.wire.app_report import WarningKind
 
 SUBSTITUTES: Mapping[type[Enum], Mapping[str, Enum]] = {

@@ -7,7 +7,7 @@ import logging
 from collections import Counter
 from collections.abc import Iterator
 
-from proa.server.fleet.checks import untrusted_log
+from proa.server.updates.checks import untrusted_log
 
 LINES_PER_HOUR = 1000
 """Of each logger and level, so that warnings cannot hide errors."""

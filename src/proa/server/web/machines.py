@@ -14,10 +14,10 @@ from starlette.responses import JSONResponse, PlainTextResponse, Response
 from starlette.routing import Route
 
 from proa.server.cluster import joining, reports
-from proa.server.fleet import checks, fleet_lock
-from proa.server.fleet.checks import CheckRequest
-from proa.server.fleet.enrolment import Replayed
-from proa.server.fleet.log_limit import LogLimit
+from proa.server.updates import checks, fleet_lock
+from proa.server.updates.checks import CheckRequest
+from proa.server.updates.enrolment import Replayed
+from proa.server.updates.log_limit import LogLimit
 from proa.server.web import check_parsing, proxies
 from proa.server.web.batching import Batcher
 from proa.server.web.check_parsing import ReceivedCheck

@@ -16,13 +16,13 @@ from starlette.routing import Route
 
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Denied, Scope
-from proa.server.fleet import autopilot, lifecycle, supervisor
-from proa.server.fleet.autopilot import Autopilot
 from proa.server.monitoring import metric_counts, problems
 from proa.server.monitoring.issue import Issue, Level
 from proa.server.monitoring.metric_counts import MetricCounts
 from proa.server.monitoring.problems import server
 from proa.server.store.database import Unavailable
+from proa.server.updates import autopilot, lifecycle, supervisor
+from proa.server.updates.autopilot import Autopilot
 from proa.server.web import api
 from proa.server.web.site import Site
 from proa.wire.errors import UserError

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from proa.server.fleet.inventory import MAX_PAGE
+from proa.server.updates.inventory import MAX_PAGE
 from proa.wire import join
 from proa.wire.manifest import CHANNEL_NAME
 from proa.wire.publication import SHA256

@@ -9,9 +9,9 @@ import pytest
 
 from proa.lab.services import poller
 from proa.lab.services.poller import Answer
-from proa.lab.site import Site
 from proa.lab.tours import actions, tour, updates
 from proa.lab.tours.tour import Step, StepFailed, Tour
+from proa.testbed.site import Site
 from proa.wire.errors import UserError
 
 

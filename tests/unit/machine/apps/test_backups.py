@@ -8,6 +8,7 @@ from pathlib import PurePosixPath
 
 import pytest
 
+from proa.deploy import backups
 from proa.machine.apps.backup import access, catalog, changes, record, restic, save
 from proa.machine.apps.backup.catalog import Stored
 from proa.machine.apps.backup.record import Record, Restoring
@@ -18,7 +19,6 @@ from proa.machine.apps.databases import postgresql, servers
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import Completed, System
-from proa.remote import backups
 from proa.wire import app_backups, app_settings
 from proa.wire.app_backups import PASSWORD
 from proa.wire.app_report import PassedDrill

@@ -7,8 +7,8 @@ import pytest
 from proa.machine.cluster.etcd import KeyValue
 from proa.machine.reboot import blocks, turns
 from proa.machine.update.state import TrialOutcome
-from proa.server.fleet import blocks as server_blocks
-from proa.server.fleet import machines, reboots
+from proa.server.updates import blocks as server_blocks
+from proa.server.updates import machines, reboots
 from proa.wire import omaha
 from proa.wire.errors import UserError
 from support import fleet

@@ -7,11 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from proa.server.fleet import machines
 from proa.server.monitoring import apps, problems
 from proa.server.monitoring.apps import RevisionCount
 from proa.server.store import machines as stored_machines
 from proa.server.store import tables
+from proa.server.updates import machines
 from proa.wire import health_report
 from proa.wire.app_report import AppHealth, AppWarning, PassedDrill, ReportedApp, WarningKind
 from proa.wire.errors import UserError

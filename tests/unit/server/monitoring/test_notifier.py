@@ -5,13 +5,13 @@ from datetime import timedelta
 
 import pytest
 
-from proa.server.fleet import autopilot, machines, rollouts
 from proa.server.monitoring import notifier, problems, webhook
 from proa.server.monitoring.issue import IssueKind
 from proa.server.monitoring.notifier import Notifier
 from proa.server.repository.catalogue import CatalogueReader
 from proa.server.store import settings, tables
 from proa.server.store.database import Unavailable
+from proa.server.updates import autopilot, machines, rollouts
 from support import chat as mocks
 from support import wires
 from support.chat import Answer

@@ -2,10 +2,10 @@
 
 from datetime import timedelta
 
-from proa.server.fleet import rollouts
 from proa.server.model import RolloutState, Rules
 from proa.server.monitoring import status
 from proa.server.store import history, tables
+from proa.server.updates import rollouts
 from support import fleet
 from support.fleet import app
 

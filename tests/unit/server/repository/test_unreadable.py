@@ -10,13 +10,13 @@ from starlette.testclient import TestClient
 from proa.server import context, tasks
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Scope
-from proa.server.fleet import machines, rollouts
-from proa.server.fleet.pace import Load
 from proa.server.releases import publications, release_list
 from proa.server.repository import loss_detection, metadata, waiting
 from proa.server.repository.catalogue import CatalogueReader
 from proa.server.repository.metadata import Unreadable
 from proa.server.store import settings
+from proa.server.updates import machines, rollouts
+from proa.server.updates.pace import Load
 from proa.server.web import app
 from proa.server.web.site import Site
 from support import fleet, logins

@@ -8,10 +8,10 @@ from contextlib import closing
 
 import pytest
 
-from proa.server.fleet import channels as operations
 from proa.server.model import Channel, Group
 from proa.server.store import channels, settings, tables
 from proa.server.store.database import Store, Unavailable
+from proa.server.updates import channels as operations
 from proa.wire.errors import ErrorKind, UserError
 from support import fleet
 from support.fleet import START, app

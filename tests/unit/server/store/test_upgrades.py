@@ -16,12 +16,12 @@ from alembic.autogenerate import compare_metadata
 from alembic.migration import MigrationContext
 
 from proa.server.cluster import admin
-from proa.server.fleet import autopilot, rollouts
-from proa.server.fleet import channels as operations
 from proa.server.model import Status
 from proa.server.store import database as opening
 from proa.server.store import machines, tables
 from proa.server.store.database import Store, Unavailable
+from proa.server.updates import autopilot, rollouts
+from proa.server.updates import channels as operations
 from support import fleet, released
 from support.fleet import app
 

@@ -9,10 +9,10 @@ from pathlib import Path
 from typing import Any
 
 from proa.factory.progress import Report
-from proa.lab.machines.shell import Shell
 from proa.lab.services import images
 from proa.lab.services.ledger.image import LEDGER
 from proa.lab.services.registry import Registry
+from proa.testbed.machines.shell import Shell
 
 STORES = ("postgresql", "mysql", "mariadb", "sqlite", "sqlite-wal", "redis", "files", "mongodb")
 IMAGES = {

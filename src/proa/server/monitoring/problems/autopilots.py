@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from proa.server.fleet import autopilot
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems.snapshot import FleetSnapshot, shortened
+from proa.server.updates import autopilot
 
 
 def find(snapshot: FleetSnapshot) -> Iterator[Issue]:

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterator
 from dataclasses import replace
 from datetime import timedelta
 
-from proa.server.fleet import quota
 from proa.server.model import Bucket, Health, Machine, Stage, Status, Trust, stamp
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems.snapshot import (
@@ -19,6 +18,7 @@ from proa.server.monitoring.problems.snapshot import (
     verb,
 )
 from proa.server.store import events, reboots
+from proa.server.updates import quota
 from proa.wire import words
 from proa.wire.words import count
 

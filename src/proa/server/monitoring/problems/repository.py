@@ -8,12 +8,12 @@ from datetime import datetime, timedelta
 from pathlib import Path
 
 from proa import paths
-from proa.server.fleet import waves
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems.snapshot import FleetSnapshot
 from proa.server.releases import publications
 from proa.server.repository import metadata
 from proa.server.repository.metadata import Current
+from proa.server.updates import waves
 from proa.wire import words
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import EXTENSIONS

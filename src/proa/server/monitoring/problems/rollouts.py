@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 
-from proa.server.fleet import rollout_summary, rollout_timing
 from proa.server.model import Rollout, RolloutState
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems.snapshot import FleetSnapshot
 from proa.server.store import channels
+from proa.server.updates import rollout_summary, rollout_timing
 
 
 def find(snapshot: FleetSnapshot) -> Iterator[Issue]:

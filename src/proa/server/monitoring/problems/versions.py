@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
-from proa.server.fleet import blocks, policy, progress, variants, waves
 from proa.server.model import Bucket, Machine, Rollout, RolloutState, Stage, Status
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems.machines import of_group
@@ -19,6 +18,7 @@ from proa.server.monitoring.problems.snapshot import (
     verb,
 )
 from proa.server.store import channels
+from proa.server.updates import blocks, policy, progress, variants, waves
 from proa.wire.words import count
 
 _REMEMBERED_ROLLOUTS = 250

@@ -9,8 +9,8 @@ from starlette.datastructures import QueryParams
 
 from proa.server import operations
 from proa.server.context import RequestContext
-from proa.server.fleet import inventory, machines, rollouts
 from proa.server.model import Rules, Trust
+from proa.server.updates import inventory, machines, rollouts
 from proa.server.web.dashboard import access, browser, machine_pages, pages, parameters
 from proa.server.web.dashboard.access import Visitor
 from proa.server.web.dashboard.render import link

@@ -8,10 +8,10 @@ from typing import Any
 from starlette.datastructures import QueryParams
 
 from proa.server.context import RequestContext
-from proa.server.fleet import channels, inventory, reboots
-from proa.server.fleet.inventory import ListedMachine, Sort
 from proa.server.model import Stage, Status, Trust
 from proa.server.monitoring import timeline, why, workload
+from proa.server.updates import channels, inventory, reboots
+from proa.server.updates.inventory import ListedMachine, Sort
 from proa.server.web.dashboard import browser, parameters
 from proa.server.web.dashboard.parameters import PAGE_SIZE, TemplateValues
 from proa.wire.errors import ErrorKind, UserError

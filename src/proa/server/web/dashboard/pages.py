@@ -11,12 +11,12 @@ from proa.server.accounts import tokens, users
 from proa.server.accounts.tokens import Scope
 from proa.server.cluster import state
 from proa.server.context import RequestContext
-from proa.server.fleet import activity_log, autopilot, channels, inventory, rollouts
-from proa.server.fleet.overview import Overview
 from proa.server.model import RolloutState, Rules
 from proa.server.monitoring import status
 from proa.server.releases import audit, release_list
 from proa.server.store.database import Unavailable
+from proa.server.updates import activity_log, autopilot, channels, inventory, rollouts
+from proa.server.updates.overview import Overview
 from proa.server.vulnerabilities import fixes
 from proa.server.web.dashboard import app_pages, machine_pages, parameters
 from proa.server.web.dashboard.parameters import PAGE_SIZE, TemplateValues

@@ -14,15 +14,6 @@ from proa.factory.signing import repository
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Scope
 from proa.server.cluster import admin, joining, state
-from proa.server.fleet import (
-    activity_log,
-    channels,
-    fleet_lock,
-    machines,
-    quota,
-    reboots,
-    rollouts,
-)
 from proa.server.model import Stage, stamp
 from proa.server.monitoring import problems, status, why
 from proa.server.monitoring.issue import IssueKind
@@ -32,6 +23,15 @@ from proa.server.store import machines as stored_machines
 from proa.server.store import reboots as stored_reboots
 from proa.server.store import settings
 from proa.server.store.database import Unavailable
+from proa.server.updates import (
+    activity_log,
+    channels,
+    fleet_lock,
+    machines,
+    quota,
+    reboots,
+    rollouts,
+)
 from proa.wire import join as wire_join
 from proa.wire import report
 from proa.wire.cluster_state import GroupState, Reboot

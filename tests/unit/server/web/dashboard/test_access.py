@@ -13,8 +13,8 @@ from starlette.testclient import TestClient
 from proa.server.accounts import logins, passwords, rate_limits, users
 from proa.server.accounts.tokens import Scope
 from proa.server.accounts.users import Role
-from proa.server.fleet import activity_log
 from proa.server.store import tables
+from proa.server.updates import activity_log
 from proa.server.web.dashboard import access, browser
 from proa.server.web.site import Site
 from proa.wire.errors import UserError

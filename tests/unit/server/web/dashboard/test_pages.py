@@ -11,9 +11,9 @@ from starlette.testclient import TestClient
 
 from proa.server.accounts import tokens, users
 from proa.server.accounts.users import Role
-from proa.server.fleet import autopilot, machines, rollouts
 from proa.server.releases import changes, release_list
 from proa.server.store import activity, reboots, search
+from proa.server.updates import autopilot, machines, rollouts
 from proa.server.web import app
 from proa.server.web.dashboard import pages, render
 from proa.server.web.site import Site

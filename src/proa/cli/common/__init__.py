@@ -1,0 +1,1 @@
+"""Options and output that commands of several groups share."""

@@ -1,0 +1,152 @@
+"""Print what machines do with an application."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import TYPE_CHECKING
+
+from proa.cli.common import progress
+from proa.wire import apps
+from proa.wire.apps import Action, Outcome
+from proa.wire.health import Verdict
+from proa.wire.text import printable
+
+if TYPE_CHECKING:
+    from proa.deploy.rolling import Result
+
+UNDONE = 4
+"""The exit status if a revision was tried, and was not good."""
+
+_JUDGED = (Action.DEPLOY, Action.ROLLBACK)
+_ABOUT_BACKUPS = (
+    Action.OPEN_BACKUPS,
+    Action.LIST_BACKUPS,
+    Action.BACKUP,
+    Action.RESTORE,
+    Action.DRILL,
+)
+
+
+class Printer:
+    """Prints each machine's result as a line. With ``as_json``, it prints only to stderr."""
+
+    def __init__(self, machines: Sequence[str], *, as_json: bool) -> None:
+        self._width = max(map(len, machines))
+        self._as_json = as_json
+        self._notes: list[str] = []
+        self._step: progress.Step | None = None
+
+    @contextlib.contextmanager
+    def working(self, machine: str) -> Iterator[Callable[[str], None]]:
+        with progress.announced(machine) as self._step:
+            yield self._step.report
+        self._step = None
+
+    def note(self, text: str) -> None:
+        if text not in self._notes:  # each machine has the same
+            self._notes.append(text)
+            show = self._step.report if self._step else progress.warn
+            show(f"warning: {text}")
+
+    def done(self, result: Result) -> None:
+        outcome = result.outcome
+        if outcome.question or (outcome.is_good and result.action is Action.LIST_BACKUPS):
+            return  # the command shows these
+        mark = progress.DONE if outcome.is_good else progress.FAILED
+        if result.action is Action.UNDO and outcome.is_good:
+            mark = "↩"
+        lines = [f"{mark} {result.machine:<{self._width}}  {_sentence(result)}"]
+        if result.action in (Action.PLAN, Action.REMOVE):
+            lines += [f"    {change}" for change in outcome.changes]
+        lines += [f"    │ {line.expandtabs(4)}" for line in outcome.output]
+        lines += [f"    {line}" for line in outcome.hint.splitlines()]
+        is_undone = outcome.verdict not in (None, Verdict.GOOD) and result.action in _JUDGED
+        if is_undone and outcome.revision != outcome.previous:
+            lines.append(
+                f"↩ {result.machine:<{self._width}}  {_returned(outcome, outcome.previous)}"
+            )
+        has_earlier_data = (
+            outcome.has_snapshot or outcome.snapshot
+        ) and not outcome.has_data_returned
+        if has_earlier_data and result.action in (*_JUDGED, Action.UNDO):
+            lines.append(f"    {_offer(result)}")
+        self.show(*lines)
+
+    def show(self, *lines: str) -> None:
+        text = "\n".join(map(printable, lines))
+        if self._as_json:
+            progress.warn(text)
+        else:
+            print(text, flush=True)
+
+    def as_document(self, results: Sequence[Result]) -> dict[str, object]:
+        """Return what ``--json`` prints."""
+        machines = [
+            {
+                "machine": result.machine,
+                "action": result.action,
+                "revision": result.outcome.revision,
+                "previous": result.outcome.previous,
+                "verdict": result.outcome.verdict,
+                "reason": result.outcome.reason,
+                "changes": result.outcome.changes,
+                "images": {name: pin.reference for name, pin in result.outcome.images.items()},
+                "output": result.outcome.output,
+                "snapshot": result.outcome.snapshot,
+                "has_data_returned": result.outcome.has_data_returned,
+            }
+            for result in results
+        ]
+        return {
+            "name": results[0].outcome.name,
+            "ok": exit_status(results) == 0,
+            "machines": machines,
+            "warnings": self._notes,
+        }
+
+
+def exit_status(results: Sequence[Result]) -> int:
+    """Return the exit status for the first result that is not good."""
+    for result in results:
+        if not result.outcome.is_good:
+            return 1 if result.outcome.verdict is None else UNDONE
+    return 0
+
+
+def _offer(result: Result) -> str:
+    outcome = result.outcome
+    target = f"{outcome.name} --on {result.machine}"
+    command = f"restore {target} --snapshot {outcome.snapshot}"
+    if outcome.has_snapshot:
+        number = outcome.revision if outcome.is_good else outcome.previous
+        command = f"rollback {target} --with-data --to {number}"
+    return f"to get its earlier data back: proa apps {command}"
+
+
+def _sentence(result: Result) -> str:
+    outcome = result.outcome
+    if result.action in _ABOUT_BACKUPS:
+        return apps.backup_summary(result.action, outcome)
+    if outcome.is_good and result.action is Action.PLAN:
+        if not outcome.changes:
+            return f"{outcome.name}, revision {outcome.previous} would not change"
+        return f"{outcome.name} would get revision {outcome.revision}"
+    if outcome.is_good and result.action is Action.SECRETS and not outcome.has_switched:
+        return f"{outcome.name} has its secrets"
+    if outcome.is_good and result.action is Action.REMOVE:
+        return f"{outcome.name} is removed"
+    if outcome.is_good and result.action is Action.UNDO:
+        return _returned(outcome, outcome.revision)
+    if outcome.is_good and result.action is Action.ROLLBACK_WITH_DATA:
+        return apps.rollback_summary(outcome)
+    if outcome.verdict is not None and result.action is Action.ROLLBACK_WITH_DATA:
+        subject = f"{outcome.name}, revision {outcome.revision}"
+        return f"{subject} does not work: {outcome.reason}; {outcome.data_note}"
+    return apps.summary(outcome)
+
+
+def _returned(outcome: Outcome, revision: int) -> str:
+    if not revision:
+        return f"{outcome.name} is stopped; its volumes stay"
+    return f"{outcome.name} is back at revision {revision}{apps.data_summary(outcome)}"

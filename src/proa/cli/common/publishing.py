@@ -1,0 +1,116 @@
+"""The options and the texts that the commands for repositories share."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+from collections.abc import Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+
+from proa import paths
+from proa.cli.common import options, progress, target
+from proa.client import http
+from proa.client.http import Client
+from proa.factory.signing.signer import DEFAULT_LIFETIMES, Lifetimes
+from proa.release.keys import Keys
+from proa.release.progress import Progress
+from proa.release.prune import PruneResult
+from proa.release.repository import DirectoryRepository, Repository, ServerRepository
+from proa.wire import words
+from proa.wire.back import WayBack
+from proa.wire.errors import ErrorKind, UserError
+
+PROGRESS = Progress(step=progress.step, announce=progress.announced, warn=progress.warn)
+
+# Each of these options chooses this computer, also after `proa login`.
+_LOCAL_OPTIONS = ("repo", "online_keys", "db")
+
+
+def add_options(parser: argparse.ArgumentParser) -> None:
+    """Add ``--repo`` and ``--server``."""
+    options.add(parser, "--repo", "--server")
+    parser.set_defaults(repo=None)
+
+
+def add_lifetimes(parser: argparse.ArgumentParser) -> None:
+    """Add ``--expires-targets``, ``--expires-snapshot`` and ``--expires-timestamp``."""
+    for role, default in (("targets", "90d"), ("snapshot", "7d"), ("timestamp", "1d")):
+        parser.add_argument(
+            f"--expires-{role}",
+            type=options.duration,
+            default=options.duration(default),
+            metavar="TIME",
+            help=f"the lifetime of the {role} signature (default: {default})",
+        )
+
+
+def lifetimes(args: argparse.Namespace) -> Lifetimes:
+    """Return the values of the options of :func:`add_lifetimes`."""
+    return Lifetimes(args.expires_targets, args.expires_snapshot, args.expires_timestamp)
+
+
+def keys(args: argparse.Namespace) -> Keys:
+    """Return the keys that the options of a command describe."""
+    return Keys(
+        directory=args.keys,
+        passphrase_file=getattr(args, "passphrase_file", None),
+        lifetimes=lifetimes(args) if hasattr(args, "expires_targets") else DEFAULT_LIFETIMES,
+    )
+
+
+def directory(args: argparse.Namespace) -> Path:
+    """Return ``--repo`` or its default."""
+    return Path(args.repo or paths.data_dir() / "repository")
+
+
+@contextlib.contextmanager
+def connect(args: argparse.Namespace) -> Iterator[Client | None]:
+    """Yield the client of the server that a command is for, or None for this computer."""
+    local = [name for name in _LOCAL_OPTIONS if getattr(args, name, None)]
+    if local and args.server not in (None, target.LOCAL):
+        message = f"--{local[0].replace('_', '-')} and --server exclude each other"
+        raise UserError(message, kind=ErrorKind.USAGE)
+    url = "" if local else target.server_url(args)
+    if url:
+        with contextlib.closing(http.log_in(url)) as client:
+            yield client
+    else:
+        yield None
+
+
+@contextlib.contextmanager
+def open_repository(args: argparse.Namespace) -> Iterator[Repository]:
+    """Yield the repository that a command is for."""
+    with connect(args) as client:
+        if client:
+            yield ServerRepository(client)
+        else:
+            yield DirectoryRepository(directory(args), getattr(args, "db", None))
+
+
+def describe_change(repository: Repository) -> str:
+    """Say which repository a command has changed."""
+    if repository.url:
+        return f"Changed the server {repository.url}."
+    path = Path(repository.name).absolute()
+    return f"Changed {path}. If your server has a copy, update that too."
+
+
+def describe_back(way: WayBack | None, version: str) -> str:
+    """Say which versions machines may go back to from ``version``."""
+    if way is None:
+        return f"Machines on {version} may not return to an older version"
+    until = f"{way.until:%Y-%m-%d %H:%M} UTC"
+    if way.until <= datetime.now(UTC):
+        return f"The permission to downgrade from {version} expired on {until}"
+    return f"Machines on {version} may return to {' or '.join(way.to)} until {until}"
+
+
+def describe_pruning(result: PruneResult, *, dry_run: bool = False) -> str:
+    """Say which releases were removed, and how much disk space this has freed."""
+    names = f"{words.count(len(result.removed), 'old release')}: {', '.join(result.removed)}"
+    if dry_run:
+        return f"Would remove {names}." if result.removed else "No release would be removed."
+    text = f"Removed {names}." if result.removed else "No release was removed."
+    return f"{text} Freed {words.size(result.freed)}." if result.freed else text

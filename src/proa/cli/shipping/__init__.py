@@ -1,0 +1,1 @@
+"""The commands that ship a release to a fleet."""

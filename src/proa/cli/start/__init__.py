@@ -1,0 +1,1 @@
+"""The commands to start with: from a test machine or a rented server to an application."""

@@ -1,0 +1,62 @@
+"""Show whether anything is wrong with the fleet, for ``proa status --fleet``."""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Iterator
+
+from proa import paths
+from proa.cli.common import options, target
+from proa.server.monitoring import status
+from proa.server.monitoring.status import FleetStatus
+from proa.server.updates import autopilot
+from proa.server.updates.autopilot import Autopilot
+from proa.wire import words
+from proa.wire.text import printable
+
+PROBLEM_EXIT = 4
+
+
+def show(args: argparse.Namespace) -> int:
+    """Print the fleet's problems and autopilots, and return the exit status."""
+    with target.connect(args, create=False, reading=True) as server:
+        fleet = server.call(status.fleet_status)
+        autopilots = server.call(autopilot.list_autopilots)
+    if args.json:
+        options.show_json(vars(fleet) | {"autopilots": autopilots})
+    else:
+        facts = [*_machines(fleet), *(line for pilot in autopilots for line in _autopilot(pilot))]
+        print(*_problems(fleet), "", options.facts(facts), sep="\n")
+    if paths.fleet_file():
+        from proa.cli.common import fleet_deploy
+        from proa.fleet import directory
+
+        fleet_deploy.remind(directory.load())
+    return PROBLEM_EXIT if fleet.issues else 0
+
+
+def _problems(fleet: FleetStatus) -> Iterator[str]:
+    if not fleet.issues:
+        yield fleet.sentence
+    for issue in fleet.issues:
+        yield options.wrapped(issue.text)
+        if issue.command:
+            yield f"  next: {printable(issue.command)}"
+
+
+def _machines(fleet: FleetStatus) -> Iterator[tuple[str, str]]:
+    behind = f", {fleet.behind:,} behind their channel" if fleet.behind else ""
+    yield "machines", f"{fleet.machines:,}{behind}"
+    for label, counts in (("versions", fleet.versions), ("variants", fleet.variants)):
+        if counts:
+            text = ", ".join(f"{name} on {number:,}" for name, number in counts.items())
+            left_out = f" (without {fleet.missing:,} off or missing)" if fleet.missing else ""
+            yield label, text + left_out
+
+
+def _autopilot(pilot: Autopilot) -> Iterator[tuple[str, str]]:
+    result = "succeeded" if pilot.succeeded else "failed"
+    yield "autopilot", f"{pilot.channel}: {result} at {words.time(pilot.last_run_at)}"
+    yield from (("", line) for line in pilot.summary.splitlines() if line)
+    for held in pilot.held:
+        yield "held", f"{held.source} stays at {held.version}: {held.reason}"

@@ -1,0 +1,1 @@
+"""The commands for test machines, tours and tests."""

@@ -1,0 +1,66 @@
+"""Open the dashboard in the browser."""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import os
+import subprocess
+import sys
+import webbrowser
+
+from proa.cli.common import exits, progress
+from proa.client import logins
+from proa.fleet import access, directory
+from proa.fleet.directory import LOOPBACK_PORT, Fleet
+from proa.server.accounts import users
+from proa.testbed.machines.machine import free_port
+from proa.wire.errors import ErrorKind, UserError
+
+EPILOG = """\
+In a fleet's directory, this opens an SSH tunnel to the first machine, and logs you in. It runs
+until you press Ctrl-C. Elsewhere, it opens the server of `proa login`.
+
+examples:
+  proa dashboard
+  proa dashboard --no-browser    only print the link
+"""
+
+EXITS = exits.usual(ErrorKind.FAILED, ErrorKind.DENIED, ErrorKind.UNREACHABLE)
+
+
+def arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--no-browser", action="store_true", help="only print the link")
+
+
+def run(args: argparse.Namespace) -> int:
+    if directory.find() is None and (url := logins.choose_server()):
+        _open(args, url)
+        return 0
+    fleet = directory.load()
+    path = _login_path(fleet)
+    port = free_port()
+    with contextlib.suppress(KeyboardInterrupt), access.connected(fleet, fleet.first) as first:
+        first.tunnel(port, LOOPBACK_PORT)
+        _open(args, f"http://127.0.0.1:{port}/{path}")
+        progress.warn("The link works once. Press Ctrl-C to close the tunnel.")
+        with subprocess.Popen(first.command("cat"), stdin=subprocess.PIPE) as session:
+            session.wait()
+        raise UserError(f"the connection to {fleet.first} was lost", kind=ErrorKind.UNREACHABLE)
+    return 0
+
+
+def _login_path(fleet: Fleet) -> str:
+    name = access.user_name()
+    with access.api(fleet) as server:
+        if all(user.name != name for user in server.call(users.list_users)):
+            server.call(users.add_user, name, users.Role.ADMINISTER)
+        return server.call(users.create_link, name, set_password=False).path
+
+
+def _open(args: argparse.Namespace, url: str) -> None:
+    print(url, flush=True)
+    # Without a desktop, a text browser would take over the terminal.
+    has_desktop = {"DISPLAY", "WAYLAND_DISPLAY", "BROWSER"} & os.environ.keys()
+    if not args.no_browser and (has_desktop or sys.platform == "darwin"):
+        webbrowser.open(url)

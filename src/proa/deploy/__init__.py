@@ -1,0 +1,1 @@
+"""Send a Compose application to machines."""

@@ -1,0 +1,142 @@
+"""Pack the files that a Compose project uses, and no others."""
+
+from __future__ import annotations
+
+import hashlib
+import os
+import stat
+import tarfile
+import tempfile
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from proa import paths
+from proa.deploy.dockerignore import Ignored
+from proa.deploy.project import Project, Reference
+from proa.wire import words
+from proa.wire.apps import MAX_BYTES, MAX_FILES
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.text import decode
+
+
+@dataclass(frozen=True)
+class Bundle:
+    """A tar archive with the files of a project."""
+
+    archive: Path
+    file_count: int
+    compose_files: tuple[str, ...]
+    """Their paths in the archive."""
+    env_files: tuple[str, ...] = ()
+
+
+def pack(project: Project, archive: Path, note: Callable[[str], None]) -> Bundle:
+    """Write the archive, or raise :class:`UserError` if a file is unreadable or it is too large."""
+    entries: dict[Path, os.stat_result] = {}
+    for reference in project.references:
+        try:
+            entries |= _entries(reference, entries, project)
+        except PermissionError as error:
+            if not reference.is_writable:
+                raise
+            note(f"{_shown(reference.path, project)} is not sent: cannot read {error.filename}")
+    # Also for paths that do not exist, so that no `..` leads out of the machine's directory.
+    used = [*entries, *(reference.path for reference in project.references)]
+    root = Path(os.path.commonpath([path.parent for path in used]))
+    for path in list(entries):
+        parents = (parent for parent in path.parents if root in parent.parents)
+        entries |= {parent: parent.stat() for parent in parents}  # directories, even if links
+    with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
+        for path, status in sorted(entries.items()):
+            _add(tar, path, status, path.relative_to(root).as_posix())
+    return Bundle(
+        archive=archive,
+        file_count=len(entries),
+        compose_files=tuple(file.relative_to(root).as_posix() for file in project.files),
+        env_files=tuple(file.relative_to(root).as_posix() for file in project.env_files),
+    )
+
+
+def without_data(project: Project) -> Project:
+    """Return a project without its writable mounts."""
+    fixed = tuple(reference for reference in project.references if not reference.is_writable)
+    return replace(project, references=fixed)
+
+
+def fingerprint(project: Project, settings: object) -> str:
+    """Return a hash of a project's files and variables, and of its ``settings``."""
+    digest = hashlib.sha256(repr((project.name, project.variables, settings)).encode())
+    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
+        packed = pack(project, Path(directory, "files"), lambda _: None)
+        with tarfile.open(packed.archive) as archive:
+            for entry in archive:  # a new checkout has other times and owners
+                digest.update(repr((entry.name, entry.size, entry.linkname)).encode())
+                content = archive.extractfile(entry) if entry.isfile() else None
+                while content and (chunk := content.read(1 << 20)):
+                    digest.update(chunk)
+    return digest.hexdigest()
+
+
+def _entries(
+    reference: Reference, others: dict[Path, os.stat_result], project: Project
+) -> dict[Path, os.stat_result]:
+    """Return the files of a reference. It stops at once when they exceed the limits."""
+    found = {}
+    size = sum(status.st_size for status in others.values())
+    for path, status in _walk(reference):
+        if stat.S_ISREG(status.st_mode) and not os.access(path, os.R_OK):
+            raise PermissionError(13, "Permission denied", str(path))
+        size += 0 if path in others else status.st_size
+        found[path] = status
+        if size > MAX_BYTES or len(found) + len(others) > MAX_FILES:
+            is_context = reference.dockerfile is not None
+            raise UserError(
+                f"with {_shown(reference.path, project)}, the application has more than"
+                f" {MAX_BYTES >> 30} GiB or {words.count(MAX_FILES, 'file')}",
+                hint="list what the build does not need in .dockerignore"
+                if is_context
+                else "move that data away, or copy it with rsync and mount it by its absolute path",
+                kind=ErrorKind.USAGE,
+            )
+    return found
+
+
+def _walk(reference: Reference) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield a reference and what it contains. Only the reference itself is followed if a link."""
+    if not paths.exists(reference.path):
+        return
+    ignored = Ignored("")
+    if (dockerfile := reference.dockerfile) is not None:
+        own_rules = dockerfile.with_name(f"{dockerfile.name}.dockerignore")
+        rules = own_rules if paths.is_file(own_rules) else reference.path / ".dockerignore"
+        ignored = Ignored(decode(rules.read_bytes()) if paths.is_file(rules) else "")
+        yield from ((path, path.stat()) for path in (dockerfile, rules) if paths.is_file(path))
+    pending = [(reference.path, reference.path.stat())]
+    while pending:
+        path, status = pending.pop()
+        relative = path.relative_to(reference.path).as_posix()
+        is_wanted = path == reference.path or relative not in ignored
+        if is_wanted and stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
+            yield path, status
+        if stat.S_ISDIR(status.st_mode) and (is_wanted or ignored.has_exception_in(relative)):
+            pending += [(child, child.lstat()) for child in path.iterdir()]
+
+
+def _add(tar: tarfile.TarFile, path: Path, status: os.stat_result, name: str) -> None:
+    entry = tarfile.TarInfo(name)
+    entry.mode = stat.S_IMODE(status.st_mode)
+    entry.uid = status.st_uid
+    entry.gid = status.st_gid
+    if stat.S_ISREG(status.st_mode):
+        entry.size = status.st_size
+        with path.open("rb") as file:
+            tar.addfile(entry, file)
+        return
+    entry.type = tarfile.DIRTYPE if stat.S_ISDIR(status.st_mode) else tarfile.SYMTYPE
+    entry.linkname = str(path.readlink()) if entry.issym() else ""
+    tar.addfile(entry)
+
+
+def _shown(path: Path, project: Project) -> str:
+    return os.path.relpath(path, project.files[0].parent)

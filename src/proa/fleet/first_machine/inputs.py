@@ -1,0 +1,119 @@
+"""Collect what a server needs to build the fleet's releases."""
+
+from __future__ import annotations
+
+import os
+import shlex
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+
+from proa import __version__, paths
+from proa.autopilot import machine, settings
+from proa.autopilot.settings import Settings
+from proa.deploy import project, variables
+from proa.factory import recipe, system
+from proa.server.monitoring import webhook
+from proa.ssh import transfer
+from proa.ssh.transfer import Files
+from proa.wire.architecture import ARCHITECTURES
+from proa.wire.errors import ErrorKind, UserError
+
+ENVIRONMENT = "server.env"
+
+TOOLS = (
+    *recipe.SERVER_PACKAGES,
+    "apt",
+    "bsdiff",
+    "debian-archive-keyring",
+    "mount",
+    "openssh-client",
+    "python3-capstone",
+    "python3-cyclonedx-lib",
+    "python3-numpy",
+    "python3-pycdlib",
+    "python3-yaml",
+    "python3-zstandard",
+    "xz-utils",
+)
+
+
+@dataclass(frozen=True)
+class Inputs:
+    """The checked content of a fleet's directory."""
+
+    settings: Settings
+    recipe: recipe.Recipe
+    recipe_path: str
+    """Relative to the directory."""
+    directories: Mapping[str, Files]
+    """Those of :mod:`proa.fleet.first_machine.builder`, by name."""
+
+
+def collect(directory: Path) -> Inputs:
+    """Return the inputs, or raise :class:`UserError` if the first machine would reject them."""
+    chosen = settings.load(directory / settings.FILE)
+    machine.check(chosen.test)
+    plan = recipe.load(chosen.recipe)
+    if not plan.update_server:
+        raise UserError(
+            f"{chosen.recipe} does not include the update server",
+            hint="add update_server = true below [os]; with your own server, use --config",
+            kind=ErrorKind.USAGE,
+        )
+    used = [directory / settings.FILE, *_named_files(chosen)]
+    used += [source for source in plan.sources if source != recipe.DEFAULT]
+    for file in plan.source_files(plan.extensions):
+        used += filter(None, map(file.local_file, ARCHITECTURES.values()))
+    directories = {"source": _own_source()}
+    if paths.exists(directory / ENVIRONMENT):  # it is not in git, so another person may lack it
+        values = _environment(directory / ENVIRONMENT)
+        text = "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items())
+        directories["settings"] = {"environment": text.encode()}
+    used += paths.glob(directory, "*.gpg")  # for PROA_MIRROR_KEYRING
+    files: dict[str, Path] = {}
+    for path in filter(paths.exists, used):
+        name = _relative(path, directory)
+        if paths.is_dir(path):
+            files |= transfer.files_in(path, f"{name}/")
+        else:
+            files[name] = path.resolve()
+    directories["fleet"] = files
+    return Inputs(chosen, plan, _relative(chosen.recipe, directory), directories)
+
+
+def _environment(file: Path) -> dict[str, str]:
+    values = variables.read_env_file(file.read_bytes(), {})
+    for name in ("PROA_WEBHOOK", "PROA_AUTOPILOT_WEBHOOK"):
+        if values.get(name):
+            webhook.check_url(values[name])
+    return values
+
+
+def _named_files(chosen: Settings) -> Iterator[Path]:
+    yield from filter(None, (chosen.test.config, chosen.test.files))
+    if chosen.tracker.startswith("/"):
+        yield Path(chosen.tracker)
+    for app in chosen.test.apps:
+        found = project.load([app.file, *app.overrides], name=app.name, profiles=app.profiles)
+        yield from (reference.path for reference in found.references)
+
+
+def _relative(path: Path, directory: Path) -> str:
+    name = os.path.relpath(path, directory)
+    if ".." in Path(name).parts:
+        hint = "move it there, so that the first machine gets it"
+        raise UserError(f"{path} is outside {directory}", hint=hint, kind=ErrorKind.USAGE)
+    return name
+
+
+def _own_source() -> Files:
+    """Return this Proa in the layout of a checkout."""
+    names = (path.name for path in paths.glob(paths.PACKAGE, "[!.]*") if path.name != "os")
+    code = system.code_files(names)
+    return {
+        **{f"src/proa/{file.relative_to(paths.PACKAGE)}": file.resolve() for file in code},
+        **transfer.files_in(system.directory(), "os/"),
+        "packages": "\n".join(TOOLS).encode(),
+        "version": __version__.encode(),
+    }

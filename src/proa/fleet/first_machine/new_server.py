@@ -1,0 +1,200 @@
+"""Prepare the data of a new first machine on this computer: a signed release, and the database.
+
+A replacement also starts with a new release. So its backup needs no large files, and no version is
+used twice, even if the backup is older than the machines.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import dataclasses
+import secrets
+import shutil
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from tuf.api.metadata import Targets
+
+from proa import paths
+from proa.factory import atomic
+from proa.factory import publish as published
+from proa.factory.remote.directory import DirectoryLink
+from proa.factory.signing import keys, review
+from proa.factory.signing import repository as signed
+from proa.factory.signing.builder import adopt_roots
+from proa.factory.signing.storage import State
+from proa.fleet import access
+from proa.fleet.access import SERVER_HOME
+from proa.fleet.directory import Fleet, FleetServer
+from proa.fleet.first_machine import builder, certificate, signing
+from proa.fleet.first_machine.inputs import Inputs
+from proa.release.editor import Editor
+from proa.release.keys import Keys
+from proa.release.part import SYSTEM
+from proa.release.payloads import PayloadOptions
+from proa.release.progress import Progress
+from proa.release.publish import PublishOptions, publish
+from proa.release.repository import DirectoryRepository
+from proa.release.resign import resign
+from proa.release.workspace import InPlace
+from proa.server import context
+from proa.server.accounts import users
+from proa.server.backup import archive, restore
+from proa.server.updates import channels, inventory, machines, rollouts
+from proa.ssh import transfer
+from proa.ssh.connection import Remote, Unreachable
+from proa.wire.version import parse
+
+UNITS = "proa-server.service proa-server-tls.service"
+RETIRE = f"""
+if [ -e {SERVER_HOME} ]; then
+    systemctl stop {UNITS} {builder.UNIT} proa-autopilot.timer
+    mv {SERVER_HOME} {SERVER_HOME}.$(date +%Y%m%d-%H%M%S)
+fi
+rm -rf {builder.HOME}/token {builder.HOME}/home
+"""
+"""Stops a machine's server and keeps its data. The signing key is deleted."""
+
+
+@dataclass(frozen=True)
+class NewServer:
+    """The data, which outlasts an interrupted installation."""
+
+    fleet: Fleet
+    inputs: Inputs
+    keys: Keys
+    backup: Path | None
+    progress: Progress
+
+    @property
+    def _work(self) -> Path:
+        return self.fleet.private / "new-server"
+
+    @property
+    def _data(self) -> Path:
+        return self._work / "data"
+
+    @property
+    def repository(self) -> Path:
+        return self._data / "repository"
+
+    def prepare(self, remote: Remote, variants: Sequence[str], running: Sequence[str]) -> None:
+        """Build on ``remote`` and sign here, unless an earlier run has done so."""
+        if self.fleet.server is None:
+            signing.create(self.fleet, self.keys)
+        done = self._work / "inputs"
+        if paths.exists(done) and done.read_text() == self._fingerprint(variants):
+            signed.refresh(self.repository, self.fleet.keys / "online", datetime.now(UTC))
+            return
+        self.discard()
+        self._data.mkdir(parents=True)
+        needed = [*variants, *(self._restore(self.backup) if self.backup else ())]
+        version = next_version(self.repository, self.inputs, [*running, *self._running_versions()])
+        release = self._work / "release"
+        builder.build(self.fleet, remote, self.inputs, version, needed, release, self.progress)
+        sign(release, self.repository, self.keys, self.progress)
+        self._ship(version)
+        shutil.rmtree(release)
+        (self._work / "mark").write_text(secrets.token_hex())
+        atomic.write(done, self._fingerprint(variants).encode())
+
+    def start_on(self, remote: Remote, name: str, address: str) -> FleetServer:
+        """Give the data and a new certificate to a machine."""
+        mark = (self._work / "mark").read_text()
+        with self.progress.step(f"Sending the update server's data to {name}") as step:
+            if not transfer.has(remote, SERVER_HOME, mark):
+                remote.run(RETIRE, seconds=600)
+                transfer.send(remote, SERVER_HOME, transfer.files_in(self._data), mark, step.report)
+        return certify(self.fleet, remote, name, address)
+
+    def discard(self) -> None:
+        shutil.rmtree(self._work, ignore_errors=True)
+
+    def _fingerprint(self, variants: Sequence[str]) -> str:
+        parts = [*self.inputs.directories.values(), signing.for_builds(self.fleet)]
+        if self.backup:
+            parts.append({"backup": self.backup.resolve()})
+        return " ".join([*map(transfer.fingerprint, parts), *variants])
+
+    def _restore(self, file: Path) -> list[str]:
+        """Unpack a backup and sign it again. Return the variants of its newest release."""
+        database = self._data / "server.db"
+        places = restore.DataLocations(database, self.repository, self._work / "keys", self._work)
+        with self.progress.step(f"Reading {file}"), archive.opened(file) as backup:
+            restore.restore(backup, places, datetime.now(UTC), force=False, renew=lambda: None)
+            adopt_roots(self.fleet.keys, DirectoryLink(self.repository / "metadata").read)
+            variants = variants_in(self.repository)
+            self._withdraw_if_revoked()
+            resign(DirectoryRepository(self.repository, database), self.keys, after_restore=True)
+        return variants
+
+    def _withdraw_if_revoked(self) -> None:
+        """Withdraw a backup's releases if it trusts a key that the owner has revoked since."""
+        accepted = keys.builder_id(keys.roots(self.fleet.keys)[-1].signed)
+
+        def withdraw(targets: Targets, state: State) -> None:
+            if keys.builder_id(state.root) not in (None, accepted):
+                review.drop_unknown(targets)
+                review.undo(targets, [review.Change(Targets(), state.targets, datetime.now(UTC))])
+
+        workspace = InPlace(self.repository, self.fleet.keys)
+        for part in (SYSTEM, *workspace.extensions()):
+            Editor(workspace, self.keys, self.progress).change(part, withdraw, revoking=True)
+
+    def _running_versions(self) -> list[str]:
+        versions = []
+        for name in self.fleet.machines:
+            with (
+                self.progress.announce(f"Asking {name} for its version"),
+                contextlib.suppress(Unreachable),
+                access.connected(self.fleet, name) as remote,
+            ):
+                versions.append(access.version_of(remote))
+        return versions
+
+    def _ship(self, version: str) -> None:
+        settings = self.inputs.settings
+        with context.opened(self._data / "server.db", self.repository) as server:
+            if self.backup:  # a canary may be the lost machine
+                label = rollouts.SERVER_LABEL
+                for former in inventory.list_machines(server, label=[f"{label}=yes"]).machines:
+                    machines.label_machine(server, former.id, {label: None})
+                rules = dataclasses.replace(settings.rollout.rules(), canaries=())
+                rollouts.start_rollout(server, settings.channel, version, rules, now=True)
+            else:
+                channels.set_channel(server, settings.channel, version, create=True)
+                # Without an administrator, the server would log a link that makes one.
+                users.add_user(server, access.user_name(), users.Role.ADMINISTER)
+
+
+def certify(fleet: Fleet, remote: Remote, name: str, address: str) -> FleetServer:
+    """Give the first machine a certificate for an address. Its server must then start again."""
+    public, private = certificate.create(address, datetime.now(UTC))
+    transfer.write(remote, f"{SERVER_HOME}/tls.pem", public + private, 0o600)
+    remote.run(f"chown -R proa-server: {SERVER_HOME} && systemctl stop {UNITS}")
+    return FleetServer(name, address, public, fleet.server.generation + 1 if fleet.server else 1)
+
+
+def next_version(repository: Path, inputs: Inputs, running: Iterable[str]) -> str:
+    """Return the next minor version. The autopilot only counts up the last number."""
+    used = [*running, *(entry.version for entry in published.listed(repository))]
+    if not used:
+        return inputs.recipe.version or "1.0.0"
+    newest = max(map(parse, used))
+    return f"{newest.major}.{newest.minor + 1}.0"
+
+
+def variants_in(repository: Path) -> list[str]:
+    """Return the variants of a repository's newest release."""
+    newest = [entry.version for entry in published.listed(repository) if not entry.withdrawn][-1:]
+    return signed.variants(repository, newest)[newest[0]] if newest else []
+
+
+def sign(release: Path, repository: Path, owner: Keys, progress: Progress) -> None:
+    """Publish a release without payloads, which only Linux can make."""
+    target = DirectoryRepository(repository, repository.with_name("server.db"))
+    with progress.step("Signing it"):
+        options = PublishOptions(PayloadOptions(enabled=False))
+        publish(release, target, owner, options, Progress(warn=progress.warn))

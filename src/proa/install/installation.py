@@ -1,0 +1,252 @@
+"""Replace the system of a server with a published release, over SSH."""
+
+from __future__ import annotations
+
+import contextlib
+import shlex
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+from proa import paths
+from proa.factory.signing import repository
+from proa.install import disks, preflight, recovery, takeover
+from proa.install.takeover import Rebooting, Release
+from proa.machine.cloudconfig import seed
+from proa.machine.disks.status import can_open
+from proa.machine.system.machine import size_words
+from proa.release.progress import Progress
+from proa.ssh.connection import Remote, Unreachable
+from proa.wire import manifest, variant
+from proa.wire.architecture import BY_MACHINE, Architecture
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.recovery import new as new_recovery_key
+
+_LONGEST_TMPDIR = 40
+"""The path of a socket must be short, and that of macOS's own directory is long."""
+
+
+@dataclass(frozen=True)
+class InstallOptions:
+    """What to install on a server, besides the release."""
+
+    config: Path
+    """Where ``files`` are from."""
+    files: Mapping[str, bytes]
+    """The files of the machine's configuration, such as ``user-data``."""
+    mirror: str | None = None
+    """A second disk."""
+    encrypt: bool = False
+    rehearse: bool = False
+    instance_id: str = "proa-install"
+
+
+@contextlib.contextmanager
+def work_directory() -> Iterator[Path]:
+    """Yield a temporary directory that can hold the sockets of SSH connections."""
+    parent = "/tmp" if len(tempfile.gettempdir()) > _LONGEST_TMPDIR else None  # noqa: S108
+    with tempfile.TemporaryDirectory(prefix="proa-", dir=parent) as directory:
+        yield Path(directory)
+
+
+class Installation:
+    """The steps of an installation. Only :meth:`run` changes the server."""
+
+    def __init__(
+        self, old: Remote, options: InstallOptions, work: Path, progress: Progress
+    ) -> None:
+        """Look at the server behind the open connection ``old``."""
+        self._old = old
+        self._options = options
+        self._work = work
+        self._progress = progress
+        self._recovery_key = new_recovery_key() if options.encrypt else ""
+        self._connection, _, keys = old.run(
+            "echo $SSH_CONNECTION; cat ~/.ssh/authorized_keys 2>/dev/null || true"
+        ).partition("\n")
+        old.become_root()
+        with progress.step(f"Looking at {old.target}") as step:
+            mirror = "" if options.mirror is None else _disk_name(old, options.mirror)
+            self.server = preflight.parse(old.run("sh -s", stdin=preflight.SCRIPT.encode()), mirror)
+            self._kept = takeover.keep(
+                self.server,
+                keys,
+                network_too="network-config" not in options.files,
+                instance_id=options.instance_id,
+            )
+            self.files = {**self._kept, **options.files}
+            _check(self.files, progress)
+            step.text = f"{self.server.hostname} runs {self.server.system}"
+
+    @property
+    def is_physical(self) -> bool:
+        return self.server.answers["hypervisor"] in ("", "none")
+
+    def check(self, more: Sequence[str], size: int = 0, usr_size: int = 0) -> None:
+        """Raise :class:`UserError` with all obstacles, and ``more``. The sizes are a release's."""
+        options = self._options
+        problems = [
+            *preflight.obstacles(self.server, size, usr_size=usr_size, encrypt=options.encrypt)
+        ]
+        if self._connection.split()[-1:] not in ([], ["22"]):
+            problems.append("its SSH server must use port 22, like Proa's; let it use both ports")
+        problems += more
+        if not seed.allows_login(self.files):
+            advice = f"add an SSH key to {options.config}"
+            problems.append(f"nobody could log in to the new system; {advice}")
+        if problems:
+            reasons = "".join(f"\n  - {problem}" for problem in problems)
+            raise UserError(f"cannot install Proa on {self.server.hostname}:{reasons}")
+
+    def plan(self) -> list[tuple[str, str]]:
+        """Return what the user must know before the server's disk is erased, with labels."""
+        fate = "not changed" if self._options.rehearse else "everything on it will be lost"
+        layout = self.server.layout
+        rows = [("disk", f"{_disk(disk)}: {fate}") for disk in layout.targets]
+        rows += [("other disk", f"{_disk(other)}: not changed") for other in layout.others]
+        if len(layout.targets) == 2:
+            reason = ", like the old system" if len(layout.system) == 2 else ""
+            rows.append(("mirror", f"Proa is installed on both disks, with RAID 1{reason}"))
+        if self._options.encrypt:
+            rows.append(("encryption", "the server's TPM unlocks its data; you get a recovery key"))
+        rows.append(("services", ", ".join(self.server.services) or "none"))
+        keys = ", ".join(map(_key, seed.authorized_keys(self.files)))
+        return [*rows, ("SSH keys", keys or "those that your cloud-config imports")]
+
+    def action(self, name: str) -> str:
+        """Return the start of the question whether to install the release with this name."""
+        erased = "both disks" if len(self.server.layout.targets) == 2 else "the disk"
+        return "Reboot" if self._options.rehearse else f"Erase {erased} and install {name} on"
+
+    def prepare(self, release: Release) -> None:
+        """Make the images that start a release in memory, and check that it fits the server."""
+        if self.server.answers["architecture"] not in BY_MACHINE:
+            self.check([])
+        repo = release.repository
+        available = repository.variants(repo, [release.version])[release.version]
+        name = choose_variant(available, self.server.architecture, is_physical=self.is_physical)
+        if name != available[0]:
+            files = repository.find_release(repo, release.version, self._work / name, name)
+            release = Release(release.version, files, repo)
+        self._release = release
+        in_memory = {**self._kept, "network-config": self.files["network-config"]}
+        keys = seed.authorized_keys(self.files)
+        try:
+            self._images = takeover.write_images(release, self.server, in_memory, keys, self._work)
+        except OSError as error:
+            raise UserError(f"cannot write to {self._work}: {error.strerror}") from None
+        published = manifest.load((release.directory / manifest.MANIFEST).read_bytes())
+        has_layers = self._options.encrypt or len(self.server.layout.targets) > 1
+        too_old = f"{release.version} is too old for mirrors and encryption; build a new one"
+        self.check(
+            [too_old] if has_layers and not can_open(published) else [],
+            size=sum(image.stat().st_size for image in self._images),
+            usr_size=published.files[manifest.USR].size,
+        )
+
+    def save_recovery_key(self) -> Path | None:
+        """Save the key of an encrypted disk, if there will be one, and return its file."""
+        if not self._recovery_key or self._options.rehearse:
+            return None
+        now = datetime.now(UTC)
+        return recovery.save(self._recovery_key, paths.data_dir(), self.server.hostname, now)
+
+    def run(self) -> None:
+        """Install the prepared release, or rehearse that."""
+        server = self.server
+        with self._progress.step(f"Loading Proa into the memory of {server.hostname}") as step:
+            takeover.start(self._old, server, self._release, *self._images, step.report)
+        rebooting = Rebooting(server, self._old, self._work)
+        try:
+            self._continue(rebooting)
+        except (KeyboardInterrupt, Unreachable) as error:
+            message = f"lost {server.hostname}: {error}" if str(error) else "stopped"
+            hint = f"the server completes the installation, or soon reboots into {server.system}"
+            kind = ErrorKind.FAILED if str(error) else ErrorKind.INTERRUPTED
+            raise UserError(message, hint=hint, kind=kind) from None
+        finally:
+            rebooting.close()
+
+    def _continue(self, rebooting: Rebooting) -> None:
+        """Wait for Proa in memory, and install it or return to the old system."""
+        server = self.server
+        rehearse = self._options.rehearse
+        with self._progress.step("Starting Proa in memory") as step:
+            if not rebooting.wait(rebooting.in_memory, step.report):
+                message = f"Proa does not answer; nothing was written to {server.hostname}"
+                hint = f"it reboots into {server.system} within 15 minutes; if not, power-cycle it"
+                raise UserError(message, hint=hint)
+        text = "Checking the installation" if rehearse else f"Installing {self._release.version}"
+        with self._progress.step(text) as step:
+            takeover.install(
+                rebooting.new,
+                server,
+                self._release,
+                self.files,
+                step.report,
+                rehearse=rehearse,
+                recovery_key=self._recovery_key,
+            )
+        expected = rebooting.is_old if rehearse else rebooting.is_installed
+        name = server.system if rehearse else "Proa"
+        with self._progress.step(f"Starting {name}") as step:
+            if not rebooting.wait(expected, step.report):
+                raise UserError(f"{name} does not answer", hint="look at the server's console")
+
+
+def find_release(repo: Path, version: str | None, directory: Path) -> Release:
+    """Return a version of a repository, by default the newest. ``directory`` gets its files."""
+    if min(vars(repository.signatures(repo)).values()) < datetime.now(UTC):
+        hint = "renew them with `proa repo refresh` or `proa repo resign`"
+        raise UserError(f"signatures in {repo} have expired", hint=hint)
+    published = [entry.version for entry in repository.list_versions(repo) if not entry.withdrawn]
+    if not published:
+        raise UserError(f"{repo} has no releases", hint="publish one with `proa publish`")
+    chosen = version or published[-1]
+    files = repository.find_release(repo, chosen, directory)
+    if manifest.BOOT not in manifest.load((files / manifest.MANIFEST).read_bytes()).files:
+        raise UserError(f"{chosen} is too old", hint="build and publish a new version")
+    return Release(chosen, files, repo)
+
+
+def choose_variant(available: Sequence[str], target: Architecture, *, is_physical: bool) -> str:
+    """Return the variant for a server. The first of the ``available`` ones is the default."""
+    usual = f"{target.name}-{variant.flavour(available[0])}"
+    if usual not in available:
+        raise UserError(
+            f"the server's processor is {target.name}, but the release was not built for that",
+            hint='add architectures = ["amd64", "arm64"] below [os] in the recipe, and ship a '
+            "release; in a fleet's directory, `proa deploy` does that",
+        )
+    generic = f"{target.name}-{variant.GENERIC}"
+    return generic if is_physical and generic in available else usual
+
+
+def _disk_name(old: Remote, given: str) -> str:
+    """Return the kernel's name for a disk such as ``sdb`` or ``/dev/disk/by-id/…``."""
+    if not given:
+        raise UserError("--mirror needs a disk, such as /dev/sdb", kind=ErrorKind.USAGE)
+    return old.run(f"cd /dev && readlink -m -- {shlex.quote(given)}").removeprefix("/dev/")
+
+
+def _check(files: Mapping[str, bytes], progress: Progress) -> None:
+    """Raise an error if the owner's files and the server's do not work together."""
+    problems: list[str] = []
+    try:
+        seed.check("configuration", files, problems.append)
+    except UserError:
+        progress.warn("\n".join(problems))
+        raise
+
+
+def _key(key: str) -> str:
+    """Return the comment of an SSH key, or a short form of the key."""
+    kind, encoded, *comment = key.split(None, 2)
+    return comment[0] if comment else f"{kind} …{encoded[-8:]}"
+
+
+def _disk(disk: disks.Disk) -> str:
+    details = ", ".join(filter(None, (size_words(disk.size), disk.model, disk.serial)))
+    return f"/dev/{disk.name} ({details})"

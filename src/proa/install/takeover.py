@@ -1,0 +1,393 @@
+"""Replace a server's system, step by step.
+
+Until the installer's first write, every failure leads back to the old system: a timer reboots the
+server if nobody starts the installer.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import http.server
+import io
+import json
+import shlex
+import subprocess
+import tarfile
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, NoReturn
+
+from proa.factory.platforms import live
+from proa.factory.progress import Report
+from proa.install import disks, network, small
+from proa.install.preflight import Server
+from proa.ssh.connection import Remote, Unreachable
+from proa.wire import initrd as drivers
+from proa.wire import manifest
+from proa.wire.errors import UserError
+
+# Not /tmp, which is in memory on Debian 13.
+_UPLOAD = "/var/tmp/proa-install"  # noqa: S108
+_RECOVERY_KEY = "/run/recovery-key"
+_RETURN_MINUTES = 15
+_PORT = 8000  # on the server's loopback interface, for the repository
+# proa-install stops the timer that returns to the old system before its first write. From then on,
+# it needs no connection, and reboots the server when the disk is complete.
+_INSTALL = """
+for attempt in 1 2 3; do
+  COMMAND --yes --reboot && exit
+  systemctl --quiet is-active proa-return.timer && exit 1
+done
+exit 1
+"""
+_SHOW = (
+    "systemctl show -P ActiveState install proa-return.timer | grep .; "
+    "journalctl _SYSTEMD_UNIT=install.service -o cat -n 3"
+)
+# What ssh says if a server answers, but not as Proa in memory does.
+_REJECTIONS = ("denied", "verification failed", "authentication failures")
+_HEADER = b"#cloud-config\n"
+
+# kexec_file_load(2): every Debian and Ubuntu has perl, but few have kexec-tools. Debian's kernel
+# for arm64 has only the older system call, which needs them.
+_LOAD = r"""
+open(my $k, '<', $ARGV[0]) or die "$ARGV[0]: $!\n";
+open(my $i, '<', $ARGV[1]) or die "$ARGV[1]: $!\n";
+my $c = $ARGV[2] . "\0";
+exit if syscall(KEXEC, fileno($k), fileno($i), length($c), $c, 0) == 0;
+$!{ENOSYS} or die "kexec: $!\n";
+-x '/sbin/kexec' or system('export DEBIAN_FRONTEND=noninteractive; apt-get -qq update;
+  apt-get -qq -o DPkg::Lock::Timeout=300 install kexec-tools');
+exec('/sbin/kexec', '-c', '--load', $ARGV[0], "--initrd=$ARGV[1]", "--append=$ARGV[2]");
+die "this kernel needs the package kexec-tools; install it first\n";
+"""
+
+# The same system call, without a kernel: otherwise, the next reboot would start the loaded one. It
+# fails as long as another program loads one.
+_UNLOAD = """perl -e 'for (1..60) {
+  last if syscall(KEXEC, -1, -1, 0, 0, 1) == 0;
+  exit system("/sbin/kexec -c --unload") if $!{ENOSYS};
+  sleep 1
+}'"""
+
+
+@dataclass(frozen=True)
+class Release:
+    """A published release: its ``version``, its files and the repository that has it."""
+
+    version: str
+    directory: Path
+    repository: Path
+
+
+def keep(
+    server: Server, authorized_keys: str, *, network_too: bool, instance_id: str = "proa-install"
+) -> Mapping[str, bytes]:
+    """Return a configuration with the server's name, SSH keys and, if chosen, its addresses."""
+    metadata = {
+        "instance-id": instance_id,
+        "local-hostname": server.hostname,
+        "public-keys": plain_keys(authorized_keys),
+    }
+    host_keys = {
+        f"{kind}_{part}": key
+        for kind, pair in server.host_keys.items()
+        for part, key in zip(("private", "public"), pair, strict=True)
+    }
+    files = {
+        "meta-data": json.dumps(metadata).encode(),
+        "vendor-data": _HEADER + json.dumps({"ssh_keys": host_keys}).encode(),
+    }
+    if network_too:
+        files["network-config"] = json.dumps(network.describe(server.network)).encode()
+    return files
+
+
+def plain_keys(authorized_keys: str) -> list[str]:
+    """Return the keys without options: an option often forbids a login."""
+    lines = (line.strip() for line in authorized_keys.splitlines())
+    return [line for line in lines if line.startswith(("ssh-", "ecdsa-", "sk-"))]
+
+
+def write_images(
+    release: Release,
+    server: Server,
+    seed: Mapping[str, bytes],
+    authorized_keys: Sequence[str],
+    work: Path,
+) -> tuple[Path, Path]:
+    """Write the kernel and the initrd that start the release in memory, and return them.
+
+    ``seed`` has the server's name, addresses and host keys. ``core`` accepts the authorized keys,
+    and also the new key ``work/key``. On a small server, the initrd finds /usr on the old disk.
+    """
+    subprocess.run(
+        ["ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", work / "key"],
+        check=True,
+        stdin=subprocess.DEVNULL,
+    )
+    units = [
+        {
+            "name": "proa-return.service",
+            "content": "[Service]\nType=oneshot\nExecStart=systemctl reboot --force\n",
+        },
+        {
+            "name": "proa-return.timer",
+            "command": "start",
+            "content": f"[Timer]\nOnBootSec={_RETURN_MINUTES}min\n",
+        },
+    ]
+    document = {
+        "ssh_authorized_keys": [(work / "key.pub").read_text().strip(), *authorized_keys],
+        "coreos": {
+            "units": units,
+            "update": {"server": f"http://127.0.0.1:{_PORT}/v1/update/", "reboot-strategy": "off"},
+        },
+    }
+    in_memory = {**seed, "user-data": _HEADER + json.dumps(document).encode()}
+    live.unpack_boot_image(release.directory)
+    initrd = work / "initrd"
+    files = {f"seed/{name}": data for name, data in in_memory.items()}
+    if server.is_small:
+        small.write_usr(release.directory / manifest.USR, initrd.with_name(manifest.USR))
+        uuid = server.root_uuid.replace("-", "")
+        files["source"] = f"{uuid}{_UPLOAD}/{manifest.USR}\n".encode()
+    live.write_initrd(release.directory, initrd, files, with_usr=not server.is_small)
+    return release.directory / "vmlinuz", initrd
+
+
+def start(
+    old: Remote, server: Server, release: Release, kernel: Path, initrd: Path, report: Report
+) -> None:
+    """Send the system, and let the server's kernel start it."""
+    files = {"vmlinuz": kernel, "initrd": initrd}
+    if server.is_small:
+        files[manifest.USR] = initrd.with_name(manifest.USR)
+    system_call = str(server.architecture.kexec_file_load)
+    old.run(f"rm -rf {_UPLOAD} && mkdir -m 700 {_UPLOAD}")
+    try:
+        for name, path in files.items():
+            old.send(path, f"{_UPLOAD}/{name}", report)
+        report("loading it")
+        options = live.command_line(release.directory)
+        old.run(
+            f"perl - {_UPLOAD}/vmlinuz {_UPLOAD}/initrd '{options}'",
+            stdin=_LOAD.replace("KEXEC", system_call).encode(),
+            seconds=600,
+        )
+        old.run(f"rm {_UPLOAD}/vmlinuz {_UPLOAD}/initrd; sync")
+        old.leave("systemctl kexec")
+    except BaseException:
+        with contextlib.suppress(UserError):
+            old.run(f"{_UNLOAD.replace('KEXEC', system_call)}; rm -rf {_UPLOAD}")
+        raise
+
+
+class Rebooting:
+    """A server while it reboots into another system, with the same address and host keys.
+
+    ``old`` is a connection to its old system, and ``new`` one to Proa, in memory or installed.
+    """
+
+    def __init__(self, server: Server, old: Remote, work: Path) -> None:
+        self._server = server
+        known = "".join(f"server {public}\n" for _, public in server.host_keys.values())
+        (work / "known_hosts").write_text(known)
+        same_server = [
+            *("-o", "HostKeyAlias=server", "-o", "StrictHostKeyChecking=yes"),
+            *("-o", f"UserKnownHostsFile={work / 'known_hosts'}", "-o", "BatchMode=yes"),
+            *("-o", "GlobalKnownHostsFile=none", "-o", "ConnectTimeout=10"),
+            *("-o", "ServerAliveInterval=10", "-o", "ServerAliveCountMax=3"),
+            *old.options,
+        ]
+        host = old.target.rpartition("@")[2]
+        key = ["-i", str(work / "key"), "-o", "IdentitiesOnly=yes"]
+        self.old = Remote(old.target, same_server, work / "old")
+        self.new = Remote(f"core@{host}", [*key, *same_server], work / "new")
+
+    def wait(self, expected: Callable[[], bool], report: Report, seconds: float = 900) -> bool:
+        """Wait until the expected system answers. Return False if it does not in time."""
+        began = time.monotonic()
+        while (passed := time.monotonic() - began) < seconds:
+            report(f"waiting until it answers: {passed:.0f} s")
+            with contextlib.suppress(Unreachable):
+                if expected():
+                    return True
+            time.sleep(2)
+        return False
+
+    def in_memory(self) -> bool:
+        """Connect to Proa in memory, or raise an error if the old system runs again."""
+        if self._rejects_key():
+            if self._has_returned():
+                message = f"Proa did not start, and {self._server.system} runs again"
+                hint = "kexec does not work on this server; use an image (docs/guides/platforms.md)"
+                if self._server.is_small:  # the initrd reads /usr from the old disk
+                    hint = f"the initrd lacks the driver of the disk, or {hint}"
+                raise UserError(message, hint=hint)
+            return False
+        self.new.become_root()
+        return True
+
+    def is_installed(self) -> bool:
+        """Return whether Proa runs from the disk, or raise an error if the old system does."""
+        if not self._rejects_key():
+            return self.new.run("test -e /run/proa/memory; echo $?") == "1"
+        if self._has_returned() is True:
+            message = f"nothing was written, and {self._server.system} runs again"
+            raise UserError(message, hint="try again; the connection to the server was lost")
+        return True
+
+    def is_old(self) -> bool:
+        """Return whether the old system runs again."""
+        returned = self._has_returned()
+        return self._rejects_key() if returned is None else returned
+
+    def _rejects_key(self) -> bool:
+        """Return whether a system answers that does not accept the key, unlike Proa in memory."""
+        try:
+            self.new.connect()
+        except Unreachable as error:
+            if not any(reason in error.message for reason in _REJECTIONS):
+                raise
+            return True
+        return False
+
+    def _has_returned(self) -> bool | None:
+        """Return whether the old system runs again, or None if the user cannot log in there."""
+        try:
+            self.old.connect()
+        except Unreachable as error:
+            if "denied" not in error.message:
+                raise
+            return None
+        boot = self.old.run("test -e /run/proa || cat /proc/sys/kernel/random/boot_id")
+        has_returned = boot not in ("", self._server.answers["boot"])
+        if has_returned:
+            self.old.become_root()
+            self.old.run(f"rm -rf {_UPLOAD}")
+        self.old.close()
+        return has_returned
+
+    def close(self) -> None:
+        """Close the connections."""
+        self.old.close()
+        self.new.close()
+
+
+def install(
+    new: Remote,
+    server: Server,
+    release: Release,
+    seed: Mapping[str, bytes],
+    report: Report,
+    *,
+    rehearse: bool,
+    recovery_key: str = "",
+) -> None:
+    """Install the release on the server's disks, or only check that this would work.
+
+    With a ``recovery_key``, the disks are encrypted.
+    """
+    found = disks.parse(new.run("udevadm settle; sh -s", stdin=disks.SCRIPT.encode(), seconds=300))
+    names = disks.identify(server.layout, found)
+    if not names:
+        _give_up(new, server, f"cannot identify the disks of {server.hostname}")
+    check_drivers(new, server, release, names)
+    archive = io.BytesIO()
+    with tarfile.open(fileobj=archive, mode="w") as tar:
+        for file, data in seed.items():
+            entry = tarfile.TarInfo(file)
+            entry.size = len(data)
+            entry.mode = 0o600
+            tar.addfile(entry, io.BytesIO(data))
+    new.run("mkdir -m 700 /run/seed && tar -C /run/seed -x", stdin=archive.getvalue())
+    targets = " --mirror ".join(f"/dev/{name}" for name in names)
+    command = f"proa-install {targets} --config /run/seed --version {release.version}"
+    if recovery_key:
+        new.run(f"umask 077 && cat > {_RECOVERY_KEY}", stdin=f"{recovery_key}\n".encode())
+        command += f" --encrypt --recovery-key {_RECOVERY_KEY}"
+    with _served(new, release.repository):
+        report("checking the disk and the signatures")
+        try:
+            new.run(f"{command} --dry-run", seconds=600)
+        except UserError as error:
+            _give_up(new, server, error.message)
+        if rehearse:
+            new.leave("systemctl reboot")
+            return
+        script = shlex.quote(_INSTALL.replace("COMMAND", command))
+        new.run(f"systemd-run --quiet --unit=install sh -c {script}")
+        follow(new, server, report)
+
+
+def check_drivers(new: Remote, server: Server, release: Release, names: Sequence[str]) -> None:
+    """Return to the old system unless the release can boot from these disks.
+
+    The installer checks this too, but not that of an earlier release.
+    """
+    initrd = drivers.read(release.directory / manifest.UKI)
+    for name in names:
+        output = new.run(f"sh -s /sys/class/block/{name}", stdin=drivers.SCRIPT.encode())
+        try:
+            drivers.check(initrd, release.version, f"/dev/{name}", drivers.parse_devices(output))
+        except drivers.Unreachable as error:
+            _give_up(new, server, f"{error.message}; {error.hint}")
+
+
+def _give_up(new: Remote, server: Server, message: str) -> NoReturn:
+    """Return to the old system, because nothing can be installed."""
+    with contextlib.suppress(UserError):
+        new.leave("systemctl reboot")
+    hint = f"nothing was written; {server.hostname} reboots into {server.system}"
+    raise UserError(message, hint=hint)
+
+
+def follow(new: Remote, server: Server, report: Report) -> None:
+    """Report what the installer does until it reboots the server."""
+    while True:
+        try:
+            state, timer, *lines = new.run(_SHOW).splitlines()
+        except Unreachable:
+            return  # it reboots
+        if state == "failed":
+            problems = [line for line in lines if line.startswith("proa-install:")]
+            message = f"the installation failed: {(problems or lines or ['see its journal'])[-1]}"
+            if timer == "active":
+                _give_up(new, server, message)
+            hint = f"do not reboot it: Proa runs in memory, and `ssh {new.target}` works"
+            raise UserError(message, hint=hint)
+        if state == "inactive":
+            return
+        if lines:
+            report(lines[-1])
+        time.sleep(1)
+
+
+@contextlib.contextmanager
+def _served(new: Remote, repository: Path) -> Iterator[None]:
+    """Let the server download from a repository on this machine, through the connection."""
+
+    class Handler(http.server.SimpleHTTPRequestHandler):
+        def translate_path(self, path: str) -> str:
+            return super().translate_path(path.removeprefix("/repository"))
+
+        def log_message(self, format: str, *args: object) -> None:
+            pass
+
+        def copyfile(self, source: Any, outputfile: Any) -> None:
+            with contextlib.suppress(ConnectionError):  # the server reboots, or the user gives up
+                super().copyfile(source, outputfile)
+
+    handler = functools.partial(Handler, directory=str(repository))
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), handler) as served:
+        threading.Thread(target=served.serve_forever, daemon=True).start()
+        try:
+            new.forward(_PORT, served.server_port)
+            yield
+        finally:
+            served.shutdown()

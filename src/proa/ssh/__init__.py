@@ -1,0 +1,1 @@
+"""Connect to machines with the user's own ssh, copy files, and give machines tasks."""

@@ -1,0 +1,1 @@
+"""Test machines, and the trial of an update on one."""

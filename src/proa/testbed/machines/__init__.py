@@ -1,0 +1,1 @@
+"""Test machines in QEMU and systemd-nspawn, and their networks."""

@@ -1,0 +1,119 @@
+"""Machines change in turn, and all return if one gets worse."""
+
+import contextlib
+from dataclasses import dataclass, field
+
+import pytest
+
+from proa.deploy import rolling
+from proa.deploy.bundle import Bundle
+from proa.ssh.machines import Lost
+from proa.wire.apps import Action, Outcome, Pin, Task
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.health import Verdict
+
+
+@dataclass
+class Machine:
+    """Answers tasks like a machine. ``fault`` is a verdict or an exception."""
+
+    name: str
+    current: int = 1
+    fault: object = None
+    keys: dict = field(default_factory=dict)
+    deployed: Task | None = None
+    lacks_certificate: bool = False
+    architecture: str = "amd64"
+
+    def perform(self, task, _progress, _note, _archive=None):
+        previous = self.current
+        if task.action is Action.INSPECT:
+            return Outcome(name=task.name, revision=previous, previous=previous, keys=self.keys)
+        if task.action is Action.PLAN:
+            assert task.architectures == ("amd64", "arm64")
+            return Outcome(name=task.name, verdict=self.fault or Verdict.GOOD)
+        if task.action is Action.CERTIFY:
+            self.lacks_certificate = False
+            return Outcome(name=task.name)
+        if task.action is Action.DEPLOY:
+            self.deployed = task
+            if isinstance(self.fault, BaseException):
+                raise self.fault
+        verdict = self.fault or Verdict.GOOD
+        if verdict is Verdict.GOOD:
+            self.current = task.revision
+        return Outcome(
+            name=task.name,
+            verdict=verdict,
+            revision=task.revision,
+            previous=previous,
+            images=task.images or {"web": Pin("shop", f"shop@sha256:{self.name}", "id")},
+            keys=task.keys,
+            lacks_certificate=self.lacks_certificate,
+        )
+
+
+class Listener:
+    def working(self, _machine):
+        return contextlib.nullcontext(print)
+
+    def note(self, text):
+        pass
+
+    def done(self, result):
+        pass
+
+
+def run(*machines):
+    task = Task(action=Action.DEPLOY, name="shop")
+    rolling.deploy(machines, task, Bundle(None, 0, ()), Listener())
+
+
+def test_all_machines_get_the_same_number_images_and_keys():
+    machines = (Machine("new", 0), Machine("b", 7, keys={"acme": "key"}), Machine("c", 3))
+    run(*machines)
+    assert [machine.current for machine in machines] == [8, 8, 8]
+    assert machines[2].deployed.images["web"].reference == "shop@sha256:new"
+    assert [machine.deployed.keys for machine in machines] == [{"acme": "key"}] * 3
+
+
+def test_earlier_machines_ask_for_their_certificates_again_when_all_serve_the_name():
+    machines = [Machine(name, 0, lacks_certificate=True) for name in "abc"]
+    run(*machines)
+    assert [machine.lacks_certificate for machine in machines] == [False, False, True]
+
+
+@pytest.mark.parametrize("verdict", [Verdict.BAD, Verdict.INCONCLUSIVE])
+def test_each_machine_returns_to_its_own_previous_revision(verdict):
+    machines = (Machine("a", 0), Machine("b", 2), Machine("c", fault=verdict), Machine("d"))
+    run(*machines)
+    assert [machine.current for machine in machines] == [0, 2, 1, 1]
+    assert machines[3].deployed is None
+
+
+def test_the_others_return_if_a_machine_is_lost_during_its_turn():
+    first = Machine("a")
+    with pytest.raises(Lost):
+        run(first, Machine("b", fault=Lost("lost", kind=ErrorKind.UNREACHABLE)))
+    assert first.current == 1
+
+
+def test_ctrl_c_starts_no_further_change():
+    first = Machine("a")
+    with pytest.raises(Lost) as raised:
+        run(first, Machine("b", fault=KeyboardInterrupt()))
+    assert (raised.value.code, first.current) == (130, 2)
+
+
+def test_each_architecture_pulls_the_same_digests_and_builds_once():
+    first, arm, second_arm = Machine("a"), *(Machine(name, architecture="arm64") for name in "bc")
+    run(first, arm, second_arm)
+    assert not arm.deployed.images and arm.deployed.chosen["shop"].reference == "shop@sha256:a"
+    assert second_arm.deployed.images["web"].reference == "shop@sha256:b"
+
+
+def test_an_image_that_lacks_an_architecture_changes_no_machine():
+    machines = Machine("a"), Machine("b", architecture="arm64", fault=Verdict.BAD)
+    with pytest.raises(UserError, match="nothing was deployed"):
+        run(*machines)
+    assert not any(machine.deployed for machine in machines)
