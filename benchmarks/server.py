@@ -36,7 +36,7 @@ from starlette.routing import Route
 
 from proa import paths
 from proa.factory import cache
-from proa.lab.services import simulated, simulation
+from proa.lab.services import simulated_machine, simulation
 from proa.server import model
 from proa.server.accounts import users
 from proa.server.model import Status, Trust
@@ -54,7 +54,7 @@ from proa.wire.errors import UserError
 HERE = Path(__file__).resolve().parent
 OLD = "1.0.0"
 NEW = "1.1.0"
-_SIGNED = simulated.Behaviour(group="stable", version=OLD)
+_SIGNED = simulated_machine.Behaviour(group="stable", version=OLD)
 _UNSIGNED = replace(_SIGNED, legacy=True)
 _NO_UPDATE = 'status="noupdate"'
 _OFFER = f'<manifest version="{NEW}"'
@@ -349,7 +349,11 @@ def _populate(site: Site, size: int) -> None:
             reports = {row.machine_id: text for row, text, _ in checked if text}
             health_reports.save(db, reports, stamp)
             for index, row in enumerate(row for row in rows if row.status is Status.ROLLED_BACK):
-                cause = {"error_version": row.status_version, "reason": simulated.REASON, "log": ""}
+                cause = {
+                    "error_version": row.status_version,
+                    "reason": simulated_machine.REASON,
+                    "log": "",
+                }
                 events.add(db, [failure(machine_id=row.machine_id, **cause)])
                 machines.save_label(db, row.machine_id, "rack", f"r{index}")
 
@@ -385,7 +389,7 @@ def _first_check(number: int, variant: str, now: datetime) -> health.HealthUpdat
     return health.after_check(row, app, now)
 
 
-def _after_first_check(number: int) -> simulated.Machine:
+def _after_first_check(number: int) -> simulated_machine.Machine:
     """Return a machine that knows that the server has its health report."""
     machine = _simulated(number)
     machine.request()
@@ -393,8 +397,8 @@ def _after_first_check(number: int) -> simulated.Machine:
     return machine
 
 
-def _simulated(number: int) -> simulated.Machine:
-    return simulated.Machine(_UNSIGNED if number % 2 else _SIGNED, number)
+def _simulated(number: int) -> simulated_machine.Machine:
+    return simulated_machine.Machine(_UNSIGNED if number % 2 else _SIGNED, number)
 
 
 def _has_failed(number: int) -> bool:

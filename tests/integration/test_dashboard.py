@@ -24,7 +24,7 @@ import httpx
 import pytest
 
 from proa.lab.services import simulation
-from proa.lab.services.simulated import REASON, Behaviour, Fate, Machine
+from proa.lab.services.simulated_machine import REASON, Behaviour, Fate, Machine
 from proa.server.model import stamp
 from proa.server.store import tables
 from proa.server.updates import machines

@@ -10,7 +10,7 @@ import pytest
 
 from proa.cli import main
 from proa.lab.services import simulation
-from proa.lab.services.simulated import Behaviour
+from proa.lab.services.simulated_machine import Behaviour
 from proa.lab.services.simulation import Fleet
 from proa.testbed import process, site
 from proa.testbed.site import Site

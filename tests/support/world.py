@@ -15,8 +15,8 @@ from datetime import timedelta
 from pathlib import Path
 
 from proa.factory.signing import keys, repository
-from proa.lab.services import simulated
-from proa.lab.services.simulated import Behaviour, Fate, Phase
+from proa.lab.services import simulated_machine
+from proa.lab.services.simulated_machine import Behaviour, Fate, Phase
 from proa.server.model import RolloutState, Rules
 from proa.server.store import channels
 from proa.server.store.database import Store
@@ -60,7 +60,7 @@ class Habits:
     """The day of the week on which it may reboot, from 10:00 to 14:00."""
 
 
-class Host(simulated.Machine):
+class Host(simulated_machine.Machine):
     """A simulated machine that can be switched off, die, and wait for a reboot window."""
 
     def __init__(self, world: World, number: int, habits: Habits, behaviour: Behaviour) -> None:

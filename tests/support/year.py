@@ -10,7 +10,7 @@ import sqlite3
 from collections import Counter
 from dataclasses import dataclass, field
 
-from proa.lab.services.simulated import Phase
+from proa.lab.services.simulated_machine import Phase
 from proa.server.model import RolloutState
 from proa.server.monitoring import status
 from proa.server.store import machines as stored_machines

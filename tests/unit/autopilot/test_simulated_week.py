@@ -23,7 +23,7 @@ from proa.factory.lock_file import LockOptions
 from proa.factory.signing import builder as builder_keys
 from proa.factory.signing import keys
 from proa.lab.services.inbox import Inbox
-from proa.lab.services.simulated import Behaviour, Machine
+from proa.lab.services.simulated_machine import Behaviour, Machine
 from proa.release.keys import Keys
 from proa.release.payloads import PayloadOptions
 from proa.release.publish import PublishOptions

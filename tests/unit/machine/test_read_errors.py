@@ -13,7 +13,7 @@ from proa.machine.boot import Loaders
 from proa.machine.cluster import group
 from proa.machine.containers import deploy
 from proa.machine.disks import esp
-from proa.machine.identity import belongings, neighbours, signs
+from proa.machine.identity import evidence, identity_files, neighbours
 from proa.machine.system import FetchError, etcd_settings, files, http
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import MachineError
@@ -28,9 +28,9 @@ READERS = {
     "/etc/proa/update.conf": settings.read,
     "/etc/systemd/system/locksmithd.service.d": settings.read,
     "/etc/systemd/system/etcd.service.d": etcd_settings.own_etcd,
-    "/etc/docker/daemon.json": belongings.paths,
-    "/var/lib/etcd": belongings.memberships,
-    "/etc/hostname": lambda system: signs.observe(system.root, ""),
+    "/etc/docker/daemon.json": identity_files.paths,
+    "/var/lib/etcd": identity_files.memberships,
+    "/etc/hostname": lambda system: evidence.observe(system.root, ""),
     neighbours.ADDRESSES: neighbours.recorded,
     "/var/lib/proa/update/back": downgrade.last_step,
     deploy.DECLARED: deploy.declared,

@@ -1,6 +1,6 @@
 import pytest
 
-from proa.lab.services.simulated import Behaviour, Machine
+from proa.lab.services.simulated_machine import Behaviour, Machine
 from proa.server.updates import machines
 
 

@@ -16,7 +16,7 @@ from proa import paths
 from proa.cli.common import exits, options, progress, target
 from proa.factory.progress import WARNING
 from proa.lab.services import simulation
-from proa.lab.services.simulated import Behaviour
+from proa.lab.services.simulated_machine import Behaviour
 from proa.lab.services.simulation import Fleet, Summary
 from proa.server import context
 from proa.server.accounts import tokens

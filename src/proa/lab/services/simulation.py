@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from proa.lab.services.simulated import Behaviour, Machine, Phase
+from proa.lab.services.simulated_machine import Behaviour, Machine, Phase
 from proa.wire import omaha, report
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable

@@ -7,8 +7,8 @@ import time
 from dataclasses import replace
 from pathlib import Path
 
-from proa.machine.apps import containers, images, next_revision, requests, review, tasks, trial
-from proa.machine.apps.data import mounts, places, protection, snapshots, volumes
+from proa.machine.apps import containers, images, next_revision, requests, tasks, trial, validation
+from proa.machine.apps.data import data_paths, mounts, protection, snapshots, volumes
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.errors import FAILURES, AppError, Reporter
 from proa.machine.apps.store import App
@@ -34,7 +34,7 @@ def roll_back(app: App, task: Task, reporter: Reporter) -> Outcome:
         )
         return replace(outcome, verdict=None, question=_question(app, snapshot), snapshots=(view,))
     described = images.provide(app.system, revision.images, reporter)
-    review.check(revision, next_revision.other_apps(app), described)
+    validation.check(revision, next_revision.other_apps(app), described)
     mounts.check(app.system, revision)
     if other := protection.other_writer(app, snapshot.places):
         raise AppError(f"the container {other} writes to its data, too", hint="stop that first")
@@ -116,7 +116,7 @@ def _changed_files(app: App, snapshot: Snapshot, number: int) -> int:
     }
     now = {
         path: (status.st_size, status.st_mtime_ns)
-        for path, status in places.files(place)
+        for path, status in data_paths.files(place)
         if not stat.S_ISDIR(status.st_mode)
     }
     return sum(before.get(path) != now.get(path) for path in before.keys() | now.keys())

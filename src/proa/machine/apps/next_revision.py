@@ -7,8 +7,8 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from proa.machine.apps import containers, engine, review, routes, source, store
-from proa.machine.apps.data import validation
+from proa.machine.apps import containers, engine, routes, source, store, validation
+from proa.machine.apps.data import risk_check
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.source import Source
 from proa.machine.apps.store import App, Model, Revision
@@ -25,15 +25,15 @@ def read_project(app: App, task: Task, unpacked: Path, reporter: Reporter) -> So
         for key, wanted in project.model.get(f"{kind}s", {}).items():
             existing = engine.inspect(app.system, f"{kind}s/{wanted['name']}")
             if existing is not None and not wanted.get("external"):
-                review.check_existing(kind, key, wanted, existing)
-    if harmless := review.check_keys(project.model, project.builds):
+                validation.check_existing(kind, key, wanted, existing)
+    if harmless := validation.check_keys(project.model, project.builds):
         reporter.note(f"Compose ignores {', '.join(harmless)}")
     if project.unset:
         reporter.note(f"these variables are not set, so they are empty: {', '.join(project.unset)}")
     if project.missing:
         reporter.note(f"these mounts do not exist, so they are empty: {', '.join(project.missing)}")
     if (current := app.current()) and not task.declaration and not task.drops_options:
-        review.check_selection(task.selection, current)
+        validation.check_selection(task.selection, current)
     for service in project.model["services"].values():
         if (name := service.get("container_name")) and containers.is_foreign(app, name):
             hint = "remove container_name from the Compose file, or remove that container"
@@ -98,14 +98,14 @@ def make(
     )
     # A declaration has no options, and its entry is what the owner has asked for.
     allowed = tuple(Risk) if task.declaration else task.allowed
-    revision = validation.with_data(app, revision, described, task.allowed)
-    review.check(revision, other_apps(app), described)
-    validation.check(app, revision, described, reporter, allowed=allowed, project=project)
+    revision = risk_check.with_data(app, revision, described, task.allowed)
+    validation.check(revision, other_apps(app), described)
+    risk_check.check(app, revision, described, reporter, allowed=allowed, project=project)
     if chosen:
         ports = routes.WEB_PORTS if any(route.has_tls for route in chosen) else (80,)
         if closed := [str(port) for port in ports if firewall.is_closed(app.system, port)]:
             reporter.note(f"the firewall blocks visitors; add {', '.join(closed)} to proa.firewall")
-    return replace(revision, changes=review.changes(revision, current))
+    return replace(revision, changes=validation.changes(revision, current))
 
 
 def other_apps(app: App) -> dict[str, Revision]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from proa.machine.apps import certificates, declared_state, model, parts, store, updates
+from proa.machine.apps import certificates, declared_state, health_keys, model, store, updates
 from proa.machine.apps.backup import record
 from proa.machine.apps.data import mounts
 from proa.machine.apps.store import App, Revision
@@ -102,7 +102,7 @@ def assess(
     """Return the health of a revision, and its problem."""
     is_starting = False
     for service in sorted(revision.services.keys() - model.jobs(revision.model)):
-        containers = parts.of_service(now, name, service)
+        containers = health_keys.of_service(now, name, service)
         for part, finding in sorted(containers.items()):
             has_ended = finding.stopped_by_owner or finding.cause is Cause.CRASHED
             if has_ended or part in problems:
@@ -115,9 +115,9 @@ def assess(
         if len(started) < containers_needed:
             return AppHealth.UNHEALTHY, f"{service} does not run"
         is_starting |= any(map(_is_not_ready, containers.values()))
-    request = now.get(parts.guard(name))
+    request = now.get(health_keys.guard(name))
     if request is not None and request.is_down and revision.routes:
-        if parts.guard(name) not in problems:
+        if health_keys.guard(name) not in problems:
             return AppHealth.STARTING, ""
         # The detail begins with the path of the check.
         return AppHealth.UNHEALTHY, request.detail.partition(": ")[2]

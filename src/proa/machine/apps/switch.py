@@ -15,15 +15,15 @@ from proa.machine.apps import (
     caddy,
     compose,
     containers,
+    initial_files,
     model,
     network,
     proxy,
     readiness,
     requests,
-    seeds,
 )
 from proa.machine.apps.containers import Container
-from proa.machine.apps.data import mounts, places, upgrade, workers
+from proa.machine.apps.data import data_paths, mounts, upgrade, workers
 from proa.machine.apps.data.protection import Protection
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
@@ -71,7 +71,7 @@ class Switch:
     def start(self, *, with_jobs: bool) -> None:
         """Start the services that have changed, and send requests to them when they are ready."""
         mounts.check(self._system, self._revision)
-        seeds.follow(self._app, self._revision, self._reporter)
+        initial_files.follow(self._app, self._revision, self._reporter)
         if model.behind_proxy(self._revision):
             network.ensure(self._app)
         jobs = model.jobs(self._revision.model)
@@ -235,7 +235,7 @@ class Switch:
             for planned in self._protection.upgrades:
                 name = planned.service
                 self._up([name], self._addresses([name], keep=True), "--no-start")
-                container = places.numbered(places.inspect(self._app))[f"{name}-1"]
+                container = data_paths.numbered(data_paths.inspect(self._app))[f"{name}-1"]
                 upgrade.convert(self._app, planned, container, self._reporter)
 
     def _run_job(self, name: str) -> None:

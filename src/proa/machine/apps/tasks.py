@@ -17,15 +17,15 @@ from proa.machine.apps import (
     images,
     next_revision,
     proxy,
-    review,
     secret_files,
     store,
     trees,
     trial,
+    validation,
 )
 from proa.machine.apps.backup import changes as backups
 from proa.machine.apps.backup import record
-from proa.machine.apps.data import snapshots, upgrade, validation, volumes
+from proa.machine.apps.data import risk_check, snapshots, upgrade, volumes
 from proa.machine.apps.databases import versions
 from proa.machine.apps.errors import FAILURES, AppError, Reporter
 from proa.machine.apps.store import App, Model, Revision
@@ -96,7 +96,7 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     )
     changes = (*revision.changes, *(built if current else ()))
     outcome = Outcome(name=app.name, revision=revision.number, previous=app.state().current)
-    databases = validation.databases(app, revision, described)
+    databases = risk_check.databases(app, revision, described)
     return _completed(app, replace(outcome, changes=changes, databases=databases), revision)
 
 
@@ -175,15 +175,15 @@ def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> 
         verdict="",
         images=images.identified(chosen, described),
     )
-    revision = validation.with_data(app, revision, described, ())
-    review.check(revision, next_revision.other_apps(app), described)
+    revision = risk_check.with_data(app, revision, described, ())
+    validation.check(revision, next_revision.other_apps(app), described)
     for planned in upgrade.find(app, revision, described):
         name = revision.images[planned.service].name
         raise AppError(
             f"{name} has PostgreSQL {planned.major} now; `proa deploy` converts its data"
         )
-    validation.check(app, revision, described, reporter, allowed=())
-    revision = replace(revision, changes=review.changes(revision, current))
+    risk_check.check(app, revision, described, reporter, allowed=())
+    revision = replace(revision, changes=validation.changes(revision, current))
     before = observe.condition(app.system)
     return trial.attempt(app, revision, described, before, reporter, with_jobs=True)
 
@@ -203,10 +203,12 @@ def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     volumes.check(app, revision)
     if current is not None and revision.number == current.number:
         return _confirm(app, current, described, reporter)
-    review.check(revision, next_revision.other_apps(app), described)
+    validation.check(revision, next_revision.other_apps(app), described)
     before = observe.condition(app.system)
     outcome = trial.attempt(app, revision, described, before, reporter, with_jobs=False)
-    return _completed(app, replace(outcome, changes=review.changes(revision, current)), revision)
+    return _completed(
+        app, replace(outcome, changes=validation.changes(revision, current)), revision
+    )
 
 
 def good_revision(app: App, number: int) -> Revision:

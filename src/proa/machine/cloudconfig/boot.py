@@ -33,7 +33,7 @@ from proa.machine.cloudconfig.status import (
     print_status,
     write_status,
 )
-from proa.machine.identity import signs
+from proa.machine.identity import evidence
 from proa.machine.system import CommandFailed, files
 from proa.wire.record import replace
 
@@ -316,18 +316,20 @@ def _notice_copy(boot: Boot) -> None:
     if boot.stage == "local" and files.exists(machine.root, STATUS):
         return  # the owner runs the stage again
     try:
-        seen = signs.observe(machine.root, source.metadata.instance_id if source else "")
-        record = signs.load(machine.root)
+        seen = evidence.observe(machine.root, source.metadata.instance_id if source else "")
+        record = evidence.load(machine.root)
         if record is None:
-            signs.save(machine.root, signs.Record(seen))
-        elif record.becoming or signs.updated(record.signs, seen) != record.signs:
-            _report_new_signs(machine, record, seen)
+            evidence.save(machine.root, evidence.Record(seen))
+        elif record.becoming or evidence.updated(record.evidence, seen) != record.evidence:
+            _report_new_evidence(machine, record, seen)
     except (files.FileProblem, OSError, CommandFailed) as error:
         log(ERROR, f"cannot check whether this machine is a copy: {error}")
 
 
-def _report_new_signs(machine: Machine, record: signs.Record, seen: signs.Signs) -> None:
-    from proa.machine.identity import doubt
+def _report_new_evidence(
+    machine: Machine, record: evidence.Record, seen: evidence.Evidence
+) -> None:
+    from proa.machine.identity import suspected_copy
     from proa.machine.system.errors import MachineError
     from proa.machine.system.machine import Completed, System
 
@@ -336,7 +338,7 @@ def _report_new_signs(machine: Machine, record: signs.Record, seen: signs.Signs)
         return Completed(0, "")
 
     try:
-        doubt.notice(System(machine.root, run=run), record, seen)
+        suspected_copy.notice(System(machine.root, run=run), record, seen)
     except MachineError as error:
         raise CommandFailed(str(error)) from error
 

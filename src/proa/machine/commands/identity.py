@@ -53,7 +53,7 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
 
 def run(system: System, options: argparse.Namespace) -> int:
     """Run ``proactl identity ACTION``."""
-    from proa.machine.identity import change, doubt
+    from proa.machine.identity import change, suspected_copy
     from proa.machine.reboot import manager
     from proa.machine.system.files import FileProblem
 
@@ -63,8 +63,8 @@ def run(system: System, options: argparse.Namespace) -> int:
     actions = {
         "renew": change.renew,
         "restore": change.restore,
-        "keep": doubt.keep,
-        "check": doubt.check,
+        "keep": suspected_copy.keep,
+        "check": suspected_copy.check,
     }
     try:
         if options.action in actions:
@@ -78,9 +78,9 @@ def run(system: System, options: argparse.Namespace) -> int:
 
 
 def _show(system: System, *, as_json: bool, reboots: bool) -> None:
-    from proa.machine.identity import change, doubt, signs
+    from proa.machine.identity import change, evidence, suspected_copy
 
-    record = signs.load(system.root)
+    record = evidence.load(system.root)
     machine_id = system.text(change.MACHINE_ID)
     previous = record.previous if record else ""
     aside = [f"/{path.relative_to(system.root)}" for path in change.set_aside(system, previous)]
@@ -89,7 +89,7 @@ def _show(system: System, *, as_json: bool, reboots: bool) -> None:
             "machine_id": machine_id,
             "previous_machine_id": previous or None,
             "set_aside": aside,
-            "changed": doubt.changes(system),
+            "changed": suspected_copy.changes(system),
             "held": system.identity_is_held,
             "rebooting": reboots,
         }
@@ -99,7 +99,7 @@ def _show(system: System, *, as_json: bool, reboots: bool) -> None:
         ("Machine", machine_id),
         ("Previous", previous),
         *(("Set aside", path) for path in aside),
-        *(("Warning", warning) for warning in doubt.warnings(system)),
+        *(("Warning", warning) for warning in suspected_copy.warnings(system)),
         ("Reboot", "now, to use this identity" if reboots else ""),
     ]
     print("\n".join(f"{label:<9} {text}" for label, text in lines if text), flush=True)

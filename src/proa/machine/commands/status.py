@@ -205,9 +205,9 @@ def _warnings(system: System, config: settings.Config) -> Iterator[str]:
     if system.now() < running(system).built:
         yield "the clock is wrong, so the machine does not update; check `timedatectl`"
     if system.path(identity.SEEN).exists():
-        from proa.machine.identity import doubt  # rarely needed
+        from proa.machine.identity import suspected_copy
 
-        yield from doubt.warnings(system)
+        yield from suspected_copy.warnings(system)
     for array in sorted(system.path("/dev/md").glob("*")):
         lacking = system.text(f"/sys/class/block/{array.resolve().name}/md/degraded")
         if array.name != "root" and lacking not in ("", "0"):

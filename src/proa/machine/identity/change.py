@@ -10,8 +10,8 @@ import hmac
 import uuid
 from pathlib import Path
 
-from proa.machine.identity import belongings, decide, doubt, signs
-from proa.machine.identity.signs import Record, Signs
+from proa.machine.identity import decide, evidence, identity_files, suspected_copy
+from proa.machine.identity.evidence import Evidence, Record
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.machine.update.state import Store
@@ -25,13 +25,13 @@ _CREDENTIALS = bytes.fromhex("d3acecba0dad4cdfb8c9381528936c58")
 
 def renew(system: System) -> None:
     """Become a new machine, or complete an interrupted change."""
-    record = signs.load(system.root) or Record(Signs())
+    record = evidence.load(system.root) or Record(Evidence())
     _become(system, record, uuid.uuid4().hex)
 
 
 def restore(system: System) -> None:
     """Undo the last change, or raise :class:`MachineError` if there was none."""
-    record = signs.load(system.root)
+    record = evidence.load(system.root)
     if record is None or not record.previous:
         raise MachineError(Code.NOTHING_TO_GO_BACK_TO, "this machine has had no other identity")
     _become(system, record, record.previous)
@@ -39,19 +39,23 @@ def restore(system: System) -> None:
 
 def set_aside(system: System, machine_id: str) -> list[Path]:
     """Return the files of an earlier identity."""
-    paths = (*belongings.paths(system), *belongings.host_keys(system))
+    paths = (*identity_files.paths(system), *identity_files.host_keys(system))
     return [_aside(path, machine_id) for path in paths if _aside(path, machine_id).exists()]
 
 
 def _become(system: System, record: Record, machine_id: str) -> None:
     if not record.becoming:
-        record = Record(record.signs, previous=system.text(MACHINE_ID), becoming=machine_id)
-        signs.save(system.root, record)
-    system.output("systemctl", "stop", *doubt.hold(system))
+        record = Record(record.evidence, previous=system.text(MACHINE_ID), becoming=machine_id)
+        evidence.save(system.root, record)
+    system.output("systemctl", "stop", *suspected_copy.hold(system))
     if system.text(MACHINE_ID) != record.becoming:
         # Cloud-config handles the host keys of a new instance, as the owner has configured it.
-        keys = [] if decide.INSTANCE in doubt.changes(system) else belongings.host_keys(system)
-        for path in (*belongings.paths(system), *keys):
+        keys = (
+            []
+            if decide.INSTANCE in suspected_copy.changes(system)
+            else identity_files.host_keys(system)
+        )
+        for path in (*identity_files.paths(system), *keys):
             if path.exists() and not _aside(path, record.previous).exists():
                 system.files.move(path, _aside(path, record.previous))
         # The original sends these reports.
@@ -60,7 +64,9 @@ def _become(system: System, record: Record, machine_id: str) -> None:
     _keep_credentials(system, record.becoming)
     for path in set_aside(system, record.becoming):
         system.files.move(path, path.with_suffix(""))
-    signs.save(system.root, Record(doubt.current_signs(system), previous=record.previous))
+    evidence.save(
+        system.root, Record(suspected_copy.current_evidence(system), previous=record.previous)
+    )
 
 
 def _aside(path: Path, machine_id: str) -> Path:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from proa.machine.identity.signs import Record, Signs
+from proa.machine.identity.evidence import Evidence, Record
 
 INSTANCE = "instance ID"
 HOSTNAME = "hostname"
@@ -15,8 +15,8 @@ Action = Literal["renew", "continue", "hold"]
 Address = Literal["same", "other", "unknown"]
 
 
-def changes(old: Signs, new: Signs) -> tuple[str, ...]:
-    """Return the names of the signs that are known to have changed."""
+def changes(old: Evidence, new: Evidence) -> tuple[str, ...]:
+    """Return the names of the values that are known to have changed."""
     other_cards = bool(old.cards and new.cards) and set(old.cards).isdisjoint(new.cards)
     changed = {
         INSTANCE: _differ(old.instance, new.instance),
@@ -31,8 +31,8 @@ def _differ(old: str, new: str) -> bool:
     return bool(old and new) and old != new
 
 
-def at_boot(old: Signs, new: Signs, *, member: bool) -> Finding:
-    """Judge the signs alone. They are never enough to take the identity of a cluster's member."""
+def at_boot(old: Evidence, new: Evidence, *, member: bool) -> Finding:
+    """Decide on the evidence alone, which never suffices to renew a cluster member's identity."""
     changed = changes(old, new)
     if HARDWARE not in changed:
         # Proxmox derives the instance ID from the settings, so each edit changes it.
@@ -45,14 +45,14 @@ def at_boot(old: Signs, new: Signs, *, member: bool) -> Finding:
 
 
 def on_network(
-    record: Record, new: Signs, *, member: bool, original_answers: bool, address: Address
+    record: Record, new: Evidence, *, member: bool, original_answers: bool, address: Address
 ) -> Action:
-    """Judge an unclear case. ``address`` compares this machine's address with the recorded one."""
+    """Decide an unclear case. ``address`` compares this machine's address with the recorded one."""
     if not member:
         return "renew" if original_answers else "continue"
     if address == "same" and not original_answers:
         return "continue"
     if record.continued:  # this disk may have newer data than the one that it was made from
         return "hold"
-    all_new = address == "other" and {INSTANCE, HOSTNAME} <= {*changes(record.signs, new)}
+    all_new = address == "other" and {INSTANCE, HOSTNAME} <= {*changes(record.evidence, new)}
     return "renew" if original_answers or all_new else "hold"

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from proa.machine.apps import parts as app_parts
+from proa.machine.apps import health_keys
 from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES
 from proa.machine.health import checks, observe
@@ -149,7 +149,7 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
             version=trial.version,
             condition=findings.dump(health.expected_after_commit(before or {}, after)),
             seen=findings.dump(after),
-            apps=app_parts.last_changes(system),
+            apps=health_keys.last_changes(system),
         )
         trial.record(lambda state: replace(state, baseline=baseline))
     # If the disk is full, only the boot loaders can record the result.

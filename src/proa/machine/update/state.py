@@ -259,7 +259,7 @@ class Baseline:
     seen: str = ""
     """What the health check observed, as JSON."""
     apps: Mapping[str, int] = field(default_factory=dict)
-    """The result of ``apps.parts.last_changes`` at that time."""
+    """The result of ``apps.health_keys.last_changes`` at that time."""
 
 
 @dataclass(frozen=True)

@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import replace
 
 from proa.machine import apps
-from proa.machine.apps import parts as app_parts
+from proa.machine.apps import health_keys
 from proa.machine.health import addresses, observe
 from proa.machine.system import lingering
 from proa.machine.system.errors import MachineError
@@ -80,13 +80,13 @@ def _observe_if_steady(
 
     ``recorded`` has the changes of applications that the ``baseline`` knows.
     """
-    changes = app_parts.last_changes(system)
+    changes = health_keys.last_changes(system)
     if baseline is not None:
         # The release is not to blame for what the owner has deployed since.
         changed = [name for name in changes if changes[name] != recorded.get(name)]
-        baseline = app_parts.without(baseline, changed)
+        baseline = health_keys.without(baseline, changed)
     found = _observe(system, baseline, last, has_apps=bool(changes))
-    is_steady = not system.path(apps.BUSY).exists() and app_parts.last_changes(system) == changes
+    is_steady = not system.path(apps.BUSY).exists() and health_keys.last_changes(system) == changes
     return found if is_steady else None
 
 

@@ -13,8 +13,8 @@ from proa.machine.apps.backup import access, catalog, changes, record, restic, s
 from proa.machine.apps.backup.catalog import Stored
 from proa.machine.apps.backup.record import Record, Restoring
 from proa.machine.apps.backup.restic import Repository, ResticError, Status
-from proa.machine.apps.data import places
-from proa.machine.apps.data.places import Place
+from proa.machine.apps.data import data_paths
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.databases import postgresql, servers
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
@@ -228,7 +228,7 @@ def test_one_backup_is_due_for_each_night(last, now, is_due):
     "path", ["/srv/shop", "/mnt/disk/a", "/home/core/shop", "/var/lib/shop", "/etc/shop", "/data"]
 )
 def test_plain_data_is_saved(path):
-    assert places.is_plain_data(PurePosixPath(path), ["/etc/ssl"])
+    assert data_paths.is_plain_data(PurePosixPath(path), ["/etc/ssl"])
 
 
 @pytest.mark.parametrize(
@@ -247,7 +247,7 @@ def test_plain_data_is_saved(path):
     ],
 )
 def test_the_machines_own_files_are_not_saved(path):
-    assert not places.is_plain_data(PurePosixPath(path), ["/etc/ssl"])
+    assert not data_paths.is_plain_data(PurePosixPath(path), ["/etc/ssl"])
 
 
 def test_a_repository_must_not_be_among_the_data():

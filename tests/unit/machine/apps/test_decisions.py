@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from proa.machine.apps import model, network, readiness, review, routes
+from proa.machine.apps import model, network, readiness, routes, validation
 from proa.machine.apps.containers import Container
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.readiness import Answer, Expectation
@@ -73,22 +73,22 @@ def test_a_server_returns_after_a_reboot(service, policy):
 
 def test_a_deployment_must_not_forget_a_file_or_profile():
     current = revision({}, number=3, selection=("-f prod.yaml", "--profile backup"))
-    review.check_selection(("--profile backup", "--profile more", "-f prod.yaml"), current)
+    validation.check_selection(("--profile backup", "--profile more", "-f prod.yaml"), current)
     with pytest.raises(AppError, match="revision 3 was deployed with -f prod"):
-        review.check_selection(("--profile backup",), current)
+        validation.check_selection(("--profile backup",), current)
 
 
 def test_the_list_of_changes_has_no_values():
     old = revision(SHOP)
     new = revision({**SHOP, "db": {"image": "db", "environment": {"PASSWORD": "horse"}}})
     new = replace(new, images={**old.images, "cache": Pin("cache", "cache", "newer")})
-    assert review.changes(new, old) == (
+    assert validation.changes(new, old) == (
         "cache: new image for cache",
         "db: changed environment",
         "migrate: restarts with a service that it needs",
         "web: restarts with a service that it needs",
     )
-    assert review.changes(old, old) == ()
+    assert validation.changes(old, old) == ()
 
 
 def test_a_health_check_of_the_image_starts_early_and_keeps_its_patience():
@@ -137,7 +137,7 @@ def test_proa_does_not_guess_between_two_services():
 def test_a_service_with_state_never_runs_twice(service, image, reason):
     new = revision({"web": service}, routes=(ROUTE,), x_proa={"beside": True})
     with pytest.raises(AppError, match=reason):
-        review.check(new, {}, {"web": image})
+        validation.check(new, {}, {"web": image})
 
 
 @pytest.mark.parametrize(

@@ -12,8 +12,8 @@ import pytest
 from proa.machine.apps import trial
 from proa.machine.apps.data import snapshots, unshare
 from proa.machine.apps.data.capture import Capture, Limits, TooCostly
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.data.mirror import Signature
-from proa.machine.apps.data.places import Place
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.databases import sqlite
 from proa.machine.apps.errors import AppError, Reporter

@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives import serialization
 from cryptography.hazmat.primitives.asymmetric import ed25519
 
 from proa.machine import apps
-from proa.machine.apps import certificates, declared_state, parts, proxy, summary
+from proa.machine.apps import certificates, declared_state, health_keys, proxy, summary
 from proa.machine.apps.backup import record
 from proa.machine.apps.declared_state import Progress, Status
 from proa.machine.apps.store import App, Revision, Route
@@ -89,7 +89,7 @@ def machine(tmp_path: Path, monkeypatch) -> Machine:
 
 
 def committed(system: System) -> UpdaterState:
-    baseline = Baseline("1.0.0", findings.dump(GOOD), apps=parts.last_changes(system))
+    baseline = Baseline("1.0.0", findings.dump(GOOD), apps=health_keys.last_changes(system))
     return UpdaterState(baseline=baseline)
 
 

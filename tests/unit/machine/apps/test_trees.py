@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from proa.machine.apps import seeds, trees
+from proa.machine.apps import initial_files, trees
 from proa.machine.apps.errors import Reporter
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
@@ -43,7 +43,7 @@ def deploy(app, number, content, *, current):
 
 
 def follow(app, revision):
-    seeds.follow(app, revision, Reporter(print, print))
+    initial_files.follow(app, revision, Reporter(print, print))
 
 
 @pytest.fixture

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from proa.machine.commands import proactl
-from proa.machine.identity import belongings, change, signs
+from proa.machine.identity import change, evidence, identity_files
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import Completed, System
 from proa.machine.update.state import Store
@@ -41,11 +41,11 @@ def member(root):
 
 def test_a_copy_uses_nothing_of_its_original(tmp_path):
     system = member(tmp_path)
-    assert belongings.memberships(system) == ["proa-cluster.service", "docker.service"]
+    assert identity_files.memberships(system) == ["proa-cluster.service", "docker.service"]
     change.renew(system)
     assert system.text("/etc/machine-id") != OLD
     assert not any(system.path(path).exists() for path in IDENTITY)
-    assert (belongings.memberships(system), Store(system).load().events) == ([], ())
+    assert (identity_files.memberships(system), Store(system).load().events) == ([], ())
 
 
 class Interrupted(Files):
@@ -73,7 +73,7 @@ def test_the_next_boot_completes_an_interrupted_change(tmp_path, renames):
             system.path("/srv/docker/engine-id").write_text("of the copy")
     assert {system.text(path) for path in IDENTITY} == {"original"}
     assert system.text("/etc/machine-id") == OLD
-    aside = change.set_aside(system, signs.load(tmp_path).previous)
+    aside = change.set_aside(system, evidence.load(tmp_path).previous)
     assert [path.read_text() for path in aside] == ["of the copy"]
 
 

@@ -3,25 +3,25 @@
 import pytest
 
 from proa.machine.identity import decide
-from proa.machine.identity.signs import Record, Signs
+from proa.machine.identity.evidence import Evidence, Record
 
-OLD = Signs("i-1", "web-1", "board-1", ("a", "b"))
-CLONE = Signs("i-2", "web-2", "board-2", ("c",))
-REPAIRED = Signs("i-1", "web-1", "board-2", ("c",))
-RESTORED = Signs("i-2", "web-1", "board-2", ("c",))
+OLD = Evidence("i-1", "web-1", "board-1", ("a", "b"))
+CLONE = Evidence("i-2", "web-2", "board-2", ("c",))
+REPAIRED = Evidence("i-1", "web-1", "board-2", ("c",))
+RESTORED = Evidence("i-2", "web-1", "board-2", ("c",))
 
 CASES = {
-    "renamed": (Signs("i-1", "shop", "board-1", ("a", "b")), "same"),
-    "no metadata and no driver yet": (Signs("", "web-1", "board-1"), "same"),
-    "one card replaced": (Signs("i-1", "web-1", "board-1", ("b", "c")), "same"),
-    "edited and renamed in Proxmox": (Signs("i-2", "shop", "board-1", ("a",)), "same"),
-    "edited, without a UUID": (Signs("i-2", "web-1", "", ("a",)), "same"),
+    "renamed": (Evidence("i-1", "shop", "board-1", ("a", "b")), "same"),
+    "no metadata and no driver yet": (Evidence("", "web-1", "board-1"), "same"),
+    "one card replaced": (Evidence("i-1", "web-1", "board-1", ("b", "c")), "same"),
+    "edited and renamed in Proxmox": (Evidence("i-2", "shop", "board-1", ("a",)), "same"),
+    "edited, without a UUID": (Evidence("i-2", "web-1", "", ("a",)), "same"),
     "new mainboard": (REPAIRED, "unclear"),
-    "UUID copied, too": (Signs("", "web-1", "board-1", ("c",)), "unclear"),
-    "unknown hardware": (Signs("i-2", "web-1"), "unclear"),
+    "UUID copied, too": (Evidence("", "web-1", "board-1", ("c",)), "unclear"),
+    "unknown hardware": (Evidence("i-2", "web-1"), "unclear"),
     "clone": (CLONE, "copy"),
     "clone with a fixed hostname": (RESTORED, "copy"),
-    "clone with QEMU's default address": (Signs("i-2", "web-2", "", ("a",)), "copy"),
+    "clone with QEMU's default address": (Evidence("i-2", "web-2", "", ("a",)), "copy"),
 }
 
 

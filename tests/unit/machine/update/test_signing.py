@@ -17,7 +17,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from proa.machine.cloudconfig.changes import WriteFile
 from proa.machine.cloudconfig.keys import proa
 from proa.machine.cloudconfig.plan import Given, plan_for
-from proa.machine.identity import belongings
+from proa.machine.identity import identity_files
 from proa.machine.system import etcd_settings
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import System
@@ -73,7 +73,7 @@ def test_a_machine_with_a_full_disk_signs_and_saves_its_key_later(system: System
 
 def test_a_copy_gets_its_own_key(system: System) -> None:
     original = sign(system).key
-    assert system.path(REPORT_KEY) in belongings.paths(system)
+    assert system.path(REPORT_KEY) in identity_files.paths(system)
     system.path("/etc/machine-id").write_text("two\n")  # by a release that knows no keys
     assert sign(system).key != original
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sqlalchemy as sa
 
-from proa.lab.services import simulated
+from proa.lab.services import simulated_machine
 from proa.server.monitoring.workload import Part, workload
 from proa.server.store import events, tables
 from proa.wire import comparison
@@ -63,10 +63,12 @@ def test_a_large_workload_is_cut_after_its_most_important_parts():
 
 
 def test_a_simulated_machine_sends_its_workload(update_server):
-    machine = simulated.Machine(simulated.Behaviour(group="alpha", failure_rate=1), 1)
+    machine = simulated_machine.Machine(
+        simulated_machine.Behaviour(group="alpha", failure_rate=1), 1
+    )
     update_server.simulated.append(machine)
     update_server.point("alpha", "1.1.0")
     update_server.run(3600, lambda: machine.failed, step=300)
     first, *others = workload(update_server.context, machine.name).parts
-    assert first == Part("container shop", "healthy", "broken", simulated.WORSE, True)
+    assert first == Part("container shop", "healthy", "broken", simulated_machine.WORSE, True)
     assert not any(part.worse for part in others)

@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 import sqlalchemy as sa
 
-from proa.lab.services import simulated
+from proa.lab.services import simulated_machine
 from proa.server.monitoring.workload import present_health
 from proa.server.store import activity, tables
 from proa.server.updates import machines
@@ -185,5 +185,5 @@ def test_a_simulated_machine_reports_its_health(update_server, join):
     (machine,) = join(1, failing="1.0.0", late_failure_rate=1)
     update_server.run(900, step=300)
     found = present_health(update_server.context, machine.name)
-    assert (found.health, found.parts[0].problem) == ("unhealthy", simulated.WORSE)
+    assert (found.health, found.parts[0].problem) == ("unhealthy", simulated_machine.WORSE)
     assert found.addresses == ["10.0.0.1"]

@@ -4,7 +4,7 @@ from dataclasses import replace
 
 import pytest
 
-from proa.lab.services.simulated import Phase
+from proa.lab.services.simulated_machine import Phase
 from proa.server.model import RolloutState, Rules, Stage, stamp
 from proa.server.monitoring import why
 from proa.server.store import channels as stored_channels

@@ -7,7 +7,7 @@ from datetime import timedelta
 
 import pytest
 
-from proa.lab.services.simulated import REASON, Phase
+from proa.lab.services.simulated_machine import REASON, Phase
 from proa.server.model import RolloutState, Rules, Stage
 from proa.server.monitoring import why
 from proa.server.store import machines as stored

@@ -6,7 +6,7 @@ import contextlib
 from dataclasses import replace
 
 from proa.machine.apps.backup import access, record, save
-from proa.machine.apps.data import places, snapshots
+from proa.machine.apps.data import data_paths, snapshots
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
@@ -24,7 +24,7 @@ def follow_setting(app: App, revision: Revision, reporter: Reporter) -> None:
     # After a rollback to a revision from before the setting, its absence does not mean "off".
     if "backup" not in revision.x_proa and not (current and current.settings.backup):
         url = old.repository
-    found, skipped = places.find(app, revision, ())
+    found, skipped = data_paths.find(app, revision, ())
     save.check_location(url, found)
     if url != old.repository:
         record.change(app, repository=url, success=0, nightly=0, problem="", snapshots={})
@@ -37,7 +37,7 @@ def follow_setting(app: App, revision: Revision, reporter: Reporter) -> None:
         record.change(app, since=app.system.now())
         app.system.run(["systemctl", "start", "--no-block", TIMER], 60)
     is_news = (
-        current is None or url != old.repository or skipped != places.find(app, current, ())[1]
+        current is None or url != old.repository or skipped != data_paths.find(app, current, ())[1]
     )
     if skipped and is_news:
         reporter.note(f"backups leave out {', '.join(skipped)}")
@@ -67,7 +67,7 @@ def instead_of_snapshot(app: App, revision: Revision, reporter: Reporter) -> Non
     if revision.verdict or not _has_repository(app):
         return
     current = app.current()
-    found, _ = places.find(app, current or revision, ())
+    found, _ = data_paths.find(app, current or revision, ())
     # A removed application may have left its volumes.
     if not any(place.has_data() for place in found) or not (current or record.read(app).success):
         return

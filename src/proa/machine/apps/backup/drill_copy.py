@@ -12,8 +12,8 @@ from proa.machine.apps.backup.isolation import NETWORK
 from proa.machine.apps.backup.manifest import Manifest
 from proa.machine.apps.backup.restic import Repository
 from proa.machine.apps.containers import Container
-from proa.machine.apps.data import mounts, places, snapshots
-from proa.machine.apps.data.places import Kind
+from proa.machine.apps.data import data_paths, mounts, snapshots
+from proa.machine.apps.data.data_paths import Kind
 from proa.machine.apps.databases import dumps, servers
 from proa.machine.apps.databases.servers import Engine
 from proa.machine.apps.errors import AppError, Reporter
@@ -133,7 +133,7 @@ class RunningCopy:
         if source.is_relative_to(app.directory) or any(map(path.is_relative_to, saved)):
             return self._restored(source if source.is_relative_to(app.trees) else path)
         # Files of the machine, such as certificates. A socket would lead to production.
-        is_harmless = places.is_plain_data(path) or any(map(path.is_relative_to, _OF_RELEASE))
+        is_harmless = data_paths.is_plain_data(path) or any(map(path.is_relative_to, _OF_RELEASE))
         is_local = not mounts.is_shared(self._system, path)
         return str(path) if is_read_only and is_harmless and is_local and _is_plain(path) else None
 
@@ -168,7 +168,7 @@ class RunningCopy:
         done = compose.run(self._project, project, "create", "--no-build", seconds=3600)
         if done.code != 0:
             raise AppError("the containers of the copy cannot be created", output=done.output)
-        created = places.numbered(places.inspect(self._project))
+        created = data_paths.numbered(data_paths.inspect(self._project))
         for dump in self._content.dumps:
             self._reporter.progress(f"loading the database of {dump.container}")
             container = created[f"{dump.container.rpartition('-')[0]}-1"]
@@ -186,7 +186,7 @@ class RunningCopy:
         refusal: AppError | None = None
         while unchecked:
             self._reporter.progress("checking the databases of the copy")
-            running = places.numbered(places.inspect(self._project))
+            running = data_paths.numbered(data_paths.inspect(self._project))
             for server in servers.find(self._project, running):
                 if server.path not in unchecked:
                     continue

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 
 from proa.machine.apps import store
 from proa.machine.apps.backup.restic import Repository
-from proa.machine.apps.data.places import Place
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.databases.dumps import Dump
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import Revision

@@ -25,11 +25,11 @@ from proa.machine.apps import (
     network,
     proxy,
     requests,
-    review,
     secret_files,
     store,
     trees,
     trial,
+    validation,
 )
 from proa.machine.apps.backup import access, catalog, changes, manifest, record, restic, save
 from proa.machine.apps.backup.catalog import Stored
@@ -37,8 +37,16 @@ from proa.machine.apps.backup.manifest import Manifest
 from proa.machine.apps.backup.record import Restoring
 from proa.machine.apps.backup.restic import Repository, ResticError
 from proa.machine.apps.backup.source import Source
-from proa.machine.apps.data import mirror, mounts, places, protection, snapshots, upgrade, volumes
-from proa.machine.apps.data.places import Kind, Place
+from proa.machine.apps.data import (
+    data_paths,
+    mirror,
+    mounts,
+    protection,
+    snapshots,
+    upgrade,
+    volumes,
+)
+from proa.machine.apps.data.data_paths import Kind, Place
 from proa.machine.apps.databases import dumps
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Model, Revision
@@ -67,7 +75,7 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
         chosen = catalog.newest(stored, restic.machine_id(app.system), socket.gethostname())
     content = manifest.read(repository, chosen.id)
     others = ((other.name, other.current()) for other in store.all_apps(app.system) if other != app)
-    review.check(content.revision, {name: found for name, found in others if found}, {})
+    validation.check(content.revision, {name: found for name, found in others if found}, {})
     existing = _existing(app, content)
     save.check_location(repository.url, [*existing, *content.places])
     is_resumed = unfinished is not None and unfinished.snapshot == chosen.id
@@ -141,19 +149,19 @@ def finish(app: App, reporter: Reporter) -> str:
 
 def _existing(app: App, content: Manifest) -> list[Place]:
     """Return the places of the running revision, and those that the backup would replace."""
-    found = places.inspect(app)
+    found = data_paths.inspect(app)
     # What only the present revision excludes would be replaced, so it is saved, too.
     present = app.current() or replace(content.revision, volumes={})
     exclude = {"exclude": content.revision.settings.exclude}
     with contextlib.suppress(AppError):
-        places.excluded_paths(app, replace(present, x_proa=exclude))
+        data_paths.excluded_paths(app, replace(present, x_proa=exclude))
         present = replace(present, x_proa=exclude)
-    existing, _ = places.find(app, present, found)
+    existing, _ = data_paths.find(app, present, found)
     for place in content.places:
-        path = places.locate(app, place, present, found)
-        if path is not None and (here := places.describe(place.kind, place.name, path)):
+        path = data_paths.locate(app, place, present, found)
+        if path is not None and (here := data_paths.describe(place.kind, place.name, path)):
             existing.append(replace(here, excluded=place.excluded))
-    return places.outermost(existing)
+    return data_paths.outermost(existing)
 
 
 def _question(chosen: Stored, replaced: Sequence[Place], previous: int) -> str:
@@ -316,7 +324,7 @@ def _put_back(app: App, plan: Restoring, reporter: Reporter) -> None:
     app.save(revision)
     others = [place for place in content.places if place not in paths]
     targets |= _restore_places(repository, plan.snapshot, revision, others, reporter)
-    created = places.numbered(places.inspect(app))
+    created = data_paths.numbered(data_paths.inspect(app))
     for dump in content.dumps:
         reporter.progress(f"loading the database of {dump.container}")
         source = next(path for path in targets if Path(dump.path).is_relative_to(path))
@@ -393,10 +401,10 @@ def _restore_places(
 ) -> dict[Path, Path]:
     """Make places equal to a snapshot. Return where each of its paths is on this machine."""
     app = repository.app
-    found = places.inspect(app)
+    found = data_paths.inspect(app)
     targets = {}
     for place in wanted:
-        target = places.locate(app, place, revision, found)
+        target = data_paths.locate(app, place, revision, found)
         if target is None:
             reporter.note(f"no container uses {place.title}, so it stays in the backup")
             continue

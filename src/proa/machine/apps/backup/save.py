@@ -17,8 +17,8 @@ from proa.machine.apps.backup.catalog import Stored
 from proa.machine.apps.backup.manifest import Manifest
 from proa.machine.apps.backup.restic import Repository, ResticError
 from proa.machine.apps.backup.source import Source
-from proa.machine.apps.data import mirror, mounts, places, snapshots
-from proa.machine.apps.data.places import Place
+from proa.machine.apps.data import data_paths, mirror, mounts, snapshots
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.databases import dumps, sqlite
 from proa.machine.apps.databases.servers import Engine
@@ -66,7 +66,7 @@ def back_up_revision(
     began = app.system.now()
     with _recording_failure(app) as repository:
         mounts.check(app.system, revision)
-        check_location(repository.url, places.find(app, revision, ())[0])
+        check_location(repository.url, data_paths.find(app, revision, ())[0])
         with sources.frozen(repository, revision, lock, reporter) as source:
             backup = upload(repository, source, reason, reporter)
     _record_success(app, revision.number, backup, began)

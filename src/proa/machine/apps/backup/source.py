@@ -16,9 +16,9 @@ from pathlib import Path
 
 from proa.machine.apps.backup import catalog, restic
 from proa.machine.apps.backup.restic import Repository
-from proa.machine.apps.data import places, snapshots
+from proa.machine.apps.data import data_paths, snapshots
 from proa.machine.apps.data.capture import Capture, Limits, TooCostly
-from proa.machine.apps.data.places import Place
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.databases import dumps, servers, sqlite
 from proa.machine.apps.databases.dumps import Dump
@@ -65,7 +65,7 @@ def frozen(
 ) -> Iterator[Source]:
     """Yield the data of a revision as it is now."""
     app = repository.app
-    found, _ = places.find(app, revision, places.inspect(app))
+    found, _ = data_paths.find(app, revision, data_paths.inspect(app))
     source = Source(revision=revision, places=tuple(found))
     with contextlib.ExitStack() as stack:
         reporter.progress("taking a snapshot")
@@ -80,13 +80,13 @@ def frozen(
                 path for place in found for path in sqlite.find(place) if sqlite.has_log(path)
             ]
             source = _with_stand_ins(app, source, logged, stack)
-            rest = places.without(found, [*source.replaced_files(), *source.stand_ins])
+            rest = data_paths.without(found, [*source.replaced_files(), *source.stand_ins])
             reporter.progress("taking a snapshot of the other files")
             snapshot = _take(app, rest, _LAST_RESORT, lock, stack, is_whole=False)
         source = replace(source, snapshot=snapshot)
         journalled = [
             path
-            for place in places.without(source.in_place, list(source.stand_ins))
+            for place in data_paths.without(source.in_place, list(source.stand_ins))
             for path in sqlite.find(place)
         ]
         yield _with_stand_ins(app, source, journalled, stack)
@@ -119,7 +119,7 @@ def _save_dumps(
 ) -> tuple[Dump, ...]:
     app = repository.app
     saved = []
-    for server in servers.find(app, places.numbered(places.inspect(app))):
+    for server in servers.find(app, data_paths.numbered(data_paths.inspect(app))):
         if not any(place.contains(server.path) for place in found):
             continue
         try:
@@ -161,11 +161,11 @@ def _with_stand_ins(
 def watch(source: Source) -> Callable[[], Path | None]:
     """Return a function that finds a file which is read in place, and was overwritten since."""
     copied = (path for path, stand_in in source.stand_ins.items() if stand_in != path)
-    watched = places.without(source.in_place, [*source.replaced_files(), *copied])
+    watched = data_paths.without(source.in_place, [*source.replaced_files(), *copied])
 
     def versions() -> Iterator[tuple[Path, tuple[int, int], tuple[int, int]]]:
         for place in watched:
-            for path, status in places.files(place):
+            for path, status in data_paths.files(place):
                 if stat.S_ISREG(status.st_mode) and not _LOG.fullmatch(str(path)):
                     identity = (status.st_ino, hash(path))
                     yield path, identity, (status.st_size, status.st_mtime_ns)

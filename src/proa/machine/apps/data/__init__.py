@@ -1,15 +1,15 @@
-"""The data of an application: where it is, who owns it, and how it returns with its revision.
+"""The data of an application: where it is, who owns it, and how it is rolled back.
 
 Every database survives a power cut. So a copy of all data from one instant is a good one, whatever
 has written it. That copy is a *snapshot*.
 
-* ``places`` finds the directories and files with data. ``volumes`` and ``mounts`` record which of
-  them a revision needs, and ``boot`` keeps an application stopped while one is missing.
+* ``data_paths`` finds the directories and files with data. ``volumes`` and ``mounts`` record which
+  of them a revision needs, and ``boot`` keeps an application stopped while one is missing.
 * ``capture`` takes a snapshot: ``mirror`` copies while the application runs, and copies the last
   changes while ``freezer`` holds it still. ``snapshots`` keeps, puts back and expires the copies,
   and ``unshare`` keeps them from slowing down a database.
-* ``protection`` follows a trial. The data of a failed revision returns only if ``gate`` has let
+* ``protection`` follows a trial. After a failure, the data is rolled back only if ``gate`` has let
   nothing in or out since the snapshot, and if no service of ``workers`` has run.
-* ``risks`` finds the changes that could lose data, before a deployment begins. ``upgrade`` converts
-  the data for a new major version of PostgreSQL.
+* ``risks`` finds the changes that could lose data, before a deployment begins, and ``risk_check``
+  gathers its input. ``upgrade`` converts the data for a new major version of PostgreSQL.
 """

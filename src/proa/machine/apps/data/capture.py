@@ -9,9 +9,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.machine.apps.data import freezer, mirror, mounts, places, snapshots, unshare
+from proa.machine.apps.data import data_paths, freezer, mirror, mounts, snapshots, unshare
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.data.mirror import Mirror
-from proa.machine.apps.data.places import Place
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.errors import Unavailable
 from proa.machine.apps.store import App
@@ -95,7 +95,7 @@ class Capture:
         recently = self._app.system.now() - _BUSY_SECONDS
         size = 0
         busy = 0
-        for _, status in places.files(place):
+        for _, status in data_paths.files(place):
             size += status.st_blocks * 512
             busy += status.st_blocks * 512 if status.st_mtime > recently else 0
         return size, busy

@@ -12,9 +12,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.apps import containers, engine
-from proa.machine.apps.data import gate, mounts, places, snapshots, upgrade, volumes
+from proa.machine.apps.data import data_paths, gate, mounts, snapshots, upgrade, volumes
 from proa.machine.apps.data.capture import Capture, Limits, TooCostly
-from proa.machine.apps.data.places import Kind, Place
+from proa.machine.apps.data.data_paths import Kind, Place
 from proa.machine.apps.data.snapshots import RETURN_TO, Snapshot
 from proa.machine.apps.data.upgrade import Upgrade
 from proa.machine.apps.errors import FAILURES, AppError, Reporter
@@ -198,14 +198,14 @@ def of_revisions(app: App, revisions: Sequence[Revision | None]) -> tuple[list[P
 
     Where they exclude different paths, the first one decides.
     """
-    inspected = places.inspect(app)
+    inspected = data_paths.inspect(app)
     wanted: list[Place] = []
     shares: list[str] = []
     for revision in filter(None, reversed(revisions)):
-        found, skipped = places.find(app, revision, inspected)
-        wanted = [*places.without(wanted, places.excluded_paths(app, revision)), *found]
+        found, skipped = data_paths.find(app, revision, inspected)
+        wanted = [*data_paths.without(wanted, data_paths.excluded_paths(app, revision)), *found]
         shares += [title for title in skipped if not title.startswith("/")]
-    return places.outermost(wanted), shares
+    return data_paths.outermost(wanted), shares
 
 
 def _copy_ahead(
@@ -253,9 +253,9 @@ def other_writer(app: App, wanted: Sequence[Place]) -> str:
         if (container["Labels"] or {}).get("com.docker.compose.project") == app.name:
             continue
         for mount in container["Mounts"]:
-            source = places.source_of(app, mount) if mount["RW"] else None
+            source = data_paths.source_of(app, mount) if mount["RW"] else None
             # Monitors and file managers mount the whole machine.
-            if source is None or (mount["Type"] == "bind" and not places.is_plain_data(source)):
+            if source is None or (mount["Type"] == "bind" and not data_paths.is_plain_data(source)):
                 continue
             if any(source.is_relative_to(path) or path.is_relative_to(source) for path in paths):
                 return str(container["Names"][0]).removeprefix("/")
@@ -266,7 +266,7 @@ def _changed_without_copy(snapshot: Snapshot) -> Place | None:
     changed = (
         place
         for place in snapshot.left_out
-        if any(status.st_ctime > snapshot.time for _, status in places.files(place))
+        if any(status.st_ctime > snapshot.time for _, status in data_paths.files(place))
     )
     return next(changed, None)
 

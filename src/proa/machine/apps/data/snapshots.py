@@ -19,8 +19,8 @@ from pathlib import Path
 
 from proa.machine.apps import store
 from proa.machine.apps.data import mirror, mounts
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.data.mirror import Index, Mirror, Signature
-from proa.machine.apps.data.places import Place
 from proa.machine.apps.store import App
 from proa.machine.system import disk
 from proa.machine.system.machine import System

@@ -14,8 +14,8 @@ from pathlib import Path, PurePosixPath
 from typing import IO, Any, cast
 
 from proa.machine.apps import engine, trees
-from proa.machine.apps.data import places, snapshots
-from proa.machine.apps.data.places import Place
+from proa.machine.apps.data import data_paths, snapshots
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.databases import dumps, servers, versions
 from proa.machine.apps.databases.dumps import Dump
 from proa.machine.apps.databases.servers import Server
@@ -59,10 +59,10 @@ class Upgrade:
 def clusters(app: App) -> dict[str, Cluster]:
     """Return the data directories of PostgreSQL's images, by service."""
     found = {}
-    for container in places.inspect(app):
+    for container in data_paths.inspect(app):
         variables = versions.variables(container)
         directory = variables.get("PGDATA", "") if "PG_MAJOR" in variables else ""
-        path = places.behind(app, container, PurePosixPath(directory)) if directory else None
+        path = data_paths.behind(app, container, PurePosixPath(directory)) if directory else None
         if path is not None and (major := _major_of(path)):
             service = container["Config"]["Labels"]["com.docker.compose.service"]
             found[service] = Cluster(container, directory, path, major)
@@ -124,7 +124,9 @@ def find(app: App, revision: Revision, images: Mapping[str, Model]) -> list[Upgr
 def _own_major(app: App, revision: Revision, name: str, image: Model) -> int:
     """Return the version of the data that a service would start with, or 0."""
     variables = versions.variables(image) | revision.services[name].get("environment", {})
-    paths = places.in_service(app, revision, name, PurePosixPath(variables.get("PGDATA") or "/"))
+    paths = data_paths.in_service(
+        app, revision, name, PurePosixPath(variables.get("PGDATA") or "/")
+    )
     return _major_of(paths[0]) if paths else 0
 
 
@@ -159,7 +161,7 @@ def convert(app: App, upgrade: Upgrade, container: Model, reporter: Reporter) ->
     """Give the new, stopped ``container`` of a service the data of its old one."""
     old = upgrade.old
     directory = versions.variables(container)["PGDATA"]
-    path = places.behind(app, container, PurePosixPath(directory))
+    path = data_paths.behind(app, container, PurePosixPath(directory))
     if path is None:
         raise AppError(f"{upgrade.service} has no volume at {directory}")
     is_taken = not _overlap(path, old.path) and _major_of(path) != 0

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from pathlib import Path, PurePosixPath
 
-from proa.machine.apps.data import places
+from proa.machine.apps.data import data_paths
 from proa.machine.apps.store import App, Model
 from proa.machine.system import disk
 from proa.machine.system.machine import System
@@ -39,7 +39,7 @@ class Server:
 
     engine: Engine
     container: str
-    """A name of ``places.numbered``."""
+    """A name of ``data_paths.numbered``."""
     container_id: str
     program: str
     """The server's executable, in the container."""
@@ -150,7 +150,7 @@ def _server(app: App, name: str, container: Model, pid: str) -> Server | None:
         status = dict(line.split(":", 1) for line in (process / "status").read_text().splitlines())
     except (FileNotFoundError, ProcessLookupError):
         return None
-    path = places.behind(app, container, directory)
+    path = data_paths.behind(app, container, directory)
     if path is None or (engine := engine_of(path)) is None:
         return None
     return Server(

@@ -13,8 +13,8 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import IO, cast
 
-from proa.machine.apps.data import places
-from proa.machine.apps.data.places import Place
+from proa.machine.apps.data import data_paths
+from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.errors import AppError
 
 SIDE_FILES = ("-wal", "-shm", "-journal")
@@ -30,7 +30,7 @@ def find(place: Place) -> list[Path]:
     """Return the databases in a place, whatever their names."""
     return [
         path
-        for path, status in places.files(place)
+        for path, status in data_paths.files(place)
         if stat.S_ISREG(status.st_mode) and status.st_size and not status.st_size % _SMALLEST_PAGE
         if _header(path).startswith(_HEADER)
     ]

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from proa.machine.apps import review
+from proa.machine.apps import validation
 from proa.machine.apps.declaration import Declaration
 from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.document.pyyaml import yaml
@@ -49,7 +49,7 @@ def _services(project: Mapping[str, Any]) -> Iterator[str]:
         if not _mapping(service).keys() & {"image", "build", "extends"}:
             yield f"has no image for the service {printable(str(name))}"
     try:
-        review.check_keys(project)
+        validation.check_keys(project)
     except UserError as error:
         yield f"will be refused: {error.message}"
 

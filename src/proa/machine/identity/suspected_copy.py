@@ -1,12 +1,12 @@
-"""Keep a possible copy from acting as its original until the case is decided."""
+"""Keep a suspected copy from acting as its original until the case is decided."""
 
 from __future__ import annotations
 
 import contextlib
 import json
 
-from proa.machine.identity import SEEN, belongings, decide, neighbours, signs
-from proa.machine.identity.signs import Record, Signs
+from proa.machine.identity import SEEN, decide, evidence, identity_files, neighbours
+from proa.machine.identity.evidence import Evidence, Record
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import HELD, System
 from proa.wire.record import replace
@@ -21,38 +21,40 @@ _TIMER = "proa-identity.timer"
 _SERVICES = ("proa-cluster.service", "etcd.service", "proa-reboot.service", "proa-update.service")
 
 
-def notice(system: System, record: Record, seen: Signs) -> None:
-    """Act on signs that differ from the record, before the services of a cluster start."""
-    member = bool(belongings.memberships(system))
-    finding = "copy" if record.becoming else decide.at_boot(record.signs, seen, member=member)
+def notice(system: System, record: Record, seen: Evidence) -> None:
+    """Act on evidence that differs from the record, before the services of a cluster start."""
+    member = bool(identity_files.memberships(system))
+    finding = "copy" if record.becoming else decide.at_boot(record.evidence, seen, member=member)
     if finding == "same":
-        signs.save(system.root, replace(record, signs=signs.updated(record.signs, seen)))
+        evidence.save(
+            system.root, replace(record, evidence=evidence.updated(record.evidence, seen))
+        )
         return
-    if earlier := signs.load(system.root, SEEN):  # only one stage of a boot knows the instance
-        seen = signs.updated(earlier.signs, seen)
-    signs.save(system.root, Record(seen), SEEN)
+    if earlier := evidence.load(system.root, SEEN):  # only one stage of a boot knows the instance
+        seen = evidence.updated(earlier.evidence, seen)
+    evidence.save(system.root, Record(seen), SEEN)
     hold(system)
     system.output("systemctl", "start", "--no-block", _RENEW if finding == "copy" else _CHECK)
 
 
 def check(system: System) -> None:
     """Look for the original, then renew the identity, continue with it, or check again later."""
-    record = signs.load(system.root)
+    record = evidence.load(system.root)
     if record is None or not system.identity_is_held:
         return
     old = neighbours.recorded(system)
     current = neighbours.links(system.output("ip", "-json", "address"))
-    member = bool(belongings.memberships(system))
+    member = bool(identity_files.memberships(system))
     action = decide.on_network(
         record,
-        current_signs(system),
+        current_evidence(system),
         member=member,
-        original_answers=neighbours.answers(old, record.signs.cards, current),
+        original_answers=neighbours.answers(old, record.evidence.cards, current),
         address=neighbours.compare(old, current),
     )
     if action == "continue":
         with contextlib.suppress(FileProblem):  # a full disk must not stop a member
-            signs.save(system.root, replace(record, continued=member))
+            evidence.save(system.root, replace(record, continued=member))
         _release(system)
     else:
         system.output("systemctl", "start", "--no-block", _RENEW if action == "renew" else _TIMER)
@@ -62,27 +64,27 @@ def check(system: System) -> None:
 def keep(system: System) -> None:
     """Record that the identity on this disk belongs to this machine."""
     system.output("systemctl", "stop", _TIMER, _CHECK)
-    record = signs.load(system.root) or Record(Signs())
-    signs.save(system.root, replace(record, signs=current_signs(system), continued=False))
+    record = evidence.load(system.root) or Record(Evidence())
+    evidence.save(system.root, replace(record, evidence=current_evidence(system), continued=False))
     for path in (SEEN, _GREETING):
         system.path(path).unlink(missing_ok=True)
     if system.identity_is_held:
         _release(system)
 
 
-def current_signs(system: System) -> Signs:
-    """Return the signs of this boot."""
-    if seen := signs.load(system.root, SEEN):
-        return signs.observe(system.root, seen.signs.instance)
+def current_evidence(system: System) -> Evidence:
+    """Return the evidence of this boot."""
+    if seen := evidence.load(system.root, SEEN):
+        return evidence.observe(system.root, seen.evidence.instance)
     status = json.loads(system.text("/run/proa/cloudinit.json") or "{}")
-    return signs.observe(system.root, status.get("instance_id") or "")
+    return evidence.observe(system.root, status.get("instance_id") or "")
 
 
 def changes(system: System) -> tuple[str, ...]:
-    """Return the signs that make this disk a possible copy."""
-    seen = signs.load(system.root, SEEN)
-    record = signs.load(system.root) if seen else None
-    return decide.changes(record.signs, seen.signs) if record and seen else ()
+    """Return the changes that make this disk a suspected copy."""
+    seen = evidence.load(system.root, SEEN)
+    record = evidence.load(system.root) if seen else None
+    return decide.changes(record.evidence, seen.evidence) if record and seen else ()
 
 
 def warnings(system: System) -> tuple[str, ...]:
@@ -103,7 +105,7 @@ def warnings(system: System) -> tuple[str, ...]:
 
 def hold(system: System) -> list[str]:
     """Keep the services that use the identity from starting in this boot, and return them."""
-    units = sorted({*_SERVICES, *belongings.memberships(system)})
+    units = sorted({*_SERVICES, *identity_files.memberships(system)})
     _write(system, HELD, "")
     drop_in = f"[Unit]\nAfter={_CHECK}\nConditionPathExists=!{HELD}\n"
     for unit in units:
@@ -116,7 +118,7 @@ def _release(system: System) -> None:
     system.path(HELD).unlink()
     system.output("systemctl", "stop", _TIMER)
     # During the boot, the services are still waiting for the first check.
-    for unit in (*belongings.memberships(system), "proa-reboot.service"):
+    for unit in (*identity_files.memberships(system), "proa-reboot.service"):
         if system.output("systemctl", "show", "-P", "ConditionTimestamp", unit).strip():
             if unit == "docker.service":  # the socket fails if its service does not start
                 system.run(["systemctl", "reset-failed", "docker.socket"], 60)

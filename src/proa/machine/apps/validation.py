@@ -1,4 +1,4 @@
-"""Find what speaks against a revision, and what it changes. No disk, network or clock."""
+"""Validate a revision, and list what it changes. No disk, network or clock."""
 
 from __future__ import annotations
 

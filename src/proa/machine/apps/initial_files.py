@@ -1,4 +1,4 @@
-"""Bring the owner's files to the writable mounts of an application, without touching its data."""
+"""Copy the project's files into an application's writable mounts, without touching its data."""
 
 from __future__ import annotations
 

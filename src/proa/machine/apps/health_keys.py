@@ -1,4 +1,4 @@
-"""Relate the parts of a machine's condition to its applications. This module imports little."""
+"""Map the keys of a machine's health findings to its applications. This module imports little."""
 
 from __future__ import annotations
 

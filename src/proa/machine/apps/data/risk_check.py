@@ -8,7 +8,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from proa.machine.apps import engine, images
-from proa.machine.apps.data import mounts, places, risks, upgrade, volumes
+from proa.machine.apps.data import data_paths, mounts, risks, upgrade, volumes
 from proa.machine.apps.data.risks import Finding, Storage
 from proa.machine.apps.databases import servers, sqlite, versions
 from proa.machine.apps.errors import Reporter
@@ -39,7 +39,7 @@ def check(
 ) -> None:
     """Raise :class:`AppError` for a risk that is not ``allowed``, and warn about the others."""
     mounts.check(app.system, revision)
-    places.excluded_paths(app, revision)
+    data_paths.excluded_paths(app, revision)
     findings = list(_findings(app, revision, described, project))
     risks.check(findings, allowed)
     for finding in findings:
@@ -52,7 +52,7 @@ def _findings(
     old = app.current()
     if old is None:
         origin = app.state().origin
-        has_leftovers = any(place.has_data() for place in places.find(app, new, ())[0])
+        has_leftovers = any(place.has_data() for place in data_paths.find(app, new, ())[0])
         if origin and new.origin and origin != new.origin and has_leftovers:
             yield Finding(f"it gets the data that the removed {app.name} from {origin} has left")
         return
@@ -100,7 +100,7 @@ def _path(app: App, entry: Storage) -> Path | None:
     if entry.source.startswith("/"):
         return Path(entry.source).resolve()
     volume = engine.inspect(app.system, f"volumes/{entry.source}") if entry.source else None
-    return places.directory_of(volume) if volume else None
+    return data_paths.directory_of(volume) if volume else None
 
 
 def _has_data(app: App, entry: Storage) -> bool:
@@ -108,7 +108,7 @@ def _has_data(app: App, entry: Storage) -> bool:
     if path is None:
         return False
     is_own = not entry.source.startswith("/") or path.is_relative_to(app.data.resolve())
-    if not is_own and not places.is_plain_data(path):
+    if not is_own and not data_paths.is_plain_data(path):
         return False
     with contextlib.suppress(FileNotFoundError):
         return any(path.iterdir()) if path.is_dir() else path.stat().st_size > 0
@@ -129,7 +129,7 @@ def databases(app: App, revision: Revision, described: Mapping[str, Model]) -> t
             found.add(name)
     for entry in risks.storage(revision, described):
         if entry.is_writable and _has_data(app, entry) and (path := _path(app, entry)):
-            place = places.Place(kind="", name="", path=str(path))
+            place = data_paths.Place(kind="", name="", path=str(path))
             if any(servers.data_directories(path)) or any(sqlite.find(place)):
                 found.add(entry.service)
     return tuple(sorted(found))

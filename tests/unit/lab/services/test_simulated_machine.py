@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 from dataclasses import replace
 
-from proa.lab.services.simulated import Behaviour, Fate, Machine, Phase
+from proa.lab.services.simulated_machine import Behaviour, Fate, Machine, Phase
 from proa.wire import omaha
 from proa.wire.omaha import AppRequest, AppResponse, UpdateCheck
 
