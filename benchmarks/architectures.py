@@ -7,9 +7,9 @@ import json
 from proa import paths
 from proa.factory.debian import snapshot
 from proa.factory.debian.index import Index
-from proa.factory.progress import Report
 from proa.lab import releases
 from proa.lab.tours import tour
+from proa.progress import Report
 from proa.testbed.site import Site
 from proa.wire import debian, variant
 from proa.wire.errors import UserError

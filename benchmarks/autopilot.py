@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable
 
 from proa import paths
 from proa.lab.tours import autopilot, tour
+from proa.progress import Report
 
 STEPS = ("notice", "build", "try", "publish")
 TOTAL = "to the first wave"
@@ -15,7 +15,7 @@ TOTAL = "to the first wave"
 MACHINES = {"nspawn": "auto", "qemu": "qemu"}
 
 
-def measure(say: Callable[[str], None]) -> dict[str, dict[str, float]]:
+def measure(say: Report) -> dict[str, dict[str, float]]:
     """Return the seconds of each step, for each kind of test machine."""
     with tour.stage(paths.cache_dir(), keep=False) as stage:
         stage.report = say
@@ -24,7 +24,7 @@ def measure(say: Callable[[str], None]) -> dict[str, dict[str, float]]:
         return {name: _release(stage, machine, say) for name, machine in MACHINES.items()}
 
 
-def _release(stage: tour.Tour, machine: str, say: Callable[[str], None]) -> dict[str, float]:
+def _release(stage: tour.Tour, machine: str, say: Report) -> dict[str, float]:
     builder = autopilot.builder_of(stage)
     figures = {}
     settings = builder.site.home / f"{machine}.toml"

@@ -23,8 +23,8 @@ from proa.factory import build
 from proa.factory.debian import sdk
 from proa.factory.debian.tree import make_initrd, unpack
 from proa.factory.image import rootfs
-from proa.factory.progress import Report
 from proa.lab import metadata
+from proa.progress import Report
 from proa.testbed.machines import qemu
 from proa.testbed.machines.emulator import Emulator
 from proa.testbed.machines.qemu import Accelerator

@@ -13,13 +13,14 @@ from pathlib import Path
 
 from benchmarks.parts import wait_for
 
+from proa.progress import Report
+
 RELEASED = "4f5d4ec"
 CHECKOUT = Path(__file__).resolve().parents[1]
 UP = "./proa up"
 STATUS = "proactl status"
 TEST = "./proa test"
 
-Say = Callable[[str], None]
 Figures = dict[str, float]
 
 _TIME_STATUS = """
@@ -29,7 +30,7 @@ for _ in 1 2 3; do time proactl status > /dev/null || exit; done 2>&1
 """
 
 
-def measure(run: Callable[[Path, Path, Say], Figures], say: Say) -> dict[str, Figures]:
+def measure(run: Callable[[Path, Path, Report], Figures], say: Report) -> dict[str, Figures]:
     """Return the seconds that ``run`` measures for this checkout and for the released commit."""
     # The tests also run programs as other users, who must be able to reach this directory.
     with tempfile.TemporaryDirectory(prefix="proa-", dir="/var/tmp") as directory:
@@ -53,7 +54,7 @@ def _environment(work: Path) -> dict[str, str]:
     }
 
 
-def first_test(sources: Path, work: Path, say: Say) -> Figures:
+def first_test(sources: Path, work: Path, say: Report) -> Figures:
     """Return the seconds of the default tests, with a new cache in ``work``."""
     os.sync()
     started = time.monotonic()
@@ -65,7 +66,7 @@ def first_test(sources: Path, work: Path, say: Say) -> Figures:
     return {TEST: seconds}
 
 
-def first_up(sources: Path, work: Path, say: Say) -> Figures:
+def first_up(sources: Path, work: Path, say: Report) -> Figures:
     """Return the seconds of `up` and then `proactl status`, with a new cache in ``work``."""
     environment = _environment(work)
     proa = [sys.executable, str(sources / "proa")]

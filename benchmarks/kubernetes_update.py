@@ -10,13 +10,13 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from proa.factory.progress import Report
 from proa.lab import kubernetes, releases
 from proa.lab.tours import actions
 from proa.lab.tours import kubernetes as steps
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, WORKER, kubectl
 from proa.lab.tours.tour import Tour, expect
+from proa.progress import Report
 from proa.testbed import up
 from proa.testbed.machines import machine
 

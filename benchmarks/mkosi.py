@@ -12,7 +12,7 @@ from proa.factory import build, recipe
 from proa.factory.debian import archive, tree
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import images
-from proa.factory.progress import Report
+from proa.progress import Report
 
 # The same files and compression as Proa's. mkosi gets an empty initrd instead of building one.
 CONFIG = """\

@@ -22,6 +22,7 @@ from proa.lab.machines import debian
 from proa.lab.services import poller
 from proa.lab.tours import actions, tour
 from proa.lab.tours.tour import Tour
+from proa.progress import ignore
 from proa.testbed import up
 from proa.testbed.machines import accelerator, machine, shell
 from proa.testbed.machines.emulator import Emulator
@@ -124,7 +125,7 @@ def booted_debian(stage: Tour) -> Iterator[tuple[Machine, Shell]]:
     try:
         with guest.shell(stage.site.ssh_key) as remote:
             guest.start(emulator, die_with_parent=True)
-            up.wait_for_boot(guest, remote, lambda _: None)
+            up.wait_for_boot(guest, remote, ignore)
             wait_for_page(guest)
             yield guest, remote
     finally:

@@ -31,7 +31,7 @@ from pathlib import Path
 from proa.factory import build, cache, privileges, recipe
 from proa.factory.debian import archive, sdk, snapshot
 from proa.factory.debian.lock import Lock
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire import manifest
 from proa.wire.architecture import HOST
 from proa.wire.errors import UserError

@@ -28,7 +28,7 @@ from benchmarks import pairs, ranges
 from proa.factory import cache
 from proa.factory.debian import archive
 from proa.factory.debian.sdk import Sdk
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.errors import UserError
 
 # Python applies Proa's payloads, as on a machine.

@@ -29,7 +29,7 @@ from pathlib import Path
 from benchmarks import autopilot, first_run, mkosi
 
 from proa import paths
-from proa.factory import build, cache, progress, recipe
+from proa.factory import build, cache, estimates, recipe
 
 RELEASED = "d5325f6"
 PACKAGE = "strace"
@@ -151,7 +151,7 @@ def sizes(repository: Path) -> Figures:
 
 
 def show(results: dict[str, Figures]) -> None:
-    print(f"{os.cpu_count()} processors, pace {progress.pace():.2f}; adding {PACKAGE}; seconds")
+    print(f"{os.cpu_count()} processors, pace {estimates.pace():.2f}; adding {PACKAGE}; seconds")
     print(f"{'':28}" + "".join(f"{name:>10}" for name in results))
     for row in (FIRST, BUILD, PUBLISH, UPDATE, VERDICT, LOOP, DELTA, FULL):
         cells = (f"{one[row]:.1f}" if row in one else "-" for one in results.values())
@@ -164,14 +164,14 @@ def show(results: dict[str, Figures]) -> None:
 
 
 def show_autopilot(results: dict[str, Figures]) -> None:
-    print(f"{os.cpu_count()} processors, pace {progress.pace():.2f}; a new OpenSSL; seconds")
+    print(f"{os.cpu_count()} processors, pace {estimates.pace():.2f}; a new OpenSSL; seconds")
     print(f"{'test machine':28}" + "".join(f"{name:>10}" for name in results))
     for row in (*autopilot.STEPS, autopilot.TOTAL):
         print(f"{row:28}" + "".join(f"{one[row]:10.1f}" for one in results.values()))
 
 
 def show_first_run(results: dict[str, Figures]) -> None:
-    print(f"{os.cpu_count()} processors, pace {progress.pace():.2f}; empty cache; seconds")
+    print(f"{os.cpu_count()} processors, pace {estimates.pace():.2f}; empty cache; seconds")
     print(f"{'':28}" + "".join(f"{name:>10}" for name in (*results, "ratio")))
     for row, ours in results["proa"].items():
         theirs = results[first_run.RELEASED][row]
@@ -185,7 +185,7 @@ def main() -> None:
     )
     only = parser.parse_args().only
     packages = recipe.load(recipe.DEFAULT).packages
-    progress.pace()
+    estimates.pace()
     if only == "autopilot":
         show_autopilot(autopilot.measure(say))
         return

@@ -12,6 +12,7 @@ from proa.autopilot import copies
 from proa.deploy import bundle, project, rolling
 from proa.deploy.bundle import Bundle
 from proa.deploy.project import Project
+from proa.progress import ignore
 from proa.testbed.isolation import Isolation
 from proa.testbed.trial import TrialMachine
 from proa.wire import app_settings
@@ -110,13 +111,9 @@ def deploy_all(
 
 def _pack(app: AppSettings, directory: Path) -> tuple[Task, Bundle]:
     found = _load(app)
-    packed = bundle.pack(found, directory / found.name, _ignore)
+    packed = bundle.pack(found, directory / found.name, ignore)
     return rolling.task_for(found, packed, options(app, found)), packed
 
 
 def _load(app: AppSettings) -> Project:
     return project.load([app.file, *app.overrides], name=app.name, profiles=app.profiles)
-
-
-def _ignore(_note: str) -> None:
-    pass

@@ -16,9 +16,9 @@ from proa.autopilot.state import Attempt, AutopilotState, Job
 from proa.factory.build import BuildOptions
 from proa.factory.debian import download, lock, snapshot
 from proa.factory.privileges import NotAllowed
-from proa.factory.progress import Report
 from proa.factory.recipe import RecipeError
 from proa.factory.worker import Crash
+from proa.progress import Report
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.version import parse
 

@@ -11,7 +11,7 @@ from proa.autopilot.machine import MachineSpec
 from proa.factory import build, lock_file, worker
 from proa.factory.build import BuildOptions
 from proa.factory.lock_file import LockOptions, LockResult
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.testbed.trial import TrialMachine
 
 

@@ -25,11 +25,10 @@ from proa.autopilot.state import AutopilotState
 from proa.client.server import Server
 from proa.factory import atomic
 from proa.factory.debian import store
+from proa.progress import StartStep, within
 from proa.release.fetch import fetch
 from proa.release.keys import Keys
 from proa.release.repository import Repository
-from proa.testbed import up
-from proa.testbed.progress import within
 from proa.testbed.site import Site
 from proa.wire import manifest
 from proa.wire.errors import ErrorKind, UserError
@@ -50,7 +49,7 @@ class Autopilot:
     repository: Repository
     """The releases of that server."""
     keys: Keys
-    step: up.Step
+    step: StartStep
     """Shows a step to the user."""
     builder: Builder = field(default_factory=HostBuilder)
     webhook: str = ""

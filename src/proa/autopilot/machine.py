@@ -17,9 +17,9 @@ import yaml
 from proa import paths
 from proa.autopilot import apps
 from proa.autopilot.settings import MachineSettings
-from proa.factory.progress import Report
 from proa.machine.apps import DECLARED
 from proa.machine.cloudconfig import examine
+from proa.progress import Report
 from proa.testbed import process, up
 from proa.testbed.guest import Guest
 from proa.testbed.machines import accelerator, machine, nspawn, shell

@@ -17,7 +17,7 @@ from proa.autopilot.errors import StepError
 from proa.autopilot.state import AutopilotState, Block, Hold, Job, Update, UpdateKind
 from proa.factory import build, recipe
 from proa.factory.debian import lock
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.testbed import up
 from proa.wire import variant
 from proa.wire.errors import ErrorKind

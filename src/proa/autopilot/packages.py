@@ -12,7 +12,7 @@ from proa.autopilot.state import Hold, Update, UpdateKind
 from proa.factory.debian import changelogs, deb, dpkg, lock, store
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.lock_file import LockOptions, LockResult
-from proa.factory.progress import WARNING, Report
+from proa.progress import WARNING, Report
 from proa.server.repository import contents
 from proa.server.vulnerabilities import fixes, tracker
 from proa.server.vulnerabilities.entries import Urgency

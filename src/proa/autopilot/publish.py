@@ -15,13 +15,12 @@ from proa.autopilot.context import Autopilot
 from proa.autopilot.errors import StepError, explained
 from proa.autopilot.state import AutopilotState, Block, Hold, Job, ReleaseRecord
 from proa.factory.debian import lock
-from proa.factory.progress import WARNING
 from proa.factory.signing import keys
+from proa.progress import WARNING, within
 from proa.release.prune import prune
 from proa.release.publish import PublishOptions, publish
 from proa.release.submit import SubmitOptions, submit
 from proa.server.updates import rollouts
-from proa.testbed.progress import within
 from proa.wire.errors import ErrorKind
 from proa.wire.version import parse
 

@@ -25,6 +25,7 @@ from proa.factory.image import assemble
 from proa.factory.publish import extensions
 from proa.factory.signing import keys
 from proa.factory.signing.targets import variant_directory
+from proa.progress import ignore
 from proa.release.payloads import PayloadOptions
 from proa.release.publish import PublishOptions
 from proa.server.updates.channels import set_channel
@@ -265,7 +266,7 @@ def _test_site(pilot: Autopilot, folder: Path, versions: Sequence[str]) -> Itera
         ):
             _make_keys(site, owner_roots=len(keys.roots(pilot.keys.directory)))
             for version in versions:
-                site.publish(pilot.release(version), without_payloads, lambda _: None)
+                site.publish(pilot.release(version), without_payloads, ignore)
             site.publish(folder / "release", with_deltas, progress.report)
         yield site
     finally:

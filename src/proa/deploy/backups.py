@@ -19,6 +19,7 @@ from pathlib import Path
 from proa import paths
 from proa.deploy import rolling
 from proa.deploy.rolling import Listener, Result
+from proa.progress import ignore
 from proa.ssh.machines import Machine
 from proa.wire import app_backups
 from proa.wire.app_backups import PASSWORD
@@ -154,7 +155,7 @@ def inspect(machines: Sequence[Machine], app: str) -> list[Outcome]:
     """Return each machine's repository and keys."""
     question = Task(action=Action.INSPECT, name=app)
     with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda m: m.perform(question, _ignore, _ignore), machines))
+        answers = list(pool.map(lambda m: m.perform(question, ignore, ignore), machines))
     for machine, answer in zip(machines, answers, strict=True):
         if not answer.is_good:
             raise UserError(f"{machine.name}: {answer.reason}", hint=answer.hint or None)
@@ -202,7 +203,3 @@ def open_repository(
     if task.credentials.get(PASSWORD, password) != password:
         listener.note(f"{PASSWORD} was not used, because {task.name} already has a password")
     return Opened(task.repository, is_newly_kept, password if password == task.new_password else "")
-
-
-def _ignore(_text: str) -> None:
-    pass

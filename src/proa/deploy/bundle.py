@@ -7,13 +7,14 @@ import os
 import stat
 import tarfile
 import tempfile
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from pathlib import Path
 
 from proa import paths
 from proa.deploy.dockerignore import Ignored
 from proa.deploy.project import Project, Reference
+from proa.progress import Report, ignore
 from proa.wire import words
 from proa.wire.apps import MAX_BYTES, MAX_FILES
 from proa.wire.errors import ErrorKind, UserError
@@ -31,7 +32,7 @@ class Bundle:
     env_files: tuple[str, ...] = ()
 
 
-def pack(project: Project, archive: Path, note: Callable[[str], None]) -> Bundle:
+def pack(project: Project, archive: Path, note: Report) -> Bundle:
     """Write the archive, or raise :class:`UserError` if a file is unreadable or it is too large."""
     entries: dict[Path, os.stat_result] = {}
     for reference in project.references:
@@ -68,7 +69,7 @@ def fingerprint(project: Project, settings: object) -> str:
     """Return a hash of a project's files and variables, and of its ``settings``."""
     digest = hashlib.sha256(repr((project.name, project.variables, settings)).encode())
     with tempfile.TemporaryDirectory(prefix="proa-") as directory:
-        packed = pack(project, Path(directory, "files"), lambda _: None)
+        packed = pack(project, Path(directory, "files"), ignore)
         with tarfile.open(packed.archive) as archive:
             for entry in archive:  # a new checkout has other times and owners
                 digest.update(repr((entry.name, entry.size, entry.linkname)).encode())

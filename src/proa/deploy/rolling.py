@@ -15,8 +15,9 @@ from typing import Any, Protocol
 from proa import paths
 from proa.deploy.bundle import Bundle
 from proa.deploy.project import Project
+from proa.progress import Report, ignore
 from proa.ssh import machines as connections
-from proa.ssh.machines import Lost, Machine, Report
+from proa.ssh.machines import Lost, Machine
 from proa.wire.apps import Action, Outcome, Task
 from proa.wire.architecture import AMD64
 from proa.wire.errors import ErrorKind, UserError
@@ -189,7 +190,7 @@ def second_databases(
         return [], ()
     question = Task(action=Action.INSPECT, name=task.name)
     with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda m: m.perform(question, _ignore, _ignore), machines))
+        answers = list(pool.map(lambda m: m.perform(question, ignore, ignore), machines))
     pairs = list(zip(machines, answers, strict=True))
     running = [machine for machine, answer in pairs if answer.previous]
     empty = [machine.name for machine, answer in pairs if not answer.previous]
@@ -198,7 +199,7 @@ def second_databases(
     if not empty:
         return [], ()
     asked = (running or machines)[0]
-    plan = asked.perform(replace(task, action=Action.PLAN), _ignore, _ignore, bundle.archive)
+    plan = asked.perform(replace(task, action=Action.PLAN), ignore, ignore, bundle.archive)
     return (empty, plan.databases) if plan.urls and plan.databases else ([], ())
 
 
@@ -208,7 +209,7 @@ def agree(machines: Sequence[Machine], task: Task) -> Task:
         return task
     question = Task(action=Action.INSPECT, name=task.name)
     with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda m: m.perform(question, _ignore, _ignore), machines))
+        answers = list(pool.map(lambda m: m.perform(question, ignore, ignore), machines))
     keys: dict[str, str] = {}
     for machine, answer in zip(machines, answers, strict=True):
         if not answer.is_good:
@@ -252,7 +253,7 @@ def _certify(machines: Sequence[Machine], results: Sequence[Result], listener: L
         if result.outcome.lacks_certificate and has_new_peer:
             task = Task(action=Action.CERTIFY, name=result.outcome.name)
             with contextlib.suppress(Lost):  # the proxy tries again by itself, only later
-                machine.perform(task, _ignore, listener.note)
+                machine.perform(task, ignore, listener.note)
 
 
 def _in_turn(
@@ -297,10 +298,6 @@ def _undo(
                 raise
             listener.note(f"{error.message}, so it may still run revision {outcome.revision}")
     return undone
-
-
-def _ignore(_text: str) -> None:
-    pass
 
 
 def user() -> str:

@@ -20,6 +20,7 @@ from proa.factory import atomic, cache, digest, locks, privileges, recipe, syste
 from proa.factory.debian import changelogs, dpkg, lock, sdk, store, transplant, tree
 from proa.factory.debian.lock import Lock
 from proa.factory.debian.locking import Locker
+from proa.factory.estimates import with_time_left
 from proa.factory.image import (
     binaries,
     extensions,
@@ -32,10 +33,10 @@ from proa.factory.image import (
     rootfs,
 )
 from proa.factory.image.files import Sources
-from proa.factory.progress import WARNING, Report, with_time_left
 from proa.factory.signing import secureboot
 from proa.factory.upstream.fetch import Texts
 from proa.factory.upstream.locking import FileLocker, for_debian
+from proa.progress import WARNING, Report
 from proa.wire import changelogs as changelogs_file
 from proa.wire import manifest, variant
 from proa.wire.architecture import AMD64, HOST, Architecture

@@ -12,9 +12,9 @@ from proa.factory.debian import download, lock, snapshot
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
-from proa.factory.progress import Report
 from proa.factory.upstream.fetch import Texts
 from proa.factory.upstream.locking import FileLocker, for_debian
+from proa.progress import Report
 from proa.wire.debian import order
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import Package

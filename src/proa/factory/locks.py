@@ -10,9 +10,9 @@ from proa.factory import recipe
 from proa.factory.debian import sdk
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.resolve import Request
-from proa.factory.progress import WARNING
 from proa.factory.recipe import Recipe
 from proa.factory.upstream import locking
+from proa.progress import WARNING
 from proa.wire.architecture import HOST, Architecture
 from proa.wire.errors import ErrorKind, UserError
 

@@ -15,10 +15,11 @@ from pathlib import Path
 from proa import paths
 from proa.factory.payload import compressor, file
 from proa.factory.payload import make as payload
-from proa.factory.payload.make import Release, Report
+from proa.factory.payload.make import Release
 from proa.factory.signing import repository
 from proa.factory.signing.repository import Listed
 from proa.factory.signing.targets import variant_directory
+from proa.progress import Report
 from proa.wire import variant
 from proa.wire.errors import UserError
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES, load

@@ -20,7 +20,7 @@ RECIPE = _SOURCE / "recipe.toml"
 
 # The code that a release contains, and the code that builds it.
 _RELEASE_CODE = ("__init__.py", "factory", "machine", "wire")
-SERVER_CODE = ("paths.py", "cli", "client", "factory", "fleet", "release", "server")
+SERVER_CODE = ("paths.py", "progress.py", "cli", "client", "factory", "fleet", "release", "server")
 """What a release with the update server also contains."""
 
 

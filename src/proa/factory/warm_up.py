@@ -19,8 +19,8 @@ from proa.factory.debian.extract import extract
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import images, kernel, rootfs
-from proa.factory.progress import Report
 from proa.factory.recipe import Recipe
+from proa.progress import Report
 
 _LARGE_BYTES = 500_000
 """Smaller packages have many files, and little to compress."""

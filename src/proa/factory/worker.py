@@ -21,7 +21,7 @@ from typing import IO, Any, TypeVar, cast
 
 from proa import paths
 from proa.factory import privileges
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.errors import UserError
 
 Options = TypeVar("Options")
@@ -42,7 +42,7 @@ class Crash(UserError):
 
 
 @dataclass(frozen=True)
-class _Progress:
+class _Reported:
     detail: str
 
 
@@ -114,7 +114,7 @@ def _receive(messages: IO[bytes], report: Report) -> object:
             message = pickle.load(messages)  # noqa: S301
         except (EOFError, pickle.UnpicklingError):
             return None
-        if not isinstance(message, _Progress):
+        if not isinstance(message, _Reported):
             return message
         report(message.detail)
 
@@ -168,7 +168,7 @@ def serve(pipe: int) -> None:
                 messages.write(pickle.dumps(message))
                 messages.flush()
 
-        send(_call(lambda detail: send(_Progress(detail))))
+        send(_call(lambda detail: send(_Reported(detail))))
 
 
 def _call(report: Report) -> _Returned | _Raised | OSError:

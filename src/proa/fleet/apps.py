@@ -13,9 +13,9 @@ from proa.autopilot import deployed
 from proa.autopilot.apps import harmless_options
 from proa.deploy import bundle, project, rolling
 from proa.deploy.project import Project
-from proa.factory.progress import Report
 from proa.fleet.directory import Fleet, FleetApp
 from proa.fleet.first_machine import builder, signing
+from proa.progress import Report, ignore
 from proa.ssh import transfer
 from proa.ssh.connection import Remote
 from proa.wire.apps import dump_task
@@ -71,14 +71,14 @@ def send_copy(fleet: Fleet, first: Remote, found: Project, note: Report) -> None
         return
     if reason := why_untested(fleet, found):
         note(f"updates are not tested with a copy of {found.name}: {reason}")
-        transfer.send(first, target, {}, mark, _ignore)
+        transfer.send(first, target, {}, mark, ignore)
         return
     with tempfile.TemporaryDirectory(prefix="proa-") as directory:
-        packed = bundle.pack(found, Path(directory, deployed.FILES), _ignore)
+        packed = bundle.pack(found, Path(directory, deployed.FILES), ignore)
         slow = app.settings | {"timeout": "15m"}  # most servers must emulate the test machine
         task = rolling.task_for(found, packed, harmless_options(slow, found))
         files: transfer.Files = {deployed.FILES: packed.archive, deployed.TASK: dump_task(task)}
-        transfer.send(first, target, files, mark, _ignore)
+        transfer.send(first, target, files, mark, ignore)
 
 
 def why_untested(fleet: Fleet, found: Project) -> str:
@@ -101,7 +101,3 @@ def _last_sent(fleet: Fleet, name: str) -> Path:
 def _fingerprint(fleet: Fleet, found: Project) -> str:
     app = fleet.apps[found.name]
     return bundle.fingerprint(found, (app.machines, app.settings))
-
-
-def _ignore(_text: str) -> None:
-    pass

@@ -11,7 +11,7 @@ from proa.fleet.directory import Fleet
 from proa.fleet.first_machine import setup
 from proa.fleet.first_machine.inputs import Inputs
 from proa.paths import FLEET_FILE
-from proa.release.progress import Progress
+from proa.progress import Progress
 from proa.ssh import transfer
 from proa.ssh.connection import Remote, Unreachable
 from proa.wire.errors import ErrorKind, UserError

@@ -12,13 +12,14 @@ import json
 import os
 import re
 import secrets
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from proa import paths
 from proa.factory import atomic, cache
+from proa.progress import Report
 from proa.ssh.machines import Address
 from proa.wire.apps import check_name
 from proa.wire.errors import ErrorKind, UserError
@@ -181,7 +182,7 @@ def load_or_start() -> Fleet:
 
 
 @contextlib.contextmanager
-def installing(say: Callable[[str], None], *, replaces_first: bool) -> Iterator[Fleet]:
+def installing(say: Report, *, replaces_first: bool) -> Iterator[Fleet]:
     """Yield the fleet for an installation. While a first machine is installed, others wait."""
     fleet = load_or_start()
     mode = fcntl.LOCK_EX if replaces_first or fleet.server is None else fcntl.LOCK_SH

@@ -26,8 +26,8 @@ from proa.install import installation as install
 from proa.install.installation import InstallOptions
 from proa.install.preflight import MIB_PER_GB, Server
 from proa.install.takeover import Release
+from proa.progress import Progress, ignore
 from proa.release.keys import Keys
-from proa.release.progress import Progress
 from proa.ssh import transfer
 from proa.ssh.connection import Remote, Unreachable
 from proa.ssh.machines import ssh_settings
@@ -288,7 +288,7 @@ class _Joining:
         signing.choose(fleet, mode, self._keys, self._progress)
         with access.connected(fleet, fleet.first) as first:
             changed = {"home/keys": signing.for_autopilot(fleet)}
-            setup.update_first(fleet, first, changed, lambda _: None)
+            setup.update_first(fleet, first, changed, ignore)
 
     def _current_release(self) -> Release:
         """Download and verify the release that the first machine runs."""

@@ -17,7 +17,7 @@ from proa.machine.cloudconfig.changes.files import CLUSTER_CONF
 from proa.machine.kubernetes.model import NODE_FILE
 from proa.machine.system import KUBERNETES_CONF
 from proa.machine.update import EXTENSIONS_SERVICE, KUBERNETES_EXTENSION
-from proa.release.progress import Progress
+from proa.progress import Progress
 from proa.server.cluster import admin
 from proa.ssh import transfer
 from proa.ssh.connection import Remote, Unreachable

@@ -9,10 +9,11 @@ from __future__ import annotations
 import ipaddress
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from proa.client.server import Server
+from proa.progress import Report
 from proa.server.model import Trust
 from proa.server.monitoring import apps, workload
 from proa.server.monitoring.apps import AppInstance
@@ -27,10 +28,8 @@ _PAGE_SIZE = inventory.MAX_PAGE
 _HOST_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")
 _MACHINE_ID = re.compile(r"[0-9a-f]{32}")
 
-Note = Callable[[str], None]
 
-
-def locate(server: Server, address: Address, note: Note) -> Address:
+def locate(server: Server, address: Address, note: Report) -> Address:
     """Add the hosts that the server knows for a machine. Other names are left to ssh."""
     name = address.destination.rpartition("@")[2]
     wanted = address.machine_id or name
@@ -55,7 +54,9 @@ def locate(server: Server, address: Address, note: Note) -> Address:
     return _with_hosts(server, address, running[0], is_behind_gateway=False)
 
 
-def select(server: Server, selector: Selector, options: Sequence[str], note: Note) -> list[Address]:
+def select(
+    server: Server, selector: Selector, options: Sequence[str], note: Report
+) -> list[Address]:
     """Return the running machines of a group or with labels, in the order of their names."""
     listed = _listed(server, group=selector.group, labels=selector.labels)
     chosen = _usable([machine for machine in listed if _matches(machine, selector)], note)
@@ -146,7 +147,7 @@ def _matches(machine: ListedMachine, selector: Selector) -> bool:
     return all(machine.labels.get(name) == value for name, _, value in pairs)
 
 
-def _usable(machines: Sequence[ListedMachine], note: Note) -> list[ListedMachine]:
+def _usable(machines: Sequence[ListedMachine], note: Report) -> list[ListedMachine]:
     """Return the machines that can get a deployment, and say which are left out."""
     pending = [machine for machine in machines if machine.trust is Trust.PENDING]
     approved = [machine for machine in machines if machine.trust is not Trust.PENDING]

@@ -17,7 +17,7 @@ from proa.install.takeover import Rebooting, Release
 from proa.machine.cloudconfig import seed
 from proa.machine.disks.status import can_open
 from proa.machine.system.machine import size_words
-from proa.release.progress import Progress
+from proa.progress import Progress
 from proa.ssh.connection import Remote, Unreachable
 from proa.wire import manifest, variant
 from proa.wire.architecture import BY_MACHINE, Architecture

@@ -22,9 +22,9 @@ from pathlib import Path
 from typing import Any, NoReturn
 
 from proa.factory.platforms import live
-from proa.factory.progress import Report
 from proa.install import disks, network, small
 from proa.install.preflight import Server
+from proa.progress import Report
 from proa.ssh.connection import Remote, Unreachable
 from proa.wire import initrd as drivers
 from proa.wire import manifest

@@ -18,12 +18,12 @@ from typing import cast
 import yaml
 
 from proa import paths
-from proa.factory.progress import Report
 from proa.lab.machines.cluster import Cluster
 from proa.lab.services import pebble, registry
 from proa.lab.services.pebble import Authority
 from proa.lab.services.registry import Registry
 from proa.lab.services.visitors import Server
+from proa.progress import Report
 from proa.testbed import up
 from proa.testbed.machines import root_disk
 from proa.testbed.machines.machine import free_port

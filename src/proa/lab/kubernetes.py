@@ -9,10 +9,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.factory.progress import Report
 from proa.lab.services import kubernetes, registry
 from proa.lab.services.images import Image
 from proa.lab.services.software import Software
+from proa.progress import Report
 from proa.testbed.site import Site
 
 PAGE = "This page is served by a pod on Proa."

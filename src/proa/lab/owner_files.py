@@ -5,9 +5,9 @@ from __future__ import annotations
 import json
 import shutil
 
-from proa.factory.progress import Report
 from proa.lab.provider import FLEET, Provider
 from proa.lab.services import images
+from proa.progress import Report
 from proa.testbed.machines.qemu import HOST_SEEN_FROM_GUEST
 
 DOMAIN = "shop.example.org"

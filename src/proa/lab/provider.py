@@ -11,10 +11,10 @@ import time
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
-from proa.factory.progress import Report
 from proa.lab import hosting
 from proa.lab.machines import cluster, rented
 from proa.lab.services.mirror import Mirror
+from proa.progress import Report
 from proa.testbed import process
 from proa.testbed.machines import shell
 from proa.testbed.machines.machine import Machine

@@ -19,9 +19,10 @@ from proa.factory import cache
 from proa.factory.debian import snapshot
 from proa.factory.recipe import DEFAULT
 from proa.factory.signing import keys, secureboot
+from proa.progress import Report
 from proa.testbed import process, up
 from proa.testbed.process import Process
-from proa.testbed.site import Report, Site
+from proa.testbed.site import Site
 
 
 def make_keys(site: Site, *, secure_boot: bool = False) -> None:

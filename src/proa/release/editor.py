@@ -13,8 +13,8 @@ from proa.factory.signing import storage
 from proa.factory.signing.keys import roots
 from proa.factory.signing.signer import next_metadata, sign_all
 from proa.factory.signing.storage import State
+from proa.progress import Progress, ignore
 from proa.release.keys import Keys
-from proa.release.progress import Progress
 from proa.release.workspace import Workspace, directory_of
 
 Edit = Callable[[Targets, State], None]
@@ -66,5 +66,5 @@ class Editor:
                 revoking=revoking,
             )
             storage.write_metadata(directory, files)
-        self.workspace.push(extension, (), lambda _: None)
+        self.workspace.push(extension, (), ignore)
         return targets

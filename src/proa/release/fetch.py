@@ -6,8 +6,8 @@ from pathlib import Path
 
 from proa.factory.remote import fetch as download
 from proa.factory.remote.fetch import Fetched
+from proa.progress import SILENT, Progress
 from proa.release.keys import Keys
-from proa.release.progress import SILENT, Progress
 from proa.release.repository import Repository
 
 

@@ -6,11 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory import atomic, publish
-from proa.factory.progress import Report
 from proa.factory.publish import Route
 from proa.factory.signing.targets import variant_directory
+from proa.progress import Progress, Report
 from proa.release.part import SYSTEM, Part
-from proa.release.progress import Progress
 from proa.wire import words
 from proa.wire.errors import ErrorKind, UserError
 

@@ -10,9 +10,9 @@ from tuf.api.metadata import Targets
 
 from proa.factory.signing import retention
 from proa.factory.signing.storage import State
+from proa.progress import SILENT, Progress
 from proa.release.editor import Editor
 from proa.release.keys import Keys
-from proa.release.progress import SILENT, Progress
 from proa.release.repository import NoDatabase, Repository
 
 

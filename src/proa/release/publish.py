@@ -10,16 +10,15 @@ from pathlib import Path
 
 from proa import paths
 from proa.factory import cache
-from proa.factory.progress import Report
 from proa.factory.publish import Route
 from proa.factory.remote.mirror import Pushed, retrying
 from proa.factory.signing import repository as signed_repository
 from proa.factory.signing.repository import Published
+from proa.progress import SILENT, Progress, Report
 from proa.release import payloads, warnings
 from proa.release.keys import BACK_LIFETIME, Keys
 from proa.release.part import SYSTEM, Part, parts_of
 from proa.release.payloads import PayloadMaker, PayloadOptions
-from proa.release.progress import SILENT, Progress
 from proa.release.repository import Repository
 from proa.wire.back import WayBack
 from proa.wire.manifest import VARIANTS

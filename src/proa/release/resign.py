@@ -13,10 +13,10 @@ from tuf.api.metadata import Targets
 from proa.factory.remote.mirror import retrying
 from proa.factory.signing import repository as signed_repository
 from proa.factory.signing import targets
+from proa.progress import SILENT, Progress, ignore
 from proa.release import warnings
 from proa.release.keys import BACK_LIFETIME, Keys
 from proa.release.part import SYSTEM
-from proa.release.progress import SILENT, Progress
 from proa.release.repository import Repository
 from proa.wire import offers
 from proa.wire.errors import ErrorKind, UserError
@@ -111,7 +111,7 @@ def _resign(
                 after_restore=after_restore,
             )
             for extension in parts:
-                pushed = workspace.push(extension, (), lambda _: None)
+                pushed = workspace.push(extension, (), ignore)
                 warnings.report_lost_files(pushed, progress.warn)
 
         retrying(attempt, progress.warn)

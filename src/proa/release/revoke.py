@@ -14,10 +14,10 @@ from proa.factory.signing import keys as key_files
 from proa.factory.signing.review import Change, Signed
 from proa.factory.signing.storage import State
 from proa.factory.signing.targets import withdrawn_versions
+from proa.progress import SILENT, Progress
 from proa.release.editor import Editor
 from proa.release.keys import Keys
 from proa.release.part import SYSTEM
-from proa.release.progress import SILENT, Progress
 from proa.release.repository import Repository
 from proa.wire.errors import UserError
 

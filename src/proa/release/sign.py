@@ -12,11 +12,11 @@ from typing import Protocol
 from proa.client.server import Server
 from proa.factory.remote.mirror import Mirror, retrying
 from proa.factory.signing import candidates
+from proa.progress import SILENT, Progress, Step
 from proa.release import prune, warnings
 from proa.release.editor import Editor
 from proa.release.keys import BACK_LIFETIME, Keys
 from proa.release.part import SYSTEM
-from proa.release.progress import SILENT, Progress, Step
 from proa.release.prune import PruneResult
 from proa.release.repository import Repository, ServedRepository
 from proa.release.review import ReviewedRelease, review_release

@@ -11,11 +11,11 @@ from proa.client.server import Server
 from proa.factory import cache
 from proa.factory.remote.mirror import ROUNDS, keeps_asking, upload_all
 from proa.factory.signing import candidates
+from proa.progress import SILENT, Progress
 from proa.release import payloads, warnings
 from proa.release.keys import Keys
 from proa.release.part import Part, parts_of
 from proa.release.payloads import PayloadMaker, PayloadOptions
-from proa.release.progress import SILENT, Progress
 from proa.release.repository import Repository, ServedRepository
 from proa.server.model import Rules
 from proa.server.releases import publications

@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from proa.factory import previous_release, publish
-from proa.factory.progress import Report
 from proa.factory.remote.mirror import Pushed
+from proa.progress import Report
 from proa.release.repository import Repository
 from proa.release.workspace import Workspace
 from proa.wire.errors import ErrorKind, UserError

@@ -12,10 +12,10 @@ from pathlib import Path
 from typing import Protocol
 
 from proa.factory import publish
-from proa.factory.progress import Report
 from proa.factory.remote.directory import DirectoryLink
 from proa.factory.remote.mirror import Pushed, prefix
 from proa.factory.signing import builder, sweep
+from proa.progress import Report
 
 
 class Workspace(Protocol):

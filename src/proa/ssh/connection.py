@@ -5,10 +5,11 @@ from __future__ import annotations
 import contextlib
 import shlex
 import subprocess
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import BinaryIO, cast
 
+from proa.progress import Report
 from proa.wire.errors import UserError
 
 _CHUNK = 1 << 20
@@ -78,7 +79,7 @@ class Remote:
         self.run(f"nohup sh -c 'sleep 1; {command}' >/dev/null 2>&1 &")
         self.close()
 
-    def send(self, path: Path, target: str, report: Callable[[str], None]) -> None:
+    def send(self, path: Path, target: str, report: Report) -> None:
         """Copy a file, and report how much was sent."""
         total = path.stat().st_size >> 20
         command = self._as(f"cat > {shlex.quote(target)}")

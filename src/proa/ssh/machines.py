@@ -12,12 +12,13 @@ import subprocess
 import sys
 import tempfile
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, cast
 
+from proa.progress import Report
 from proa.ssh.connection import Remote, Unreachable
 from proa.wire import apps
 from proa.wire.apps import Outcome, Task
@@ -32,8 +33,6 @@ _SHORT_TIMEOUT = "-oConnectTimeout=8"
 _NOT_PROA = 90
 _TOO_OLD = 91
 _COLOUR = re.compile(r"\x1b\[[0-9;]*[mK]")
-
-Report = Callable[[str], None]
 
 
 @dataclass(frozen=True, kw_only=True)

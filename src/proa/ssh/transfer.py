@@ -13,7 +13,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path, PurePosixPath
 
 from proa import paths
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.ssh.connection import Remote
 from proa.wire.errors import UserError
 

@@ -16,9 +16,9 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 from proa.deploy.bundle import Bundle
-from proa.factory.progress import Report
 from proa.machine.apps.compose import PROGRAM
 from proa.machine.system.programs import ENVIRONMENT
+from proa.progress import Report
 from proa.testbed import isolation as rules
 from proa.testbed.isolation import Isolation, Model, Shares
 from proa.testbed.machines.shell import Shell, ShellError

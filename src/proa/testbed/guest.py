@@ -15,8 +15,8 @@ from typing import Any, TypeVar
 from proa import paths
 from proa.deploy import rolling
 from proa.deploy.bundle import Bundle
-from proa.factory.progress import Report
 from proa.machine.system.errors import Code
+from proa.progress import Report
 from proa.ssh import machines
 from proa.testbed import app_copy, up
 from proa.testbed.app_copy import AppCopy, CopyFailed
@@ -82,7 +82,7 @@ def ssh_address(machine: Machine, key: Path) -> machines.Address:
 
 
 @dataclass(frozen=True)
-class _DeploymentProgress:
+class _DeploymentListener:
     """Passes the progress of a deployment on. It is a ``deploy.Listener``."""
 
     report: Report
@@ -161,7 +161,7 @@ class Guest:
 
     def deploy(self, task: apps.Task, bundle: Bundle) -> apps.Outcome:
         with machines.connected([ssh_address(self.machine, self.remote.key)]) as connected:
-            (result,) = rolling.deploy(connected, task, bundle, _DeploymentProgress(self.report))
+            (result,) = rolling.deploy(connected, task, bundle, _DeploymentListener(self.report))
         self._deployment_output.extend(result.outcome.output)
         return result.outcome
 

@@ -14,7 +14,7 @@ import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -22,7 +22,7 @@ from typing import TYPE_CHECKING
 
 from proa import paths
 from proa.factory import system
-from proa.factory.progress import WARNING
+from proa.progress import WARNING, Report, within
 from proa.testbed import process
 from proa.testbed.machines.machine import free_port, port_in_use
 from proa.testbed.process import Process
@@ -32,8 +32,6 @@ from proa.wire.version import parse
 if TYPE_CHECKING:
     from proa.release.publish import PublishOptions
     from proa.server.context import RequestContext
-
-Report = Callable[[str], None]
 
 
 class CommandFailed(UserError):
@@ -137,7 +135,6 @@ class Site:
         from proa.release.keys import Keys
         from proa.release.publish import publish
         from proa.release.repository import DirectoryRepository
-        from proa.testbed.progress import within
 
         target = DirectoryRepository(repository or self.repository, self.database, self.cache)
         publish(release, target, Keys(self.keys, passphrase_file), options, within(report))

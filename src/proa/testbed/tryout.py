@@ -17,6 +17,7 @@ from pathlib import Path
 from proa import paths
 from proa.factory import cache
 from proa.factory.publish import listed
+from proa.progress import Report, StartStep
 from proa.release.payloads import PayloadOptions
 from proa.release.publish import PublishOptions
 from proa.server.updates import channels, inventory
@@ -24,7 +25,7 @@ from proa.testbed import process, trial, up
 from proa.testbed.guest import READ_VERSION, Guest
 from proa.testbed.machines.machine import Machine
 from proa.testbed.machines.qemu import Accelerator
-from proa.testbed.site import Report, Site
+from proa.testbed.site import Site
 from proa.testbed.trial import MachineVerdict
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.health import Verdict
@@ -60,7 +61,7 @@ class TryResult:
     accelerator: Accelerator
 
 
-def run(home: Site, options: TryOptions, step: up.Step) -> TryResult:
+def run(home: Site, options: TryOptions, step: StartStep) -> TryResult:
     """Try a build on a test machine, which is started or created if necessary.
 
     Raises :class:`UserError` if the machine does not reach a verdict.
@@ -115,7 +116,7 @@ def run(home: Site, options: TryOptions, step: up.Step) -> TryResult:
     )
 
 
-def _start_machine(home: Site, options: up.MachineOptions, step: up.Step) -> Machine:
+def _start_machine(home: Site, options: up.MachineOptions, step: StartStep) -> Machine:
     machine, _ = up.up(home, options, step)
     if options.nspawn is False and machine.record.accelerator is Accelerator.NSPAWN:
         message = f"machine {options.name!r} runs in systemd-nspawn, not QEMU"

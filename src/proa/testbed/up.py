@@ -9,18 +9,17 @@ import hashlib
 import importlib
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Protocol
 
 from proa import paths
 from proa.factory import system
-from proa.factory.progress import estimate
+from proa.factory.estimates import estimate
 from proa.factory.publish import listed
+from proa.progress import Report, StartStep, ignore
 from proa.testbed import process, site
 from proa.testbed.machines import accelerator, machine, nspawn, qemu, shell
 from proa.testbed.machines.configdrive import cloud_config
@@ -49,17 +48,6 @@ BOOT_TIMEOUT = 900.0
 # machine in systemd-nspawn, and of an emulated one.
 _NSPAWN_HEALTH_TIMEOUT = 600.0
 _HEALTH_TIMEOUT = 3000.0
-
-
-class Progress(Protocol):
-    """A step that is shown to the user. ``text`` can change until the step ends."""
-
-    text: str
-
-    def report(self, detail: str) -> None: ...
-
-
-Step = Callable[[str], AbstractContextManager[Progress]]
 
 
 @dataclass(frozen=True)
@@ -113,7 +101,7 @@ def forecast(home: Site, options: MachineOptions) -> str:
     return f"Building Proa {version} from Debian packages and booting it: {duration}."
 
 
-def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
+def up(home: Site, options: MachineOptions, step: StartStep) -> tuple[Machine, bool]:
     """Return the running machine, and whether it was running before.
 
     If a step fails or is interrupted, everything that was started here is stopped, and a machine
@@ -146,7 +134,7 @@ def up(home: Site, options: MachineOptions, step: Step) -> tuple[Machine, bool]:
 
 
 def prepare_release(
-    home: Site, step: Step, passphrase_file: Path | None = None, target: Architecture = HOST
+    home: Site, step: StartStep, passphrase_file: Path | None = None, target: Architecture = HOST
 ) -> Path:
     """Return a published release that was built from this checkout. Build it if needed.
 
@@ -259,7 +247,7 @@ def publish(
     deltas: int = 1,
     allow_back: bool = False,
     passphrase_file: Path | None = None,
-    report: Callable[[str], None] = lambda _: None,
+    report: Report = ignore,
 ) -> None:
     """Publish a release with deltas from the latest versions, and point ``channel`` to it.
 
@@ -284,7 +272,7 @@ def update_conf(port: int, **settings: object) -> str:
     return "".join(f"{key}={value}\n" for key, value in lines.items())
 
 
-def wait_for_boot(guest: Machine, remote: Shell, report: Callable[[str], None]) -> str:
+def wait_for_boot(guest: Machine, remote: Shell, report: Report) -> str:
     """Wait until the machine accepts SSH connections, and return its boot ID."""
 
     def probe(shell: Shell) -> str:
@@ -297,7 +285,7 @@ def wait_for_boot(guest: Machine, remote: Shell, report: Callable[[str], None]) 
 def wait_for_health_check(
     guest: Machine,
     remote: Shell,
-    report: Callable[[str], None] = lambda _: None,
+    report: Report = ignore,
     *,
     version: str | None = None,
     not_boot: str = "",
@@ -372,7 +360,7 @@ def can_use_nspawn() -> bool:
     return can_mount and any(Path(top, "erofs").exists() for top in ("/sys/fs", modules))
 
 
-def _create(home: Site, options: MachineOptions, release: Path, step: Step) -> Machine:
+def _create(home: Site, options: MachineOptions, release: Path, step: StartStep) -> Machine:
     with step("Creating the machine's disk") as progress:
         emulator = Emulator.from_cache(
             home.cache, progress.report, architecture=options.architecture
@@ -419,7 +407,7 @@ def _stop_old_server(guest: Machine) -> None:
         process.stop(server)
 
 
-def _start_server(home: Site, guest: Machine, step: Step, undo: contextlib.ExitStack) -> None:
+def _start_server(home: Site, guest: Machine, step: StartStep, undo: contextlib.ExitStack) -> None:
     if _server_runs(guest):
         return
     with step(f"Starting the update server on port {guest.record.server_port}"):

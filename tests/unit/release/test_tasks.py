@@ -1,14 +1,15 @@
 """The tasks of ``proa.release`` as functions: they return records, and print nothing."""
 
+from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
 
 from proa.factory.signing import keys as key_files
+from proa.progress import SILENT
 from proa.release import resign
 from proa.release.keys import Keys
 from proa.release.payloads import PayloadOptions
-from proa.release.progress import Progress
 from proa.release.prune import PruneOptions, prune
 from proa.release.publish import PublishOptions, publish
 from proa.release.repository import DirectoryRepository, NoDatabase
@@ -73,7 +74,9 @@ def test_warnings_go_to_the_callback(home, repository, keys):
     publish(old, repository, keys, PublishOptions(NO_PAYLOADS))
     warnings = []
     new = make_release(home / "new", "1.1.0")
-    publish(new, repository, keys, PublishOptions(NO_PAYLOADS), Progress(warn=warnings.append))
+    publish(
+        new, repository, keys, PublishOptions(NO_PAYLOADS), replace(SILENT, warn=warnings.append)
+    )
     assert len(warnings) == 1 and "1.0.0 has the extension lxc" in warnings[0]
 
 

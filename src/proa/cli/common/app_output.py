@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
 from proa.cli.common import progress
+from proa.progress import Report
 from proa.wire import apps
 from proa.wire.apps import Action, Outcome
 from proa.wire.health import Verdict
@@ -38,7 +39,7 @@ class Printer:
         self._step: progress.Step | None = None
 
     @contextlib.contextmanager
-    def working(self, machine: str) -> Iterator[Callable[[str], None]]:
+    def working(self, machine: str) -> Iterator[Report]:
         with progress.announced(machine) as self._step:
             yield self._step.report
         self._step = None

@@ -11,7 +11,6 @@ from typing import Any
 
 from proa import paths
 from proa.cli.common import app_output, options, progress
-from proa.cli.common.publishing import PROGRESS
 from proa.deploy.project import Project
 from proa.fleet import access, apps, changes, directory
 from proa.fleet.changes import ChangeState, SentChange
@@ -39,7 +38,7 @@ def run(args: argparse.Namespace, deploy_app: DeployApp) -> int:
     collected = inputs.collect(fleet.directory)
     keys = Keys(fleet.keys, args.passphrase_file)
     if args.rescue:
-        version = rescue.rescue(fleet, collected, keys, PROGRESS)
+        version = rescue.rescue(fleet, collected, keys, progress.TERMINAL)
         print(f"{fleet.first} starts {version} in its reboot window.")
         print(f"  then: {paths.command()} rollout start {collected.settings.channel} {version}")
         return 0
@@ -47,13 +46,15 @@ def run(args: argparse.Namespace, deploy_app: DeployApp) -> int:
     projects = list(_projects(fleet))
     changed = [found for found in projects if apps.has_changed(fleet, found)]
     if args.signing:
-        signing.choose(fleet, args.signing, keys, PROGRESS)
+        signing.choose(fleet, args.signing, keys, progress.TERMINAL)
     statuses: dict[str, int] = {}
     # With --json, only the summary is on stdout.
     with contextlib.redirect_stdout(sys.stderr if args.json else sys.stdout):
         dry_run = args.dry_run
         sent = _shown(
-            changes.send_configuration(fleet, collected, document, PROGRESS, dry_run=dry_run)
+            changes.send_configuration(
+                fleet, collected, document, progress.TERMINAL, dry_run=dry_run
+            )
         )
         if all(change.state is not ChangeState.UNDONE for change in sent):
             sent += _shown(changes.send_cluster(fleet, collected, dry_run=dry_run))
@@ -64,7 +65,7 @@ def run(args: argparse.Namespace, deploy_app: DeployApp) -> int:
                     if not dry_run and found not in changed:  # a new first machine has no copies
                         apps.send_copy(fleet, first, found, progress.warn)
                 given = _shown(
-                    changes.send_inputs(fleet, first, collected, PROGRESS, dry_run=dry_run)
+                    changes.send_inputs(fleet, first, collected, progress.TERMINAL, dry_run=dry_run)
                 )
             if given and not dry_run:
                 print("If that changes the system, the autopilot ships it. See: proa status")

@@ -15,7 +15,8 @@ import time
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, TextIO
 
-from proa.factory.progress import WARNING, seconds_left
+from proa.factory.estimates import seconds_left
+from proa.progress import WARNING, Progress
 
 if TYPE_CHECKING:
     from rich.live import Live
@@ -25,7 +26,7 @@ RUNNING = "▸"
 DONE = "✓"
 FAILED = "✗"
 
-# See proa.factory.progress.
+# See proa.factory.estimates.
 _LEFT = re.compile(r" \((\d+) s left\)$")
 
 # Seconds between two lines about the same stage where there is no terminal.
@@ -157,3 +158,7 @@ def duration(seconds: float) -> str:
     if rounded < 100:
         return f"{rounded} s"
     return f"{rounded // 60} min {rounded % 60:02d} s"
+
+
+TERMINAL = Progress(step=step, announce=announced, warn=warn)
+"""Shows the steps of a job on standard error."""

@@ -9,19 +9,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli.common import options, progress, target
+from proa.cli.common import options, target
 from proa.client import http
 from proa.client.http import Client
 from proa.factory.signing.signer import DEFAULT_LIFETIMES, Lifetimes
 from proa.release.keys import Keys
-from proa.release.progress import Progress
 from proa.release.prune import PruneResult
 from proa.release.repository import DirectoryRepository, Repository, ServerRepository
 from proa.wire import words
 from proa.wire.back import WayBack
 from proa.wire.errors import ErrorKind, UserError
-
-PROGRESS = Progress(step=progress.step, announce=progress.announced, warn=progress.warn)
 
 # Each of these options chooses this computer, also after `proa login`.
 _LOCAL_OPTIONS = ("repo", "online_keys", "db")

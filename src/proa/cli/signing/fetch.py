@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from proa.cli.common import options, publishing
+from proa.cli.common import options, progress, publishing
 from proa.release.fetch import fetch
 
 DESCRIPTION = """\
@@ -30,7 +30,7 @@ def run(args: argparse.Namespace) -> int:
     options.output_directory(args.out)
     keys = publishing.keys(args)
     with publishing.open_repository(args) as repository:
-        fetched = fetch(args.version, args.out, repository, keys, publishing.PROGRESS)
+        fetched = fetch(args.version, args.out, repository, keys, progress.TERMINAL)
     if args.json:
         where = {"out": str(args.out.absolute()), "server": repository.url}
         options.show_json(vars(fetched) | where)

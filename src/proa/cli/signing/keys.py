@@ -100,7 +100,7 @@ def run(args: argparse.Namespace) -> int:
     publishes = args.action == "renew" and args.publish
     if publishes:
         with publishing.open_repository(args) as repository:
-            resign(repository, Keys(args.dir, args.passphrase_file), publishing.PROGRESS)
+            resign(repository, Keys(args.dir, args.passphrase_file), progress.TERMINAL)
         progress.warn(publishing.describe_change(repository))
     if args.json:
         return _list(args.dir, as_json=True)

@@ -156,7 +156,7 @@ def _change(args: argparse.Namespace, repository: Repository) -> None:
         )
         return
     keys = publishing.keys(args)
-    shown = publishing.PROGRESS
+    shown = progress.TERMINAL
     if args.action == "resign":
         resign.resign(repository, keys, shown, after_restore=args.after_restore)
     elif args.action == "withdraw":

@@ -69,7 +69,7 @@ def run(args: argparse.Namespace) -> int:
     chosen = RevokeOptions(since=args.since, root_lifetime=args.expires_root, dry_run=args.dry_run)
     should_undo = functools.partial(_should_undo, args)
     with publishing.open_repository(args) as repository:
-        result = revoke_builder(repository, keys, should_undo, chosen, publishing.PROGRESS)
+        result = revoke_builder(repository, keys, should_undo, chosen, progress.TERMINAL)
     if args.json:
         options.show_json(_document(result) | {"dry_run": args.dry_run, "server": repository.url})
     elif not args.dry_run:

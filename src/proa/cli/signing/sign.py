@@ -107,7 +107,7 @@ def _sign(args: argparse.Namespace, repository: Repository) -> None:
         load_tracker=functools.partial(tracker.load_data, args),
     )
     owner = _Owner(args, repository)
-    result = sign(repository, publishing.keys(args), owner, chosen, publishing.PROGRESS)
+    result = sign(repository, publishing.keys(args), owner, chosen, progress.TERMINAL)
     if isinstance(result, NothingWaits):
         _print_nothing(args, repository, result)
         return

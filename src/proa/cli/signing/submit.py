@@ -58,7 +58,7 @@ def run(args: argparse.Namespace, payloads: PayloadOptions) -> int:
     )
     keys = publishing.keys(args)
     with publishing.open_repository(args) as repository:
-        result = submit(args.release, repository, keys, chosen, publishing.PROGRESS)
+        result = submit(args.release, repository, keys, chosen, progress.TERMINAL)
     if args.json:
         options.show_json(_document(result) | {"dry_run": args.dry_run, "server": repository.url})
     elif result.outcome is SubmitOutcome.PUBLISHED:

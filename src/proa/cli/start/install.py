@@ -14,7 +14,6 @@ from proa.fleet.directory import Fleet
 from proa.install import installation as install
 from proa.install.installation import InstallOptions
 from proa.machine.cloudconfig import seed
-from proa.release.progress import Progress
 from proa.ssh.connection import Remote
 from proa.wire.errors import ErrorKind, UserError
 
@@ -46,7 +45,6 @@ EXITS = {
     ErrorKind.FAILED: "failed (the message says what runs on the server now)",
     **exits.usual(ErrorKind.UNREACHABLE),
 }
-_PROGRESS = Progress(step=progress.step, announce=progress.announced, warn=progress.warn)
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -119,7 +117,7 @@ def _from_repository(args: argparse.Namespace) -> None:
             step.text = f"Release {release.version}"
         with contextlib.closing(Remote(args.server, args.ssh or (), work / "ssh")) as old:
             old.connect()
-            installation = install.Installation(old, chosen, work, _PROGRESS)
+            installation = install.Installation(old, chosen, work, progress.TERMINAL)
             installation.prepare(release)
             server = installation.server
             owner.confirm(
@@ -151,7 +149,7 @@ def _join(args: argparse.Namespace, fleet: Fleet) -> None:
         signing=args.signing or "",
         passphrase_file=args.passphrase_file,
     )
-    joined = joining.add_machine(fleet, request, _Terminal(args.yes), _PROGRESS)
+    joined = joining.add_machine(fleet, request, _Terminal(args.yes), progress.TERMINAL)
     if joined is None:
         print("The rehearsal succeeded. The server runs its old system again.")
         return

@@ -14,10 +14,10 @@ from datetime import UTC, datetime
 
 from proa import paths
 from proa.cli.common import exits, options, progress, target
-from proa.factory.progress import WARNING
 from proa.lab.services import simulation
 from proa.lab.services.simulated_machine import Behaviour
 from proa.lab.services.simulation import Fleet, Summary
+from proa.progress import WARNING
 from proa.server import context
 from proa.server.accounts import tokens
 from proa.wire import report, version

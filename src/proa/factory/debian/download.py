@@ -15,7 +15,7 @@ from proa.factory import cache
 from proa.factory.debian import apt, archive, deb, snapshot, store
 from proa.factory.debian.index import Index
 from proa.factory.debian.lock import Locked
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.errors import UserError
 
 STAGE = "downloading the packages"

@@ -18,7 +18,7 @@ from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.resolve import Request
 from proa.factory.debian.snapshot import Snapshot
 from proa.factory.debian.solver import Solver
-from proa.factory.progress import WARNING, Report
+from proa.progress import WARNING, Report
 from proa.wire.debian import order
 from proa.wire.errors import UserError
 

@@ -20,7 +20,7 @@ from proa.factory.debian.extract import extract
 from proa.factory.debian.lock import Lock, Locked
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.architecture import AMD64, ARM64, HOST, Architecture
 from proa.wire.errors import UserError
 

@@ -19,7 +19,7 @@ from proa.factory import cache
 from proa.factory.debian import deb, dpkg, store, tree
 from proa.factory.debian.lock import Locked
 from proa.factory.debian.sdk import Sdk
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.architecture import HOST, Architecture
 
 # Increase this when the same packages give another result.

@@ -10,7 +10,7 @@ from pathlib import Path
 from proa.factory import cache
 from proa.factory.debian import deb, dpkg, install, sdk, store
 from proa.factory.debian.lock import Locked
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.errors import UserError
 
 # Increase this when the same packages give another result.

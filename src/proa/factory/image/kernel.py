@@ -28,7 +28,7 @@ from capstone import x86
 from proa.factory import atomic, cache, digest
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import frames
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.payload import bzimage
 from proa.wire.payload.bzimage import BzImageError, Payload
 

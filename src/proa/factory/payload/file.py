@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
 
+from proa.progress import Report, ignore
 from proa.wire import manifest
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import Manifest
@@ -176,7 +177,7 @@ def apply(
     origin: Mapping[Image, Path],
     out: Path,
     codec: Codec,
-    report: Callable[[str], None] = lambda _: None,
+    report: Report = ignore,
 ) -> None:
     """Write ``usr.erofs``, ``usr.verity`` and ``proa.efi`` to the directory ``out``.
 

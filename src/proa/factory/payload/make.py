@@ -40,6 +40,7 @@ from proa.factory.payload.layout import (
     pack_group,
 )
 from proa.factory.payload.workers import Workers
+from proa.progress import Report
 from proa.wire import manifest
 from proa.wire.architecture import AMD64
 from proa.wire.errors import UserError
@@ -50,8 +51,6 @@ from proa.wire.payload.codec import Codec, CodecError, Encoding
 from proa.wire.payload.erofs import Extent
 from proa.wire.payload.format import Frame, Image, Inner, Source
 from proa.wire.payload.patch import is_arm64
-
-Report = Callable[[str], None]
 
 # The most bytes of a file that a machine holds back because a later part comes first in the image.
 _MAX_HELD_BACK = 1 << 20

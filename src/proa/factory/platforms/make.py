@@ -23,10 +23,10 @@ from proa.factory.debian.sdk import Sdk
 from proa.factory.image import images
 from proa.factory.platforms import iso, live, ova, stable, table, vagrant
 from proa.factory.platforms.table import PLATFORMS, Platform
-from proa.factory.progress import Report
 from proa.factory.signing import ssh
 from proa.factory.signing.secureboot import SecureBoot
 from proa.factory.signing.targets import variant_directory
+from proa.progress import Report
 from proa.wire import manifest, variant
 from proa.wire.architecture import ARCHITECTURES, Architecture
 from proa.wire.errors import UserError

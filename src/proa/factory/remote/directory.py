@@ -8,8 +8,9 @@ from pathlib import Path
 
 from proa import paths
 from proa.factory import atomic
-from proa.factory.remote.transfer import Progress
+from proa.factory.remote.transfer import OnBytes
 from proa.factory.signing.errors import damaged
+from proa.progress import ignore
 from proa.wire.publication import UPLOADS
 
 
@@ -19,7 +20,7 @@ class DirectoryLink:
 
     repository: Path
 
-    def upload(self, source: Path, sha256: str, progress: Progress = lambda _: None) -> None:
+    def upload(self, source: Path, sha256: str, progress: OnBytes = ignore) -> None:
         (self.repository / UPLOADS).mkdir(parents=True, exist_ok=True)
         (self.repository / UPLOADS / sha256).unlink(missing_ok=True)  # it may be a link
         shutil.copyfile(source, self.repository / UPLOADS / sha256)
@@ -31,7 +32,7 @@ class DirectoryLink:
     def read(self, path: str) -> bytes | None:
         return (self.repository / path).read_bytes() if self.has(path) else None
 
-    def download(self, path: str, file: Path, size: int, sha256: str, progress: Progress) -> None:
+    def download(self, path: str, file: Path, size: int, sha256: str, progress: OnBytes) -> None:
         def accept(copied: atomic.Digest) -> None:
             if copied.sha256 != sha256:
                 raise damaged(source, "its content does not match the signed sha256")

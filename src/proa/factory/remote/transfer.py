@@ -12,6 +12,7 @@ from typing import BinaryIO, Protocol, TypeVar
 import httpx
 
 from proa.factory import atomic
+from proa.progress import ignore
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.publication import MAX_CHUNK
 
@@ -25,7 +26,7 @@ _GATEWAY_ERRORS = (502, 503, 504)
 _T = TypeVar("_T")
 
 # Called with the number of bytes of the file that have arrived.
-Progress = Callable[[int], None]
+OnBytes = Callable[[int], None]
 # Raises the error that a response contains, if any.
 Check = Callable[[httpx.Response], None]
 
@@ -39,14 +40,14 @@ def next_chunk(size: int, seconds: float) -> int:
 class Transport(Protocol):
     """Transfers files to and from a repository. :class:`Link` describes the methods."""
 
-    def upload(self, source: Path, sha256: str, progress: Progress = ...) -> None: ...
+    def upload(self, source: Path, sha256: str, progress: OnBytes = ...) -> None: ...
 
     def has(self, path: str) -> bool: ...
 
     def read(self, path: str) -> bytes | None: ...
 
     def download(
-        self, path: str, file: Path, size: int, sha256: str, progress: Progress
+        self, path: str, file: Path, size: int, sha256: str, progress: OnBytes
     ) -> None: ...
 
 
@@ -59,7 +60,7 @@ class Link:
         self._check = check
         self._chunk = _FIRST_CHUNK
 
-    def upload(self, source: Path, sha256: str, progress: Progress = lambda _: None) -> None:
+    def upload(self, source: Path, sha256: str, progress: OnBytes = ignore) -> None:
         """Send the part of a file that the server does not have yet."""
         size = source.stat().st_size
         # A request without data asks where to continue.
@@ -105,7 +106,7 @@ class Link:
 
         return self._retry(get)
 
-    def download(self, path: str, file: Path, size: int, sha256: str, progress: Progress) -> None:
+    def download(self, path: str, file: Path, size: int, sha256: str, progress: OnBytes) -> None:
         """Save a file of the server's repository as ``file``, and verify it."""
         partial = file.with_name(f"{file.name}.part")
         partial.parent.mkdir(parents=True, exist_ok=True)
@@ -121,7 +122,7 @@ class Link:
             )
         partial.replace(file)
 
-    def _append(self, path: str, partial: Path, size: int, progress: Progress) -> None:
+    def _append(self, path: str, partial: Path, size: int, progress: OnBytes) -> None:
         start = partial.stat().st_size
         headers = {"Range": f"bytes={start}-{min(start + 16 * MAX_CHUNK, size) - 1}"}
         with self._http.stream(

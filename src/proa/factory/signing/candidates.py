@@ -13,7 +13,6 @@ from proa.factory.signing.errors import PublishError
 from proa.factory.signing.signer import DEFAULT_LIFETIMES, next_metadata, sign_all
 from proa.factory.signing.storage import load_state, write_metadata
 from proa.factory.signing.targets import (
-    Report,
     allow_back,
     file_in,
     unpublished_payloads,
@@ -21,6 +20,7 @@ from proa.factory.signing.targets import (
     verify_release,
     withdrawn_versions,
 )
+from proa.progress import Report
 from proa.wire.candidate import Candidate, CandidateFile, PayloadDetails
 from proa.wire.errors import ErrorKind
 from proa.wire.manifest import MANIFEST, Manifest

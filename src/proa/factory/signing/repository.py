@@ -56,7 +56,6 @@ from proa.factory.signing.storage import (
 )
 from proa.factory.signing.targets import (
     Payload,
-    Report,
     allow_back,
     file_in,
     payload_of,
@@ -67,6 +66,7 @@ from proa.factory.signing.targets import (
     version_of,
     withdrawn_versions,
 )
+from proa.progress import Report, ignore
 from proa.wire import back, manifest, variant, version
 from proa.wire.errors import ErrorKind
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES
@@ -120,7 +120,7 @@ def publish(
     draft: bool = False,
     dry_run: bool = False,
     lock_seconds: float = 30,
-    report: Report = lambda _: None,
+    report: Report = ignore,
 ) -> Published:
     """Verify a release directory, copy it into the repository and sign it.
 

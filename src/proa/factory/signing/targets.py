@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from pathlib import Path
@@ -18,6 +18,7 @@ from proa.factory.payload import file as payload_file
 from proa.factory.payload.file import PayloadFile
 from proa.factory.signing.errors import PublishError, damaged
 from proa.factory.signing.storage import target_path
+from proa.progress import Report
 from proa.wire import back, manifest, offers, variant, version
 from proa.wire.errors import ErrorKind
 from proa.wire.manifest import (
@@ -33,8 +34,6 @@ from proa.wire.manifest import (
 WITHDRAWN = "x-proa-withdrawn"
 OPTIONAL_FILES = (BOOT, CHANGELOGS, lock.FILE)  # published if the manifest lists them
 _WAYS_BACK = 3  # how many older versions a permission names by default
-
-Report = Callable[[str], None]
 
 
 @dataclass(frozen=True)

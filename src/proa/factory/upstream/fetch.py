@@ -14,7 +14,7 @@ from typing import Any
 
 from proa.factory import atomic
 from proa.factory.debian.snapshot import MirrorError
-from proa.factory.progress import WARNING, Report
+from proa.progress import WARNING, Report
 from proa.wire.errors import UserError
 
 MAX_FILE_BYTES = 1 << 30

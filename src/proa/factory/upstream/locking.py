@@ -10,10 +10,10 @@ from proa.factory import atomic, digest
 from proa.factory.debian import download, store
 from proa.factory.debian.lock import Lock, LockedFile
 from proa.factory.debian.resolve import Request
-from proa.factory.progress import Report
 from proa.factory.recipe_files import SourceFile
 from proa.factory.upstream import fetch, kubernetes
 from proa.factory.upstream.kubernetes import SeriesFile
+from proa.progress import Report
 from proa.wire.architecture import Architecture
 from proa.wire.debian import order
 from proa.wire.errors import ErrorKind, UserError

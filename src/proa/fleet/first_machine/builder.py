@@ -18,11 +18,10 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from proa import __version__
-from proa.factory.progress import WARNING, Report
 from proa.fleet.directory import Fleet
 from proa.fleet.first_machine import signing
 from proa.fleet.first_machine.inputs import Inputs
-from proa.release.progress import Progress
+from proa.progress import WARNING, Progress, Report
 from proa.ssh import transfer
 from proa.ssh.connection import Remote
 from proa.ssh.transfer import Files

@@ -11,7 +11,7 @@ import dataclasses
 import secrets
 import shutil
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from pathlib import Path
 
@@ -30,11 +30,11 @@ from proa.fleet.access import SERVER_HOME
 from proa.fleet.directory import Fleet, FleetServer
 from proa.fleet.first_machine import builder, certificate, signing
 from proa.fleet.first_machine.inputs import Inputs
+from proa.progress import SILENT, Progress
 from proa.release.editor import Editor
 from proa.release.keys import Keys
 from proa.release.part import SYSTEM
 from proa.release.payloads import PayloadOptions
-from proa.release.progress import Progress
 from proa.release.publish import PublishOptions, publish
 from proa.release.repository import DirectoryRepository
 from proa.release.resign import resign
@@ -197,4 +197,4 @@ def sign(release: Path, repository: Path, owner: Keys, progress: Progress) -> No
     target = DirectoryRepository(repository, repository.with_name("server.db"))
     with progress.step("Signing it"):
         options = PublishOptions(PayloadOptions(enabled=False))
-        publish(release, target, owner, options, Progress(warn=progress.warn))
+        publish(release, target, owner, options, replace(SILENT, warn=progress.warn))

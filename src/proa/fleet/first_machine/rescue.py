@@ -7,8 +7,8 @@ from proa.fleet.directory import Fleet
 from proa.fleet.first_machine import builder, new_server, signing
 from proa.fleet.first_machine.inputs import Inputs
 from proa.install.installation import work_directory
+from proa.progress import Progress, ignore
 from proa.release.keys import Keys
-from proa.release.progress import Progress
 from proa.ssh import transfer
 from proa.wire import variant
 from proa.wire.manifest import BOOT, PAYLOAD_FILES
@@ -37,7 +37,7 @@ def rescue(fleet: Fleet, inputs: Inputs, keys: Keys, progress: Progress) -> str:
         def copy_metadata() -> None:
             large = [f"--exclude=*.{name}" for name in ("payload", BOOT, *PAYLOAD_FILES)]
             selection = [*large, "--exclude=./patches", f"--exclude={UPLOADS}", "."]
-            transfer.receive(first, _REPOSITORY, selection, copy, lambda _: None)
+            transfer.receive(first, _REPOSITORY, selection, copy, ignore)
 
         copy_metadata()
         version = new_server.next_version(copy, inputs, [access.version_of(first)])

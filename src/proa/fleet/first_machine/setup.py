@@ -6,7 +6,6 @@ import time
 from collections.abc import Mapping
 
 from proa.client.http import Client
-from proa.factory.progress import Report
 from proa.fleet import access
 from proa.fleet.access import SERVER_HOME
 from proa.fleet.directory import LOOPBACK_PORT, PORT, Fleet
@@ -14,6 +13,7 @@ from proa.fleet.first_machine import builder, signing
 from proa.fleet.first_machine.inputs import Inputs
 from proa.fleet.first_machine.new_server import RETIRE, UNITS
 from proa.machine.update import ENROL_TOKEN
+from proa.progress import Report
 from proa.server.accounts import tokens
 from proa.server.model import Trust
 from proa.server.updates import autopilot, inventory, machines

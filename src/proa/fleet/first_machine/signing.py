@@ -10,8 +10,8 @@ from proa import paths
 from proa.factory.signing import builder, keys, secureboot
 from proa.fleet import access
 from proa.fleet.directory import Fleet
+from proa.progress import Progress
 from proa.release.keys import Keys
-from proa.release.progress import Progress
 from proa.release.repository import ServerRepository
 from proa.release.resign import resign
 from proa.release.revoke import revoke_builder

@@ -16,7 +16,7 @@ from typing import Literal
 from proa.factory import build, cache
 from proa.factory.debian.sdk import Sdk
 from proa.factory.debian.tree import make_initrd
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.architecture import AMD64, HOST, Architecture
 
 PACKAGES = f"""

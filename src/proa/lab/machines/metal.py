@@ -22,6 +22,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from proa.factory.platforms import live
+from proa.progress import ignore
 from proa.testbed.machines import configdrive, machine, qemu, qmp, shell
 from proa.testbed.machines import tpm as swtpm
 from proa.testbed.machines.emulator import Emulator
@@ -53,7 +54,7 @@ def create(
     Its host name is the name of ``directory``. By default, it gets a new SSH ``key``.
     """
     directory.mkdir(mode=0o700, parents=True)
-    emulator = Emulator.from_cache(cache, lambda _detail: None, "swtpm")
+    emulator = Emulator.from_cache(cache, ignore, "swtpm")
     ports = (machine.free_port(), machine.free_port(), 0)
     record = Record(directory.name, "", firmware, accelerator, memory_mib, *ports)
     machine.save(directory, record)

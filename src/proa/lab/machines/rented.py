@@ -10,9 +10,9 @@ from pathlib import Path
 
 from proa.factory import build
 from proa.factory.debian import tree
-from proa.factory.progress import Report
 from proa.lab.machines import debian
 from proa.lab.machines.cluster import Cluster
+from proa.progress import Report
 from proa.testbed import process
 from proa.testbed.machines import accelerator, configdrive, machine, nspawn, qemu, shell
 from proa.testbed.machines.machine import Machine

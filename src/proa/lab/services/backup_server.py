@@ -6,8 +6,8 @@ import contextlib
 from collections.abc import Iterator
 from pathlib import Path
 
-from proa.factory.progress import Report
 from proa.lab.services import daemon, software
+from proa.progress import Report
 from proa.testbed.machines.machine import free_port
 from proa.testbed.machines.qemu import HOST_SEEN_FROM_GUEST
 

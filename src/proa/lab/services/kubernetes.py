@@ -20,12 +20,12 @@ from typing import Any
 from proa.factory import cache, digest
 from proa.factory.debian import apt, archive
 from proa.factory.debian.extract import extract
-from proa.factory.progress import Report
 from proa.lab.services import conda
 from proa.lab.services.images import Image
 from proa.lab.services.mirror import without_proxy
 from proa.lab.services.registry import Registry
 from proa.lab.services.software import Software
+from proa.progress import Report
 from proa.testbed.machines.qemu import HOST_SEEN_FROM_GUEST
 from proa.wire.architecture import HOST
 from proa.wire.errors import UserError

@@ -10,7 +10,7 @@ from pathlib import Path
 from proa.factory import cache
 from proa.factory.debian import install, sdk
 from proa.factory.debian.lock import Lock
-from proa.factory.progress import Report
+from proa.progress import Report
 
 ROOTFS = "rootfs.tar.xz"
 METADATA = "meta.tar.xz"

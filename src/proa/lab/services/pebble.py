@@ -15,8 +15,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.factory.progress import Report
 from proa.lab.services import daemon, software
+from proa.progress import Report
 from proa.testbed.machines.machine import free_port
 from proa.testbed.machines.network import Network
 

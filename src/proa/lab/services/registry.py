@@ -13,9 +13,9 @@ from dataclasses import dataclass, replace
 from email.message import Message
 from pathlib import Path
 
-from proa.factory.progress import Report
 from proa.lab.services import daemon, images, software
 from proa.lab.services.images import Image
+from proa.progress import Report
 from proa.testbed.machines.machine import free_port
 
 _HOST = "10.0.2.2"

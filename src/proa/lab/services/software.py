@@ -20,8 +20,8 @@ from proa.factory.debian import sdk, snapshot, store
 from proa.factory.debian.extract import extract
 from proa.factory.debian.locking import Locker
 from proa.factory.debian.resolve import Request
-from proa.factory.progress import Report
 from proa.lab.services import conda
+from proa.progress import Report
 from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 

@@ -14,6 +14,7 @@ from proa.lab.machines.cluster import Cluster
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour, expect
 from proa.machine.kubernetes.model import ENDPOINT
+from proa.progress import ignore
 from proa.testbed import site, up
 from proa.testbed.machines import accelerator, machine, nspawn, shell
 from proa.testbed.machines.qemu import Firmware
@@ -180,7 +181,7 @@ def start_emulated(tour: Tour, config: str, name: str) -> None:
     tour.machine = guest
     tour.shell = guest.shell(tour.site.ssh_key)
     guest.start(machines.emulator, die_with_parent=True)
-    up.wait_for_boot(guest, tour.shell, lambda _: None)
+    up.wait_for_boot(guest, tour.shell, ignore)
 
 
 def create(tour: Tour) -> list[str]:

@@ -19,6 +19,7 @@ from subprocess import CompletedProcess
 from typing import TYPE_CHECKING, Any
 
 from proa.lab.machines.cluster import Cluster
+from proa.progress import Report, ignore
 from proa.testbed import process
 from proa.testbed.machines.machine import Machine
 from proa.testbed.machines.shell import Shell, ShellError
@@ -32,8 +33,6 @@ if TYPE_CHECKING:
     from proa.lab.provider import Provider
     from proa.lab.services.inbox import Inbox
     from proa.lab.services.mirror import Mirror
-
-Report = Callable[[str], None]
 
 
 class StepFailed(UserError):
@@ -65,7 +64,7 @@ class Tour:
     site: Site
     stranger: Site
     emulated: bool = False
-    report: Report = field(default=lambda _detail: None)
+    report: Report = ignore
     server_port: int = 0
     server: Process | None = None
     helper: Process | None = None

@@ -25,7 +25,7 @@ from proa.machine.apps import (
     trial,
 )
 from proa.machine.apps.declaration import COMPOSE_FILE, Declaration
-from proa.machine.apps.declared_state import Progress, Status, Step
+from proa.machine.apps.declared_state import DeclaredState, Status, Step
 from proa.machine.apps.errors import FAILURES, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
 from proa.machine.system import CONFIG_TRIAL
@@ -108,7 +108,7 @@ def _follow(
     return declared_state.read(app).status
 
 
-def _begin(app: App, last: Progress, fingerprint: str) -> Progress:
+def _begin(app: App, last: DeclaredState, fingerprint: str) -> DeclaredState:
     """Record that work on a declaration begins, so that it continues after an interruption."""
     running = app.state().current
     progress = replace(last, status=Status.INTERRUPTED, reason="", revision=running)
@@ -126,7 +126,7 @@ def _begin(app: App, last: Progress, fingerprint: str) -> Progress:
     return progress
 
 
-def _undo(app: App, progress: Progress, reporter: Reporter) -> None:
+def _undo(app: App, progress: DeclaredState, reporter: Reporter) -> None:
     """Return to what ran before a configuration on trial. The owner's changes since then stay."""
     current = app.current()
     is_untouched = app.state().current == progress.revision
@@ -135,7 +135,7 @@ def _undo(app: App, progress: Progress, reporter: Reporter) -> None:
     is_kept = not progress.revision_before or app.revision(progress.revision_before) is not None
     if is_untouched and is_kept:
         _return_to(app, progress.revision_before, reporter)
-    earlier = Progress(
+    earlier = DeclaredState(
         fingerprint=progress.fingerprint_before,
         status=progress.status_before,
         reason=progress.reason_before,
@@ -157,7 +157,7 @@ def _apply(
     app: App,
     wanted: Declaration,
     chosen: Mapping[str, Pin],
-    progress: Progress,
+    progress: DeclaredState,
     reporter: Reporter,
 ) -> Outcome:
     """Deploy a declaration if its secrets are here, and record the result."""

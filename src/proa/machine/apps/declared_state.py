@@ -25,7 +25,7 @@ class Status(StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Progress:
+class DeclaredState:
     """What was done about the last declaration of an application."""
 
     fingerprint: str = ""
@@ -54,7 +54,7 @@ class Step(Enum):
     GIVE_UP = auto()  # the owner has deployed or rolled back since, which must stay
 
 
-def next_step(progress: Progress, fingerprint: str, running: int, undone_trial: float) -> Step:
+def next_step(progress: DeclaredState, fingerprint: str, running: int, undone_trial: float) -> Step:
     """Return what to do if the declaration has this ``fingerprint``, or is gone with "".
 
     ``running`` is the current revision. ``undone_trial`` is the last configuration that was undone.
@@ -73,15 +73,15 @@ def next_step(progress: Progress, fingerprint: str, running: int, undone_trial: 
     return Step.APPLY if fingerprint else Step.STOP
 
 
-def read(app: App) -> Progress:
+def read(app: App) -> DeclaredState:
     """Return what was done about an application's declaration."""
-    values = known_fields(Progress, json.loads(disk.read(app.directory / FILE) or "{}"))
+    values = known_fields(DeclaredState, json.loads(disk.read(app.directory / FILE) or "{}"))
     for name in ("status", "status_before"):
         values[name] = Status(values.get(name, Status.DONE))
-    return Progress(**values)
+    return DeclaredState(**values)
 
 
-def save(app: App, progress: Progress) -> None:
+def save(app: App, progress: DeclaredState) -> None:
     if not (app.directory / "state.json").exists():
         app.change_state()  # so that the machine lists it
     app.write(FILE, json.dumps(asdict(progress)))

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from proa.machine.system import CommandFailed
 from proa.machine.system.files import FileProblem
+from proa.machine.system.progress import Report
 from proa.wire.errors import UserError
 
 FAILURES = (UserError, FileProblem, CommandFailed, OSError)
@@ -31,7 +31,7 @@ class Unavailable(AppError):
 class Reporter:
     """Where a task sends texts for the owner. They contain no secrets."""
 
-    progress: Callable[[str], None]
+    progress: Report
     """Receives what the task is doing now."""
-    note: Callable[[str], None]
+    note: Report
     """Receives what the owner should know, even if the task succeeds."""

@@ -36,6 +36,7 @@ from proa.machine.apps.data import boot, snapshots, volumes
 from proa.machine.apps.errors import FAILURES, Reporter
 from proa.machine.apps.store import App
 from proa.machine.system.machine import System, system_from_environment
+from proa.machine.system.progress import ignore
 from proa.wire import apps
 from proa.wire.apps import Action, Outcome, Task
 
@@ -56,7 +57,7 @@ def main() -> int:
         _send({"outcome": asdict(outcome)})
         return 0
     if sys.argv[1:] in (["backup"], ["upload"]):
-        quiet = Reporter(progress=lambda _: None, note=_log)
+        quiet = Reporter(progress=ignore, note=_log)
         if nightly.run(system, quiet, only_snapshots=sys.argv[1] == "upload"):
             summary.report_soon(system)
         return 0
@@ -79,7 +80,7 @@ def main() -> int:
 
 
 def _follow_declarations(system: System) -> bool:
-    reporter = Reporter(progress=lambda _: None, note=_log)
+    reporter = Reporter(progress=ignore, note=_log)
     with store.exclusive(system, _log):
         trial.recover(system, reporter)
         before = list(map(declared_state.read, store.all_apps(system)))

@@ -10,7 +10,7 @@ import contextlib
 import fcntl
 import json
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
@@ -18,6 +18,7 @@ from typing import Any
 from proa.machine import apps
 from proa.machine.system import disk
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 from proa.wire import app_settings
 from proa.wire.app_settings import Settings
 from proa.wire.apps import Pin, known_fields, load_pins
@@ -214,7 +215,7 @@ def all_apps(system: System) -> list[App]:
 
 
 @contextlib.contextmanager
-def exclusive(system: System, progress: Callable[[str], None]) -> Iterator[None]:
+def exclusive(system: System, progress: Report) -> Iterator[None]:
     """Wait until no other application is being changed: a verdict is about the whole machine."""
     with contextlib.ExitStack() as stack:
         try:

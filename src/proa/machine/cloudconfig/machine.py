@@ -14,6 +14,7 @@ from proa.machine.cloudconfig.document.values import is_url, shown_url
 from proa.machine.system import CommandFailed, FetchError, files
 from proa.machine.system.assignments import assignments
 from proa.machine.system.files import FileProblem
+from proa.machine.system.progress import Report
 from proa.wire.record import dataclass
 
 if TYPE_CHECKING:
@@ -180,11 +181,11 @@ class Machine:
     """See :func:`run_program`."""
     set_hostname: Callable[[str], None]
     fetch: Callable[[str, Mapping[str, str]], bytes] = fetch_url
-    tell: Callable[[str], None] = tell_console
+    tell: Report = tell_console
     ask: Callable[[Sequence[str], bytes], tuple[int, str]] = ask_program
     start: Callable[[str, float | None], int] = start_unit
     post: Callable[[str, bytes], None] = post_form
-    say: Callable[[str], None] = print
+    say: Report = print
     sleep: Callable[[float], None] = time.sleep
     download: Callable[[str, Mapping[str, str], Callable[[Iterable[bytes]], None]], None] = (
         download_url

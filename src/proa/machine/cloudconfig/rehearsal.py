@@ -20,6 +20,7 @@ from proa.machine.cloudconfig.changes import ACCOUNT_FILES, Change, fingerprint
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, root_ids
 from proa.machine.cloudconfig.trial import paths_of
 from proa.machine.system import CommandFailed, files
+from proa.machine.system.progress import ignore
 from proa.wire.record import dataclass, replace
 
 MAX_SHOWN = 256 * 1024
@@ -84,8 +85,8 @@ def rehearse(
             ask=ask,
             start=reject_start,
             set_hostname=lambda name: None,
-            tell=lambda text: None,
-            say=lambda text: None,
+            tell=ignore,
+            say=ignore,
             sleep=lambda seconds: None,
         )
         possible = (change for change in changes if change.can_rehearse)

@@ -7,7 +7,7 @@ hypervisor or cloud provides.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.cloudconfig import examine
@@ -16,11 +16,12 @@ from proa.machine.cloudconfig.document import MAX_BYTES, Problem
 from proa.machine.cloudconfig.plan import Given, plan_for
 from proa.machine.cloudconfig.sources import NOCLOUD_FILES, nocloud
 from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.progress import Report
 
 DIRECTORY = "var/lib/proa/seed"
 
 
-def read(path: Path, report: Callable[[str], None]) -> Mapping[str, bytes]:
+def read(path: Path, report: Report) -> Mapping[str, bytes]:
     """Return the files by name. Report warnings, and raise :class:`MachineError` for an error."""
     try:
         paths = (
@@ -36,7 +37,7 @@ def read(path: Path, report: Callable[[str], None]) -> Mapping[str, bytes]:
     return found
 
 
-def check(name: str, found: Mapping[str, bytes], report: Callable[[str], None]) -> None:
+def check(name: str, found: Mapping[str, bytes], report: Report) -> None:
     """Report warnings about the files, and raise :class:`MachineError` for an error."""
     problems: list[Problem] = []
     source = nocloud.read(name, found.get, problems)

@@ -29,6 +29,7 @@ from proa.machine.system import CommandFailed, FetchError, etcd_settings
 from proa.machine.system.errors import MachineError
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import System, system_from_environment
+from proa.machine.system.progress import ignore
 from proa.machine.update import settings
 from proa.wire import health
 from proa.wire.findings import Condition, State
@@ -222,7 +223,7 @@ def _settle(
             system,
             before,
             seconds,
-            lambda _: None,
+            ignore,
             change=health.Change.CONFIGURATION,
             returned=returned,
         )

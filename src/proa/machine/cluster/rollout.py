@@ -11,7 +11,7 @@ from proa.machine.cluster.group import MAX_TRIES, Failure, Group, Retry
 
 
 @dataclass(frozen=True)
-class Progress:
+class RolloutState:
     """The machines of a group. Those that are ``down`` are in none of the other lists.
 
     ``versions`` has the version of each machine, or 0. A group is ``split`` if they differ and the
@@ -35,7 +35,7 @@ def of_group(name: str, up: Mapping[str, KeyValue]) -> list[str]:
     return sorted(machine for machine, entry in up.items() if entry.document.get("group") == name)
 
 
-def progress(group: Group, up: Mapping[str, KeyValue]) -> Progress:
+def progress(group: Group, up: Mapping[str, KeyValue]) -> RolloutState:
     """Return the progress. ``up`` describes the machines of the whole cluster that are up."""
     names = of_group(group.name, up)
     newest = group.newest
@@ -51,7 +51,7 @@ def progress(group: Group, up: Mapping[str, KeyValue]) -> Progress:
         for name in behind
         if is_encrypted and earlier_releases.is_older(up[name])
     }
-    return Progress(
+    return RolloutState(
         applied=[name for name in names if name not in behind],
         applying=[name for name in behind if group.started.get(name) == newest],
         waiting=[name for name in behind if group.started.get(name) != newest],
@@ -65,7 +65,7 @@ def progress(group: Group, up: Mapping[str, KeyValue]) -> Progress:
     )
 
 
-def describe(group: Group, now: Progress) -> Iterator[str]:
+def describe(group: Group, now: RolloutState) -> Iterator[str]:
     """Yield the lines of `proactl group status`."""
     yield f"applied on {len(now.applied)} of {len(now.versions)} machines"
     for name, number in group.started.items():

@@ -158,7 +158,7 @@ def of_groups(
     return sorted(found, key=lambda state: state.ok)[: cluster_state.MAX_GROUPS]
 
 
-def _reason(now: rollout.Progress) -> str:
+def _reason(now: rollout.RolloutState) -> str:
     """Return why a version has stopped. What the error quotes may be a secret, and is left out."""
     retries = (retry.reason for retry in now.inconclusive.values())
     reason = now.failed.reason if now.failed else next(retries, "")
@@ -167,7 +167,7 @@ def _reason(now: rollout.Progress) -> str:
     return " ".join(ascii_only.split())[: cluster_state.MAX_TEXT]
 
 
-def _sentence(now: rollout.Progress) -> str:
+def _sentence(now: rollout.RolloutState) -> str:
     """Describe how far a group is."""
     total = len(now.versions)
     applied = f"on {len(now.applied)} of {total} machine{'' if total == 1 else 's'}"

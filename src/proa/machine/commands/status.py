@@ -94,7 +94,7 @@ class Status:
     """When the reboot begins, or 0 if that is not known. In JSON, it is a field of ``staged``."""
     slots: tuple[SlotView, ...]
     disks: Disks
-    updater: progress.Progress
+    updater: progress.Activity
     health: HealthCheck | None
     apps: tuple[ReportedApp, ...]
     verdict: TrialOutcome | None
@@ -403,7 +403,7 @@ def _transfer(last: Transfer) -> str:
     return "; ".join([text, *(f"not using the {payload}" for payload in last.instead)])
 
 
-def _updating(now: progress.Progress) -> str:
+def _updating(now: progress.Activity) -> str:
     if not now.size:
         return now.operation
     return f"{now.operation} {now.version}: {size_words(now.done)} of {size_words(now.size)}"

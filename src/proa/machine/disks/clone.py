@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable
 from pathlib import Path
 
 from proa.machine.boot import slot
@@ -13,11 +12,10 @@ from proa.machine.disks.member import Member
 from proa.machine.system.disk import CHUNK
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 
 BOOT_CODE = 440
 """So many bytes at the start of a disk are the program that a BIOS runs."""
-
-Report = Callable[[str], None]
 
 
 class OnlyRunningSlot(MachineError):

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from proa.machine.disks import console, status
-from proa.machine.disks.clone import Report
 from proa.machine.system import CommandFailed, programs
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 from proa.wire import recovery
 
 NAME = "root"

@@ -9,10 +9,10 @@ from pathlib import Path
 from uuid import UUID
 
 from proa.machine.disks import choose, crypt, esp, member, raid, sync, usr
-from proa.machine.disks.clone import Report
 from proa.machine.disks.member import Member
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 
 _TIMERS = "/run/systemd/system/timers.target.wants"
 _TIMER = "proa-mirror.timer"

@@ -11,10 +11,10 @@ from uuid import UUID
 
 from proa.machine.boot import mirror, slot
 from proa.machine.disks import choose, clone, member, raid, status, usr
-from proa.machine.disks.clone import Report
 from proa.machine.disks.member import Member
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 
 _ID = f"{mirror.STATE}/id"
 _SOURCE_ESP = f"{mirror.STATE}/esp"  # for 61-proa-esp.rules

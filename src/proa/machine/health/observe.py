@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 from proa.machine.health import checks
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 from proa.wire import health
 from proa.wire.findings import Cause, Condition, Finding, Kind, Role, State
 from proa.wire.health import Change
@@ -14,8 +15,6 @@ from proa.wire.record import replace
 
 _POLL = 2.0
 SURVEY_ERRORS = (MachineError, OSError, ValueError, KeyError, TypeError)
-
-Report = Callable[[str], None]
 
 
 def condition(system: System, *, with_workload: bool = True) -> Condition:

@@ -6,18 +6,17 @@ shutdown, and Podman starts none by itself.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 from proa.machine.containers import deploy, engines
 from proa.machine.health import containers, units
 from proa.machine.health.containers import Seen
 from proa.machine.system import lingering
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 from proa.wire.findings import Condition, Kind
 
 
-def start_again(system: System, before: Condition, report: Callable[[str], None]) -> float:
+def start_again(system: System, before: Condition, report: Report) -> float:
     """Start what ran ``before``, and has a restart policy. Return the longest start period."""
     ran = {part for part, was in before.items() if was.is_up and Kind.of(part) is Kind.CONTAINER}
     if not ran:

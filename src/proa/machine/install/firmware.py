@@ -7,13 +7,12 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Collection, Iterable
 from pathlib import Path
 
 from proa.machine.boot import gpt, slot, uefi
 from proa.machine.system.machine import System
-
-Report = Callable[[str], None]
+from proa.machine.system.progress import Report
 
 _MBR_ID = slice(440, 444)
 

@@ -12,6 +12,7 @@ from proa.machine.disks import clone, crypt, member, raid
 from proa.machine.install import second
 from proa.machine.install.disk import Disk
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 from proa.wire.manifest import EXT4, XFS, Manifest
 
 _DEFINITIONS = "/usr/lib/repart.d"
@@ -53,7 +54,7 @@ def filesystem(disk: Disk) -> str:
 
 @contextlib.contextmanager
 def made(
-    system: System, disk: Disk, layout: Layout, release: Manifest, report: clone.Report
+    system: System, disk: Disk, layout: Layout, release: Manifest, report: Report
 ) -> Iterator[Path]:
     """Yield the device with the root file system. Then copy the system to the second disk.
 

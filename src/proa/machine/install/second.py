@@ -12,13 +12,14 @@ from proa.machine.install import drivers, firmware
 from proa.machine.install.disk import Disk
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running, size_words
+from proa.machine.system.progress import Report
 
 _MIB = 1 << 20
 _NEXT_DISK = b"\xcd\x18"  # int 0x18 lets a BIOS try its next disk
 _FAILING = "a disk may be failing: look for I/O errors with `journalctl -k`"
 
 
-def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> None:
+def add(system: System, disk: Disk, report: Report, *, erase: bool) -> None:
     """Add a disk to the running mirror. md then copies the data in the background."""
     if not mirror.is_mirrored(system):
         hint = "a mirror is made at the installation: `proa-install DISK --mirror DISK`"
@@ -55,7 +56,7 @@ def add(system: System, disk: Disk, report: clone.Report, *, erase: bool) -> Non
         raise MachineError(Code.SLOT_FAILED, f"{disk.node} {note}", _FAILING)
 
 
-def _add_entries(system: System, source: Member, disk: Disk, report: clone.Report) -> None:
+def _add_entries(system: System, source: Member, disk: Disk, report: Report) -> None:
     """Put both disks in the boot order. The new one comes second, because it lacks the data."""
     nodes = dict.fromkeys([system.path(str(source)), disk.node])
     firmware.add_entries(system, nodes, report)

@@ -15,7 +15,7 @@ import os
 import tarfile
 import tempfile
 import uuid
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 from proa.machine.boot import gpt, secure
@@ -25,8 +25,9 @@ from proa.machine.system import downloads, http
 from proa.machine.system.disk import Target
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, size_words
+from proa.machine.system.progress import Progress, Report
 from proa.machine.update.payload import Mirrors, PartialBlob, Unusable
-from proa.machine.update.stage import Progress, Release
+from proa.machine.update.stage import Release
 from proa.wire import manifest
 
 _MIB = 1 << 20
@@ -35,8 +36,6 @@ _BOOT_START = _MIB  # of the boot partition, which is the first one
 _USR_IN_MEMORY = f"/run/proa/memory/{manifest.USR}"
 
 _PLAIN = root.Layout()
-
-Report = Callable[[str], None]
 
 
 class _Region:

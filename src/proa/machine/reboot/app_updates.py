@@ -23,6 +23,7 @@ from proa.machine.cluster.etcd import EtcdError
 from proa.machine.reboot import app_turn
 from proa.machine.system import CONFIG_TRIAL, FetchError
 from proa.machine.system.machine import System, system_from_environment
+from proa.machine.system.progress import ignore
 from proa.machine.update import settings, windows
 from proa.machine.update.settings import Config, Window
 from proa.wire import apps as wire_apps
@@ -39,7 +40,7 @@ _AGAIN_SECONDS = 300
 _SHORTEST_SECONDS = 60
 _FAILURES = (*FAILURES, EtcdError, FetchError)
 _log = partial(print, flush=True)
-_REPORTER = Reporter(progress=lambda _: None, note=_log)
+_REPORTER = Reporter(progress=ignore, note=_log)
 
 
 @dataclass(frozen=True)

@@ -21,6 +21,7 @@ from proa.machine.health import checks
 from proa.machine.system import cmdline
 from proa.machine.system.disk import listing
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report, ignore
 from proa.machine.update import KERNEL_ARGUMENTS, trial
 from proa.machine.update.state import MAX_REASON, ArgumentTrial, Store
 from proa.wire import findings
@@ -136,7 +137,7 @@ def phase_of(
 class Arguments:
     """The kernel arguments of this machine. ``report`` gets one line per event."""
 
-    def __init__(self, system: System, report: trial.Report = lambda line: None) -> None:
+    def __init__(self, system: System, report: Report = ignore) -> None:
         self._system = system
         self._report = report
         self._store = Store(system)

@@ -10,13 +10,14 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import json
-from collections.abc import Callable, Collection
+from collections.abc import Collection
 from pathlib import Path
 from typing import Any
 
 from proa.machine.system import disk, downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, running, size_words
+from proa.machine.system.progress import Report
 from proa.machine.update import EXTENSIONS, payload, plan, settings, static
 from proa.machine.update.offer import Offer
 from proa.machine.update.payload import SignedPayload, Unusable
@@ -37,8 +38,6 @@ _ERRORS = "/run/proa-extensions"
 _MAX_METADATA = 8 << 20
 _SHORT_PATIENCE = downloads.Patience(connect=5, slow_for=5)
 _UNREADABLE = (http.FetchError, ValueError, LookupError, TypeError, RecursionError)
-
-Report = Callable[[str], None]
 
 
 def enabled(system: System) -> list[str]:

@@ -11,9 +11,10 @@ from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES
 from proa.machine.health import checks, observe
 from proa.machine.system.machine import System, running
+from proa.machine.system.progress import Report
 from proa.machine.update import BEFORE_REBOOT, KERNEL_ARGUMENTS, pace, settings
 from proa.machine.update.state import Baseline, HealthCheck, Store, UpdaterState
-from proa.machine.update.trial import Phase, Report, Trial, Trigger, expect_reboot
+from proa.machine.update.trial import Phase, Trial, Trigger, expect_reboot
 from proa.wire import findings, health
 from proa.wire.findings import Condition
 from proa.wire.health import Judgement

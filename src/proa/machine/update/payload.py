@@ -11,7 +11,7 @@ import contextlib
 import hashlib
 import os
 import tempfile
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Protocol, cast
@@ -19,6 +19,7 @@ from typing import BinaryIO, Protocol, cast
 from proa.machine.system import downloads, http
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 from proa.wire.payload import format as form
 from proa.wire.payload.bytecode import PayloadError
 from proa.wire.payload.codec import Codec, CodecError, Zstd
@@ -85,9 +86,7 @@ class Part(Protocol):
 class Mirrors:
     """Downloads from several mirrors. ``fetched`` is how many bytes came from them."""
 
-    def __init__(
-        self, system: System, patience: downloads.Patience, report: Callable[[str], None]
-    ) -> None:
+    def __init__(self, system: System, patience: downloads.Patience, report: Report) -> None:
         self._pause = system.sleep
         self._patience = patience
         self._report = report

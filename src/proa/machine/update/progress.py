@@ -19,7 +19,7 @@ from proa.wire.record import asdict, dataclass
 
 
 @dataclass(frozen=True)
-class Progress:
+class Activity:
     """What the running updater is doing."""
 
     operation: str = "idle"
@@ -88,12 +88,12 @@ def _try_lock(fd: int) -> bool:
     return True
 
 
-def publish(system: System, progress: Progress) -> None:
+def publish(system: System, activity: Activity) -> None:
     """Publish the progress to all users."""
-    Files().replace(system.run_dir / "progress.json", json.dumps(asdict(progress)))
+    Files().replace(system.run_dir / "progress.json", json.dumps(asdict(activity)))
 
 
-def read(system: System) -> Progress:
+def read(system: System) -> Activity:
     """Return the progress of the running updater, or an idle one if none is running."""
     try:
         with (system.run_dir / "update.lock").open("rb") as file:
@@ -101,7 +101,7 @@ def read(system: System) -> Progress:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 text = (system.run_dir / "progress.json").read_text()
-                return Progress(**json.loads(text))
+                return Activity(**json.loads(text))
     except (OSError, ValueError, TypeError):
         pass
-    return Progress()
+    return Activity()

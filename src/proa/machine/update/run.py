@@ -9,13 +9,13 @@ import contextlib
 import dataclasses
 import functools
 import time
-from collections.abc import Callable
 from dataclasses import dataclass
 
 from proa.machine.boot import slot
 from proa.machine.system import downloads
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, System, running, size_words
+from proa.machine.system.progress import Progress, Report
 from proa.machine.update import (
     backoff,
     downgrade,
@@ -108,11 +108,9 @@ _REPORTED = {
 _HEALTH_SECONDS = 600
 """How long paced checks reuse the result of the last health check."""
 
-Report = Callable[[str], None]
-
 
 def update(
-    system: System, options: UpdateOptions, report: Report, on_progress: stage.Progress
+    system: System, options: UpdateOptions, report: Report, on_progress: Progress
 ) -> UpdateResult:
     """Look for an update and stage it, or raise :class:`MachineError`.
 
@@ -176,7 +174,7 @@ class _Updater:
         config: Config,
         options: UpdateOptions,
         report: Report,
-        on_progress: stage.Progress,
+        on_progress: Progress,
     ) -> None:
         self._system = system
         self._options = options
@@ -205,7 +203,7 @@ class _Updater:
 
     def run(self) -> UpdateResult:
         """Ask the server for a version, check its signatures, and write it to the other slot."""
-        progress.publish(self._system, progress.Progress("checking"))
+        progress.publish(self._system, progress.Activity("checking"))
         aleph = self._store.load().aleph_version or str(self._running.version)
         self._store.update(aleph_version=aleph)
         if self._system.now() < self._running.built:
@@ -435,7 +433,7 @@ class _Updater:
             Event(EventType.UPDATE_COMPLETE, EventResult.SUCCESS),
         )
 
-    def _progress_publisher(self, version: str) -> stage.Progress:
+    def _progress_publisher(self, version: str) -> Progress:
         """Return a progress function that also writes ``progress.json``, once a second."""
         last = 0.0
 
@@ -447,7 +445,7 @@ class _Updater:
                 operation = "verifying" if done >= size else "downloading"
                 progress.publish(
                     self._system,
-                    progress.Progress(operation=operation, version=version, done=done, size=size),
+                    progress.Activity(operation=operation, version=version, done=done, size=size),
                 )
 
         return show

@@ -30,6 +30,7 @@ from proa.machine.system import downloads, http
 from proa.machine.system.disk import CHUNK, Target
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, System, running
+from proa.machine.system.progress import Progress, Report
 from proa.machine.update import payload
 from proa.machine.update.payload import SignedPayload, Unusable
 from proa.machine.update.state import (
@@ -50,9 +51,6 @@ from proa.wire.payload.format import Image
 _CHECKPOINT = 16 << 20
 _VERIFY_TIMEOUT = 1800.0  # seconds: 2 GiB on a very slow disk
 _MIB = 1 << 20
-
-# Bytes done so far, bytes in all.
-Progress = Callable[[int, int], None]
 
 
 @dataclass(frozen=True)
@@ -114,7 +112,7 @@ class Staging:
         release: Release,
         patience: downloads.Patience,
         progress: Progress,
-        report: Callable[[str], None],
+        report: Report,
     ) -> None:
         self._system = system
         self._release = release

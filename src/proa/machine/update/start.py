@@ -11,12 +11,13 @@ from proa.machine.boot import Loaders
 from proa.machine.health import observe
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import UNCONFINED, Completed, System, running
+from proa.machine.system.progress import Report
 from proa.machine.update import BEFORE_REBOOT, plan, probe, progress, settings
 from proa.machine.update.arguments import Arguments
 from proa.machine.update.offer import Offer
 from proa.machine.update.server import Postponed, Server
 from proa.machine.update.state import BlockedVersion, Candidate, InconclusiveVersion, Store
-from proa.machine.update.trial import Phase, Report, Trial, Trigger
+from proa.machine.update.trial import Phase, Trial, Trigger
 from proa.wire import findings
 from proa.wire.event import Event
 from proa.wire.findings import Cause, Condition, Finding, Kind, State

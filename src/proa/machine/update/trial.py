@@ -24,6 +24,7 @@ from collections.abc import Callable, Mapping
 from proa.machine.boot import Loaders, slot
 from proa.machine.boot.entry import TRIES, BootEntry
 from proa.machine.system.machine import System, running
+from proa.machine.system.progress import Report, ignore
 from proa.machine.update.state import (
     MAX_ATTEMPTS,
     MAX_REASON,
@@ -359,13 +360,10 @@ def failure_reason(candidate: Candidate, panic: str = "", judged: Judgement | No
     return judged.explain(text) if judged else text
 
 
-Report = Callable[[str], None]
-
-
 class Trial:
     """The trial on this machine. ``report`` gets one line per event."""
 
-    def __init__(self, system: System, report: Report = lambda line: None) -> None:
+    def __init__(self, system: System, report: Report = ignore) -> None:
         self._system = system
         self._report = report
         self._store = Store(system)

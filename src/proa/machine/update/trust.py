@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NoReturn
 
@@ -23,6 +23,7 @@ from tuf.ngclient import FetcherInterface, Updater, UpdaterConfig
 from proa.machine.system import disk, downloads, http
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
+from proa.machine.system.progress import Report
 from proa.machine.update.offer import Offer, own_variant
 from proa.machine.update.payload import SignedPayload
 from proa.machine.update.stage import Release
@@ -48,7 +49,7 @@ def find_release(
     offer: Offer,
     running: str,
     patience: downloads.Patience,
-    report: Callable[[str], None],
+    report: Report,
     metadata: str = "tuf",
 ) -> Release:
     """Return this machine's variant of a release, from the first repository that verifies.
@@ -76,7 +77,7 @@ def _read_release(
     offer: Offer,
     running: str,
     repository: Repository,
-    report: Callable[[str], None],
+    report: Report,
 ) -> Release:
     """Return this machine's variant of the offered release, as one repository has signed it."""
     version = str(offer.version)

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.factory.debian import sdk
-from proa.factory.progress import Report
+from proa.progress import Report
 from proa.wire.architecture import AMD64, ARM64, HOST, Architecture
 
 _FIRMWARE = {AMD64: "OVMF/OVMF_{}_4M", ARM64: "AAVMF/AAVMF_{}"}

@@ -8,7 +8,7 @@ import pytest
 from proa.machine import apps
 from proa.machine.apps import declaration, declared, declared_state, secret_files, tasks
 from proa.machine.apps.declaration import Declaration
-from proa.machine.apps.declared_state import Progress, Status, Step, next_step
+from proa.machine.apps.declared_state import DeclaredState, Status, Step, next_step
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App
 from proa.machine.cluster.app_trial import verdict_for
@@ -17,7 +17,7 @@ from proa.wire.apps import Action, Outcome, Task
 from proa.wire.health import Verdict
 
 SHOP = Declaration(name="shop", compose="services: {}")
-ON_TRIAL = Progress(fingerprint="new", revision=2, trial=100, fingerprint_before="old")
+ON_TRIAL = DeclaredState(fingerprint="new", revision=2, trial=100, fingerprint_before="old")
 
 
 @pytest.mark.parametrize(
@@ -35,21 +35,21 @@ ON_TRIAL = Progress(fingerprint="new", revision=2, trial=100, fingerprint_before
     ],
 )
 def test_an_unchanged_declaration_never_replaces_the_owners_revision(status, running, step):
-    progress = Progress(fingerprint="same", status=status, revision=1)
+    progress = DeclaredState(fingerprint="same", status=status, revision=1)
     assert next_step(progress, "same", running, 0) is step
 
 
 @pytest.mark.parametrize(
     ("progress", "fingerprint", "undone_trial", "step"),
     [
-        (Progress(), "", 0, Step.NOTHING),
-        (Progress(), "new", 0, Step.APPLY),
+        (DeclaredState(), "", 0, Step.NOTHING),
+        (DeclaredState(), "new", 0, Step.APPLY),
         (ON_TRIAL, "old", 100, Step.UNDO),
         (ON_TRIAL, "old", 50, Step.APPLY),
         (ON_TRIAL, "other", 100, Step.APPLY),
         (replace(ON_TRIAL, fingerprint_before=""), "", 100, Step.UNDO),
         (replace(ON_TRIAL, fingerprint_before=""), "", 0, Step.STOP),
-        (Progress(status=Status.INTERRUPTED, revision=2), "", 0, Step.STOP),
+        (DeclaredState(status=Status.INTERRUPTED, revision=2), "", 0, Step.STOP),
     ],
 )
 def test_an_undone_entry_differs_from_a_removed_one(progress, fingerprint, undone_trial, step):

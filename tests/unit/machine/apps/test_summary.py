@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import ed25519
 from proa.machine import apps
 from proa.machine.apps import certificates, declared_state, health_keys, proxy, summary
 from proa.machine.apps.backup import record
-from proa.machine.apps.declared_state import Progress, Status
+from proa.machine.apps.declared_state import DeclaredState, Status
 from proa.machine.apps.store import App, Revision, Route
 from proa.machine.commands import status
 from proa.machine.health import observe
@@ -126,7 +126,7 @@ def test_a_declaration_that_is_not_deployed_is_reported(machine):
     system = machine.system()
     deployed(system)
     reason = "it waits for its secrets"
-    waiting = Progress(fingerprint="1", status=Status.WAITING, reason=reason)
+    waiting = DeclaredState(fingerprint="1", status=Status.WAITING, reason=reason)
     declared_state.save(App(system, "shop"), replace(waiting, revision=4))
     declared_state.save(App(system, "wiki"), waiting)
     shop, wiki = summary.gather(system, GOOD, [])

@@ -15,9 +15,9 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from proa.factory import cache
-from proa.factory.progress import Report
 from proa.lab.services import software
 from proa.lab.services.software import Root, Software
+from proa.progress import Report
 
 PATH = "/usr/local/bin:/usr/sbin:/usr/bin"
 _ACCOUNT_ID = 999

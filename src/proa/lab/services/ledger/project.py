@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from proa.factory.progress import Report
 from proa.lab.services import images
 from proa.lab.services.ledger.image import LEDGER
 from proa.lab.services.registry import Registry
+from proa.progress import Report
 from proa.testbed.machines.shell import Shell
 
 STORES = ("postgresql", "mysql", "mariadb", "sqlite", "sqlite-wal", "redis", "files", "mongodb")

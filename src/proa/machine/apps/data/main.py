@@ -12,6 +12,7 @@ from proa.machine.apps import store
 from proa.machine.apps.data import boot, mounts, snapshots
 from proa.machine.apps.errors import FAILURES, Reporter
 from proa.machine.system.machine import System, system_from_environment
+from proa.machine.system.progress import ignore
 
 
 def main() -> int:
@@ -43,7 +44,7 @@ def _start_waiting(system: System) -> None:
         ]
 
     if any(waiting()):
-        reporter = Reporter(progress=lambda _: None, note=_log)
+        reporter = Reporter(progress=ignore, note=_log)
         with store.exclusive(system, _log):
             trial.recover(system, reporter)
             trial.complete(system, reporter)

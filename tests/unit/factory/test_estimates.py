@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from proa.factory import progress
+from proa.factory import estimates
 
 
 @pytest.mark.parametrize(
@@ -20,13 +20,13 @@ from proa.factory import progress
 def test_the_time_left_of_a_stage_is_calculated_from_its_count(
     detail: str, left: float | None
 ) -> None:
-    assert progress.seconds_left(detail, elapsed=10) == left
+    assert estimates.seconds_left(detail, elapsed=10) == left
 
 
 def test_the_time_left_of_a_job_includes_later_stages(monkeypatch) -> None:
-    monkeypatch.setattr(progress, "pace", lambda: 1)
+    monkeypatch.setattr(estimates, "pace", lambda: 1)
     shown: list[str] = []
-    report = progress.with_time_left(shown.append, {"downloading": 0, "installing": 30})
+    report = estimates.with_time_left(shown.append, {"downloading": 0, "installing": 30})
     for detail in ("downloading", "downloading: 90 of 90", "a warning", "installing"):
         report(detail)
     assert shown == [
@@ -38,11 +38,11 @@ def test_the_time_left_of_a_job_includes_later_stages(monkeypatch) -> None:
 
 
 def test_estimates_follow_the_speed_of_the_host_and_of_finished_stages(monkeypatch):
-    monkeypatch.setattr(progress, "pace", lambda: 2)
-    assert progress.estimate(120) == "about 4 minutes"
-    monkeypatch.setattr(progress, "time", SimpleNamespace(monotonic=iter((0, 500, 540)).__next__))
+    monkeypatch.setattr(estimates, "pace", lambda: 2)
+    assert estimates.estimate(120) == "about 4 minutes"
+    monkeypatch.setattr(estimates, "time", SimpleNamespace(monotonic=iter((0, 500, 540)).__next__))
     shown = []
-    report = progress.with_time_left(shown.append, {"downloading": 0, "first": 10, "last": 10})
+    report = estimates.with_time_left(shown.append, {"downloading": 0, "first": 10, "last": 10})
     for stage in ("downloading", "first", "last"):
         report(stage)
     assert shown == ["downloading (40 s left)", "first (40 s left)", "last (30 s left)"]

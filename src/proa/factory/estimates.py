@@ -6,13 +6,9 @@ import functools
 import lzma
 import re
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 
-# Called with what a job is doing: "stage", or "stage: 34 of 90".
-Report = Callable[[str], None]
-
-# A report that starts with this stays on the screen.
-WARNING = "warning: "
+from proa.progress import Report
 
 # How long the sample of pace() takes at a pace of 1, and for how many seconds of a job it counts.
 _SAMPLE_SECONDS = 0.05
