@@ -21,7 +21,7 @@ from proa.lab.machines.cluster import Cluster
 from proa.lab.machines.rented import PLUG_IN
 from proa.lab.services.kubernetes import RELEASES, containerd, programs
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PATIENCE, PLANES, VERSION, WORKER
+from proa.lab.tours.kubernetes import PLANES, TIMEOUT, VERSION, WORKER
 from proa.lab.tours.tour import Tour
 from proa.testbed import process
 from proa.testbed.machines import machine, node, nspawn, shell
@@ -91,7 +91,7 @@ def start(tour: Tour, _cloud_config: str) -> float:
     def run(name: str, action: str) -> None:
         wait_for(machines, name, "active", "systemctl is-active containerd | grep -x active")
         command = f"sudo kubeadm {action} --config=/etc/kubeadm.yaml"
-        machines.run(name, f"{command} 2>&1", timeout=PATIENCE)
+        machines.run(name, f"{command} 2>&1", timeout=TIMEOUT)
 
     run(PLANES[0], "init --upload-certs")
     with ThreadPoolExecutor() as pool:

@@ -26,7 +26,7 @@ from proa import paths
 from proa.lab.machines.cluster import Cluster
 from proa.lab.tours import kubernetes, tour
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PATIENCE, PLANES, VERSION, WORKER
+from proa.lab.tours.kubernetes import PLANES, TIMEOUT, VERSION, WORKER
 from proa.lab.tours.tour import Tour, expect
 from proa.machine.kubernetes import api
 from proa.testbed.machines.shell import ShellError
@@ -72,7 +72,7 @@ def start_proa(stage: Tour, config: str) -> float:
     for name in PLANES:
         machines.start(name)
     # The first three machines become the control planes.
-    wait_for(machines, PLANES[0], "3 members", seconds=PATIENCE)
+    wait_for(machines, PLANES[0], "3 members", seconds=TIMEOUT)
     machines.start(WORKER)
     return started
 
@@ -83,9 +83,9 @@ def measure(start: Start) -> Figures:
         started = start(stage, kubernetes.prepare(stage, [VERSION]))
         machines = stage.machines()
         for name in PLANES:
-            machines.run(name, _WAIT_FOR_API, timeout=PATIENCE)
+            machines.run(name, _WAIT_FOR_API, timeout=TIMEOUT)
         while not _is_ready(machines):
-            expect(time.monotonic() - started < PATIENCE, "the cluster does not become Ready")
+            expect(time.monotonic() - started < TIMEOUT, "the cluster does not become Ready")
             time.sleep(2)
         figures = {"time until Ready, s": time.monotonic() - started}
         time.sleep(_IDLE_SECONDS)

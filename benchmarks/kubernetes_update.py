@@ -14,7 +14,7 @@ from proa.lab import kubernetes, releases
 from proa.lab.tours import actions
 from proa.lab.tours import kubernetes as steps
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, WORKER, kubectl
+from proa.lab.tours.kubernetes import PAGE, PLANES, STATUS, TIMEOUT, WORKER, kubectl
 from proa.lab.tours.tour import Tour, expect
 from proa.progress import Report
 from proa.testbed import up
@@ -48,7 +48,7 @@ def measure(tour: Tour, report: Report) -> Outcome:
     _, worker = tour.current()
     up.publish(tour.site, _NEXT, deltas=0)  # an emulated node needs minutes for a delta
     report(f"staging {_NEXT} on the worker")
-    tour.run("sudo systemctl start proa-update.service", timeout=2 * PATIENCE)
+    tour.run("sudo systemctl start proa-update.service", timeout=2 * TIMEOUT)
     _run_pods(tour)
     boot = machine.boot_id(worker)
     before = steps.processes(worker)
@@ -57,8 +57,8 @@ def measure(tour: Tour, report: Report) -> Outcome:
     actions.allow_quiet_updates(worker)
     tour.run("sudo systemctl start --no-block proa-reboot.service")
     # Each login would slow the worker down, so the control plane is asked.
-    wait_for(machines, PLANES[0], "rebooting (", "proactl reboot status", PATIENCE)
-    wait_for(machines, PLANES[0], "no machine", "sleep 10; proactl reboot status", 2 * PATIENCE)
+    wait_for(machines, PLANES[0], "rebooting (", "proactl reboot status", TIMEOUT)
+    wait_for(machines, PLANES[0], "no machine", "sleep 10; proactl reboot status", 2 * TIMEOUT)
     actions.wait_for_commit(tour, _NEXT, "")
     expect(machine.boot_id(worker) == boot, "the worker has rebooted")
     after = steps.processes(worker)
@@ -66,9 +66,9 @@ def measure(tour: Tour, report: Report) -> Outcome:
 
     report("checking the connection, the volumes and a new pod")
     kubectl(machines, """patch secret word -p '{"stringData": {"word": "after\\n"}}'""")
-    wait_for(machines, PLANES[0], "after", "sudo kubectl logs --tail=1 listener", PATIENCE)
+    wait_for(machines, PLANES[0], "after", "sudo kubectl logs --tail=1 listener", TIMEOUT)
     _run_pod(tour, "late", WORKER, "wget -qO- http://server/; sleep inf")
-    wait_for(machines, PLANES[0], PAGE, "sudo kubectl logs late", PATIENCE)
+    wait_for(machines, PLANES[0], PAGE, "sudo kubectl logs late", TIMEOUT)
     return Outcome(before, after, lines.count(PAGE), len(lines) - lines.count(PAGE))
 
 
@@ -82,8 +82,8 @@ def _start(tour: Tour) -> None:
     machines.run(PLANES[0], "sudo systemctl mask --now proa-update.timer")
     tour.report("starting the worker in QEMU")
     steps.start_emulated(tour, config, WORKER)
-    wait_for(machines, PLANES[0], "2 of 2 nodes Ready", f"sleep 10; {STATUS}", 2 * PATIENCE)
-    wait_for(machines, PLANES[0], "default", "sudo kubectl get serviceaccount default", PATIENCE)
+    wait_for(machines, PLANES[0], "2 of 2 nodes Ready", f"sleep 10; {STATUS}", 2 * TIMEOUT)
+    wait_for(machines, PLANES[0], "default", "sudo kubectl get serviceaccount default", TIMEOUT)
     kubectl(machines, "rollout status --timeout=9m -n kube-system daemonset/kube-proxy")
 
 

@@ -83,7 +83,7 @@ class Sample:
                 self.system,
                 self.offer,
                 slot.find(self.system).active.root_hash,
-                downloads.PATIENCE,
+                downloads.TIMEOUTS,
                 lambda line: None,
             )
 

@@ -139,7 +139,7 @@ def receive(sample: Payload, data: bytes, state: Path, *, fake_size: bool) -> tu
     slot = bytearray()
     real, downloads.download = downloads.download, cast(Any, download)
     try:
-        mirrors = machine.Mirrors(cast(System, system), downloads.PATIENCE, lambda line: None)
+        mirrors = machine.Mirrors(cast(System, system), downloads.TIMEOUTS, lambda line: None)
         payload = machine.Payload(cast(System, system), signed, mirrors)
         built, shop = payload.head.usr, workshop(sample)
         for piece in machine.checked(payload.output(built, 0, shop), built, 0):

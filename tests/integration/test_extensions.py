@@ -49,7 +49,7 @@ class Site:
 
     def fetch(self, url: str, name: str, *packages: str) -> None:
         offer = Offer(version.parse(name), (f"{url}/repository/",))
-        extensions.fetch(self.system, offer, downloads.PATIENCE, print, packages)
+        extensions.fetch(self.system, offer, downloads.TIMEOUTS, print, packages)
 
     def images(self) -> set[str]:
         return {path.name for path in self.system.path(extensions.IMAGES).glob("*.raw")}
@@ -67,7 +67,7 @@ def test_each_version_gets_its_own_extension(site: Site) -> None:
     with running(run.ServerSettings(site.repository, site.path / "server.db", port=0)) as url:
         settings = f"SERVER={url}/v1/update/\n"
         (site.system.root / "etc/proa/update.conf").write_text(settings)
-        extensions.fetch_for_running(site.system, downloads.PATIENCE, print)
+        extensions.fetch_for_running(site.system, downloads.TIMEOUTS, print)
         assert site.images() == {"compose-1.0.0.raw"}
         image = site.system.path(f"{extensions.IMAGES}/compose-1.0.0.raw")
         source = site.path / "1.0.0/extensions/compose"

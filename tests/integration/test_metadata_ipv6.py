@@ -39,7 +39,7 @@ subprocess.run(["ip", "-batch", "-"], check=True)
 machine = Machine(pathlib.Path.cwd(), None, None)
 for cloud in sys.argv[1:]:
     with serve(cloud, address=("::", 80)):
-        source = find_named(cloud, "", machine, client.Patience(deadline=10, grace=0))
+        source = find_named(cloud, "", machine, client.Timeouts(deadline=10, grace=0))
     print(source.problems or source.metadata.cloud)
 """
 

@@ -39,7 +39,7 @@ from proa.machine.cloudconfig.sources import (
     find_online,
     wants_network,
 )
-from proa.machine.cloudconfig.sources.client import Client, Patience
+from proa.machine.cloudconfig.sources.client import Client, Timeouts
 from proa.machine.cloudconfig.sources.clouds import CLOUDS
 from proa.machine.cloudconfig.sources.detect import Candidate
 from proa.machine.cloudconfig.sources.race import Racer, race
@@ -47,16 +47,16 @@ from proa.machine.system import CommandFailed, FetchError
 from proa.testbed.machines.machine import free_port
 from proa.wire.record import replace
 
-QUICK = Patience(request=5, deadline=20, first_pause=0.01, longest_pause=0.05, grace=0.2)
+QUICK = Timeouts(request=5, deadline=20, first_pause=0.01, longest_pause=0.05, grace=0.2)
 SHORT = replace(QUICK, request=0.2, deadline=0.5)
 
 SECRET = b"#cloud-config\npassword: swordfish\n"
 
 
-def simulated_time() -> Patience:
+def simulated_time() -> Timeouts:
     """Return the timeouts of a real machine, with a clock that only pauses advance."""
     pauses = []
-    return Patience(
+    return Timeouts(
         now=lambda: sum(pauses), wait=lambda stop, pause: pauses.append(pause) or stop.is_set()
     )
 
@@ -93,17 +93,17 @@ class Guest:
     def find(self) -> Source | None:
         return find(self.machine)
 
-    def ask(self, patience: Patience = QUICK, found: Source | None = None) -> Source:
-        source = find_online(self.machine, found, patience)
+    def ask(self, timeouts: Timeouts = QUICK, found: Source | None = None) -> Source:
+        source = find_online(self.machine, found, timeouts)
         assert source is not None
         return source
 
-    def boot(self, kind: str, url: str, patience: Patience = QUICK) -> Source:
+    def boot(self, kind: str, url: str, timeouts: Timeouts = QUICK) -> Source:
         """Run detection and both stages with this service."""
         self.cmdline(f"proa.datasource={kind}@{url}")
         assert self.find() is None
         assert wants_network(self.machine)
-        return self.ask(patience)
+        return self.ask(timeouts)
 
 
 @pytest.fixture
@@ -274,14 +274,14 @@ def test_ssh_keys_are_requested_more_often_than_other_values(guest: Guest) -> No
 
 
 def test_azure_may_answer_410_for_70_seconds_but_not_forever(guest: Guest) -> None:
-    patience = simulated_time()
-    with serve("azure-updating", clock=patience.now) as service:
-        assert guest.boot("azure", service.url, patience).metadata.ssh_keys == (EXAMPLE_KEY,)
-    assert 70 <= patience.now() <= 75
-    patience = simulated_time()
+    timeouts = simulated_time()
+    with serve("azure-updating", clock=timeouts.now) as service:
+        assert guest.boot("azure", service.url, timeouts).metadata.ssh_keys == (EXAMPLE_KEY,)
+    assert 70 <= timeouts.now() <= 75
+    timeouts = simulated_time()
     with serve("azure", faults=Faults(fail=10_000, status=410)) as service:
-        assert guest.boot("azure", service.url, patience).unread
-    assert 90 <= patience.now() <= 95
+        assert guest.boot("azure", service.url, timeouts).unread
+    assert 90 <= timeouts.now() <= 95
 
 
 def test_os_login_removes_the_keys_that_an_earlier_boot_installed(guest, capsys) -> None:
@@ -729,8 +729,8 @@ def test_the_cloud_is_used_if_a_configured_address_fails(guest: Guest) -> None:
     assert "404" in source.tried[0].outcome
 
 
-def racer(name, fetch, patience=QUICK) -> Racer:
-    return Racer(Candidate(name), Client(name, "", patience), lambda client, _: fetch(client))
+def racer(name, fetch, timeouts=QUICK) -> Racer:
+    return Racer(Candidate(name), Client(name, "", timeouts), lambda client, _: fetch(client))
 
 
 def test_a_bug_in_one_source_does_not_affect_another() -> None:
@@ -751,8 +751,8 @@ def test_the_first_of_two_working_sources_is_used() -> None:
 
         return racer(name, fetch)
 
-    patience = replace(QUICK, grace=5)
-    source, _ = race([after(0.1, "first"), after(0, "second")], None, patience)
+    timeouts = replace(QUICK, grace=5)
+    source, _ = race([after(0.1, "first"), after(0, "second")], None, timeouts)
     assert source is not None
     assert source.name == "first"
 
@@ -769,7 +769,7 @@ def test_requests_to_other_sources_are_stopped() -> None:
         finally:
             ended.set()
 
-    patience = replace(QUICK, deadline=7200, first_pause=3600, longest_pause=3600)
+    timeouts = replace(QUICK, deadline=7200, first_pause=3600, longest_pause=3600)
     good = Source("good", Metadata(), b"")
-    race([racer("good", lambda client: good), racer("loser", loser, patience)], None, patience)
+    race([racer("good", lambda client: good), racer("loser", loser, timeouts)], None, timeouts)
     assert ended.wait(10)

@@ -8,7 +8,7 @@ import pytest
 from proa.lab.services.kubernetes import programs
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, WORKER, in_pod, kubectl
+from proa.lab.tours.kubernetes import PAGE, PLANES, STATUS, TIMEOUT, WORKER, in_pod, kubectl
 from support import steps
 
 pytestmark = pytest.mark.machine
@@ -92,7 +92,7 @@ def test_a_budget_postpones_a_reboot(machines):
     name = kubectl(machines, "get pods -l app=web -o jsonpath={.items[0].spec.nodeName}")
     kubectl(machines, """patch poddisruptionbudget web -p '{"spec": {"minAvailable": 4}}'""")
     machines.run(name, "sudo proactl reboot")
-    wait_for(machines, name, "PodDisruptionBudget does not allow", "proactl status", PATIENCE)
+    wait_for(machines, name, "PodDisruptionBudget does not allow", "proactl status", TIMEOUT)
     machines.run(name, "sudo proactl reboot --cancel")
     kubernetes.wait_until_idle(machines)
     kubectl(machines, """patch poddisruptionbudget web -p '{"spec": {"minAvailable": 3}}'""")
@@ -104,11 +104,11 @@ def test_a_control_plane_without_its_etcd_postpones_the_reboot_of_another(machin
     machines.run(broken, f"sudo mv {manifests}/etcd.yaml /var/tmp")
     wait_for(machines, broken, "stopped", "ss -Hltn sport 2479 | grep -q . || echo stopped")
     machines.run(waiting, "sudo proactl reboot")
-    wait_for(machines, waiting, f"its etcd on {broken} does not answer", "proactl status", PATIENCE)
+    wait_for(machines, waiting, f"its etcd on {broken} does not answer", "proactl status", TIMEOUT)
     machines.run(waiting, "sudo proactl reboot --cancel")
     machines.run(broken, f"sudo mv /var/tmp/etcd.yaml {manifests}")
     wait_for(machines, broken, "ready", "curl -fsk https://localhost:6443/readyz && echo ready")
-    wait_for(machines, FIRST, "4 of 4 nodes Ready", STATUS, PATIENCE)
+    wait_for(machines, FIRST, "4 of 4 nodes Ready", STATUS, TIMEOUT)
     kubernetes.wait_until_idle(machines)
 
 
@@ -130,10 +130,10 @@ def test_one_command_gives_kubectl_on_a_workstation_its_context(stage, machines,
 def test_a_worker_replaces_a_lost_control_plane(machines):
     lost = PLANES[1]
     machines.remove(lost)
-    wait_for(machines, FIRST, "not Ready", STATUS, PATIENCE)
-    wait_for(machines, FIRST, lost, f"sudo proactl cluster remove {lost}", PATIENCE)
-    status = wait_for(machines, FIRST, "3 of 3 nodes Ready, 3 of 3 control", STATUS, PATIENCE)
+    wait_for(machines, FIRST, "not Ready", STATUS, TIMEOUT)
+    wait_for(machines, FIRST, lost, f"sudo proactl cluster remove {lost}", TIMEOUT)
+    status = wait_for(machines, FIRST, "3 of 3 nodes Ready, 3 of 3 control", STATUS, TIMEOUT)
     assert f"{WORKER}  control plane" in status
-    wait_for(machines, WORKER, "password", "sudo kubectl get secrets", PATIENCE)
+    wait_for(machines, WORKER, "password", "sudo kubectl get secrets", TIMEOUT)
     kubectl(machines, "rollout status --timeout=9m deployment/web")
     assert in_pod(machines, FIRST, "wget -qO- -T 10 http://web/") == PAGE

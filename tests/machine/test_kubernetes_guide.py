@@ -3,7 +3,7 @@
 import pytest
 
 from proa.lab.owner_files import wait_for_version
-from proa.lab.tours.kubernetes import PATIENCE
+from proa.lab.tours.kubernetes import TIMEOUT
 from support import kubernetes_fleet
 from support.kubernetes_fleet import NAMES, as_printed
 
@@ -19,7 +19,7 @@ def lab(stage):
 def test_the_first_server_is_a_cluster(lab):
     lab.type(as_printed(lab, "sed")[0])
     lab.type(f"echo web-1 | {as_printed(lab, 'proa install')[0]}", "web-1 runs Proa 1.0.0")
-    lab.wait_for(as_printed(lab, "proa ssh")[0], "1 of 1 nodes Ready, 1 of 1 control", PATIENCE)
+    lab.wait_for(as_printed(lab, "proa ssh")[0], "1 of 1 nodes Ready, 1 of 1 control", TIMEOUT)
     lab.type(
         "proa ssh web-1 sudo kubectl -n kube-system rollout status --timeout=3m deploy/coredns"
     )

@@ -2,7 +2,7 @@
 
 import pytest
 
-from proa.lab.tours.kubernetes import PATIENCE
+from proa.lab.tours.kubernetes import TIMEOUT
 from proa.machine.kubernetes.backup import SNAPSHOTS
 from proa.machine.kubernetes.model import PKI
 from support import kubernetes_fleet
@@ -17,14 +17,14 @@ def copy_a_snapshot(lab):
     # The first one is due ten minutes after the cluster was founded.
     lab.machines.run("web-1", f"sudo touch -d -1hour {PKI}/ca.key; sudo rm -rf {SNAPSHOTS}")
     copy = f"""proa ssh web-1 "sudo sh -c 'cat {SNAPSHOTS}/*.db'" > ~/kubernetes.db"""
-    lab.wait_for(f"{copy} && echo copied", "copied", PATIENCE)
+    lab.wait_for(f"{copy} && echo copied", "copied", TIMEOUT)
 
 
 def test_the_new_first_machine_starts_an_empty_cluster_that_takes_a_snapshot(stage):
     with kubernetes_fleet.running(stage.site) as lab:
         lab.type(as_printed(lab, "sed")[0])
         lab.type(f"echo web-1 | {as_printed(lab, 'proa install')[0]}", "web-1 runs Proa 1.0.0")
-        lab.wait_for("proa ssh web-1 proactl kubernetes status", READY, PATIENCE)
+        lab.wait_for("proa ssh web-1 proactl kubernetes status", READY, TIMEOUT)
         lab.type("proa backup proa.backup --no-releases")
         lab.type("proa kubeconfig && kubectl create deployment web --image=web")
         lab.type("kubectl rollout status --timeout=9m deployment/web")
@@ -35,7 +35,7 @@ def test_the_new_first_machine_starts_an_empty_cluster_that_takes_a_snapshot(sta
         install = f"proa install root@{address} --yes web-2"
         lab.type(f"{install} --restore proa.backup", "starts again empty")
         lab.type("proa machines remove web-1")
-        lab.wait_for("proa ssh web-2 proactl kubernetes status", READY, PATIENCE)
+        lab.wait_for("proa ssh web-2 proactl kubernetes status", READY, TIMEOUT)
         lab.type("proa kubeconfig && kubectl get nodes", "web-2")
 
         assert "starts again" not in lab.type(install)
@@ -43,6 +43,6 @@ def test_the_new_first_machine_starts_an_empty_cluster_that_takes_a_snapshot(sta
 
         lab.type("proa ssh web-2 'cat > kubernetes.db' < ~/kubernetes.db")
         lab.type("proa ssh web-2 sudo proactl kubernetes restore kubernetes.db --yes")
-        lab.wait_for("kubectl delete node web-1", "deleted", PATIENCE)
-        lab.wait_for("kubectl get pods -o wide | grep ' web-2 '", "Running", PATIENCE)
-        lab.wait_for("proa ssh web-2 proactl kubernetes status", READY, PATIENCE)
+        lab.wait_for("kubectl delete node web-1", "deleted", TIMEOUT)
+        lab.wait_for("kubectl get pods -o wide | grep ' web-2 '", "Running", TIMEOUT)
+        lab.wait_for("proa ssh web-2 proactl kubernetes status", READY, TIMEOUT)

@@ -6,7 +6,7 @@ import pytest
 
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PAGE, PATIENCE, STATUS, VERSION, in_pod, kubectl
+from proa.lab.tours.kubernetes import PAGE, STATUS, TIMEOUT, VERSION, in_pod, kubectl
 from proa.machine.kubernetes.network import CNI_FILE
 
 pytestmark = pytest.mark.machine
@@ -57,11 +57,11 @@ def test_a_node_is_ready_when_an_add_on_connects_its_pods(stage):
     machines = stage.machines()
     kubernetes.start(stage, config, [NODE])
     account = "sudo kubectl -n kube-system get serviceaccount -o name"
-    wait_for(machines, NODE, "serviceaccount/default", account, PATIENCE)
+    wait_for(machines, NODE, "serviceaccount/default", account, TIMEOUT)
     assert "0 of 1 nodes Ready" in machines.run(NODE, STATUS, check=False)
 
     kubectl(machines, "apply -f -", json.dumps(ADD_ON))
-    wait_for(machines, NODE, "1 of 1 nodes Ready", STATUS, PATIENCE)
+    wait_for(machines, NODE, "1 of 1 nodes Ready", STATUS, TIMEOUT)
     kubernetes.deploy(machines)
     assert in_pod(machines, NODE, "wget -qO- -T 10 http://web/") == PAGE
     etcd = f"nc -w 3 {machines.machines[NODE].address} 2379 -e true && echo open"

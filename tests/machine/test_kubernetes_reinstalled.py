@@ -8,7 +8,7 @@ import pytest
 
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PAGE, PATIENCE, PLANES, STATUS, VERSION, in_pod, kubectl
+from proa.lab.tours.kubernetes import PAGE, PLANES, STATUS, TIMEOUT, VERSION, in_pod, kubectl
 from proa.machine.cluster.members import REPLACE_SECONDS
 from proa.testbed.machines import node
 from support.kubernetes_nodes import wait_until_connected
@@ -24,7 +24,7 @@ def config(stage):
     """Start three control planes, and return their cloud-config."""
     config = kubernetes.prepare(stage, [VERSION])
     kubernetes.start(stage, config, PLANES)
-    wait_for(stage.machines(), FIRST, WHOLE, STATUS, PATIENCE)
+    wait_for(stage.machines(), FIRST, WHOLE, STATUS, TIMEOUT)
     kubernetes.deploy(stage.machines())
     return config
 
@@ -33,7 +33,7 @@ def wait_for_own_api(machines, text, arguments):
     """Ask the API server of that machine, which has only its own etcd. kubectl would take any."""
     kubectl = f"sudo kubectl --server=https://{machines.machines[AGAIN].address}:6443"
     command = f"{kubectl} get --raw=/readyz && {kubectl} {arguments}"
-    wait_for(machines, AGAIN, text, command, PATIENCE)
+    wait_for(machines, AGAIN, text, command, TIMEOUT)
 
 
 def test_it_copies_what_its_backup_lacks(stage, config):
@@ -53,8 +53,8 @@ def test_it_copies_what_its_backup_lacks(stage, config):
     machines.start(AGAIN)
     wait_for_own_api(machines, "after-the-backup", "get configmaps")
     print(machines.run(AGAIN, "sudo journalctl --boot --unit=proa-kubernetes"))
-    wait_for(machines, FIRST, WHOLE, STATUS, PATIENCE)
-    wait_for(machines, FIRST, "3 members, healthy", seconds=PATIENCE)
+    wait_for(machines, FIRST, WHOLE, STATUS, TIMEOUT)
+    wait_for(machines, FIRST, "3 members, healthy", seconds=TIMEOUT)
 
 
 def test_it_becomes_a_control_plane_again_after_a_new_installation(stage, config):
@@ -63,12 +63,12 @@ def test_it_becomes_a_control_plane_again_after_a_new_installation(stage, config
     machines.remove(AGAIN)
     machines.add(AGAIN, config + stage.kubernetes_lab().write_files(), address)
     machines.start(AGAIN)
-    wait_for(machines, FIRST, "3 of 4 nodes Ready", STATUS, PATIENCE)
+    wait_for(machines, FIRST, "3 of 4 nodes Ready", STATUS, TIMEOUT)
     # Kubernetes now counts the absence anew, so the cluster's own etcd is the first to be whole.
     for name in (FIRST, THIRD):
         machines.run(name, "sudo systemctl restart proa-kubernetes")
 
-    wait_for(machines, FIRST, WHOLE, STATUS, REPLACE_SECONDS + PATIENCE)
+    wait_for(machines, FIRST, WHOLE, STATUS, REPLACE_SECONDS + TIMEOUT)
     planes = json.loads(machines.run(FIRST, f"{STATUS} --json"))["control_planes"]
     (new,) = set(planes) - {FIRST, THIRD}
     assert new.startswith(f"{AGAIN}-")

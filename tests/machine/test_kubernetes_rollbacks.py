@@ -7,7 +7,7 @@ from proa.lab.kubernetes import recipe
 from proa.lab.machines import soft_reboot
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PAGE, PATIENCE, STATUS, VERSION, in_pod, kubectl
+from proa.lab.tours.kubernetes import PAGE, STATUS, TIMEOUT, VERSION, in_pod, kubectl
 from proa.testbed import up
 
 pytestmark = pytest.mark.machine
@@ -34,7 +34,7 @@ def cluster(stage):
     config = kubernetes.prepare(stage, [VERSION], size=1)
     machines = stage.machines()
     kubernetes.start(stage, config, [NODE])
-    wait_for(machines, NODE, "1 of 1 nodes Ready", STATUS, PATIENCE)
+    wait_for(machines, NODE, "1 of 1 nodes Ready", STATUS, TIMEOUT)
     kubernetes.deploy(machines)
     soft_reboot.allow(machines.shells[NODE])
     return machines
@@ -52,7 +52,7 @@ def test_no_pod_notices_a_bad_release(stage, cluster, version, files, reason):
     before = kubernetes.processes(cluster.shells[NODE])
     up.publish(stage.site, version, deltas=0)
     cluster.run(NODE, "sudo systemctl start --no-block proa-update.service")
-    status = wait_for(cluster, NODE, f"{version} has failed", "proactl reboot status", PATIENCE)
+    status = wait_for(cluster, NODE, f"{version} has failed", "proactl reboot status", TIMEOUT)
     assert reason in status
     assert "1 of 1 nodes Ready" in kubernetes.wait_until_idle(cluster)
     assert cluster.run(NODE, ". /usr/lib/os-release; echo $VERSION_ID") == "1.0.0"

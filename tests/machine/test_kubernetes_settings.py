@@ -6,7 +6,7 @@ import pytest
 
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PATIENCE, STATUS, VERSION, kubectl
+from proa.lab.tours.kubernetes import STATUS, TIMEOUT, VERSION, kubectl
 from proa.machine.kubernetes.model import ENDPOINT
 
 pytestmark = pytest.mark.machine
@@ -26,7 +26,7 @@ def cluster(stage):
     config = kubernetes.prepare(stage, [VERSION], size=1)
     machines = stage.machines()
     kubernetes.start(stage, config, [NODE])
-    wait_for(machines, NODE, READY, STATUS, PATIENCE)
+    wait_for(machines, NODE, READY, STATUS, TIMEOUT)
     kubectl(machines, "-n kube-system rollout status --timeout=9m deployment/coredns")
     return machines
 
@@ -35,7 +35,7 @@ def push(machines, text):
     """Give the file to the group, and return the group's status when it has a result."""
     document = "#cloud-config\n" + json.dumps({"write_files": [{"path": FILE, "content": text}]})
     machines.shells[NODE].run("sudo proactl group push alpha -", stdin=document.encode())
-    return wait_for(machines, NODE, "END", GROUP_STATUS, PATIENCE)
+    return wait_for(machines, NODE, "END", GROUP_STATUS, TIMEOUT)
 
 
 def test_good_settings_are_kept(cluster):
@@ -69,7 +69,7 @@ def test_a_cloud_config_with_a_mistake_is_undone(cluster, text, reason):
     assert reason in output
     assert "stopped: no other machine" in output
     assert "maxPods: 200" in cluster.run(NODE, f"sudo cat {FILE}")
-    wait_for(cluster, NODE, READY, STATUS, PATIENCE)
+    wait_for(cluster, NODE, READY, STATUS, TIMEOUT)
 
 
 def test_a_load_balancer_and_a_replacement_for_kube_proxy(cluster):
@@ -78,7 +78,7 @@ def test_a_load_balancer_and_a_replacement_for_kube_proxy(cluster):
     kubectl(cluster, "-n kube-system delete daemonset/kube-proxy deployment/coredns")
     cluster.shells[NODE].run(f"sudo tee {other_file}", stdin=text.encode())
     installed = "sudo journalctl -u proa-kubernetes | grep -c 'installed the add-ons'"
-    wait_for(cluster, NODE, "2", installed, PATIENCE)
+    wait_for(cluster, NODE, "2", installed, TIMEOUT)
     addons = kubectl(cluster, "-n kube-system get -o name daemonsets,deployments")
     assert addons == "deployment.apps/coredns"
     as_a_worker = f"sudo kubectl --tls-server-name={ENDPOINT} get --raw /livez"

@@ -4,7 +4,7 @@ import pytest
 
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PAGE, PATIENCE, STATUS, in_pod, kubectl
+from proa.lab.tours.kubernetes import PAGE, STATUS, TIMEOUT, in_pod, kubectl
 from proa.machine.kubernetes.backup import SNAPSHOTS
 
 pytestmark = pytest.mark.machine
@@ -20,7 +20,7 @@ def cluster(stage):
     kubernetes.start(stage, config, [PLANE])
     wait_for(machines, PLANE, "1 member, healthy")
     kubernetes.start(stage, config, [WORKER])
-    wait_for(machines, PLANE, "Kubernetes 1.33: 2 of 2 nodes Ready", STATUS, PATIENCE)
+    wait_for(machines, PLANE, "Kubernetes 1.33: 2 of 2 nodes Ready", STATUS, TIMEOUT)
     kubernetes.deploy(machines)
     return machines
 
@@ -35,7 +35,7 @@ def test_an_upgrade_does_not_skip_a_version(cluster):
 
 def test_an_upgrade_waits_for_a_node_that_is_not_ready(cluster):
     cluster.run(WORKER, "sudo systemctl stop kubelet")
-    wait_for(cluster, PLANE, "1 of 2 nodes Ready", STATUS, PATIENCE)
+    wait_for(cluster, PLANE, "1 of 2 nodes Ready", STATUS, TIMEOUT)
     assert f"0 of 2 nodes done; it waits: {WORKER} is not Ready" in upgrade(cluster, "1.34")
     cluster.run(WORKER, "sudo systemctl start kubelet")
 
@@ -43,7 +43,7 @@ def test_an_upgrade_waits_for_a_node_that_is_not_ready(cluster):
 def test_all_nodes_get_the_next_version(cluster):
     for name in (PLANE, WORKER):
         role = "control plane" if name == PLANE else "worker       "
-        wait_for(cluster, PLANE, f"{name}  {role}  v1.34", STATUS, PATIENCE)
+        wait_for(cluster, PLANE, f"{name}  {role}  v1.34", STATUS, TIMEOUT)
     assert "upgrade" not in kubernetes.wait_until_idle(cluster)
     assert "v1.33" not in kubectl(cluster, "get pods --all-namespaces -o jsonpath={..spec..image}")
     kubectl(cluster, "rollout status --timeout=9m deployment/web")
@@ -60,13 +60,11 @@ def test_old_certificates_are_renewed(cluster):
     old_pod = kubectl(cluster, f"get {pod} -o jsonpath={{.metadata.uid}}")
     issued = "/var/lib/proa/kubernetes/issued.json"
     cluster.run(PLANE, f"sudo jq '.time -= 250 * 86400' {issued} > issued; sudo cp issued {issued}")
-    wait_for(cluster, PLANE, "serial=", f"{served} | grep -v {old}", PATIENCE)
+    wait_for(cluster, PLANE, "serial=", f"{served} | grep -v {old}", TIMEOUT)
     # The old API server reads the new certificate, too, before kubelet replaces it.
     state = "-o custom-columns=:metadata.uid,:status.containerStatuses[0].ready"
-    wait_for(
-        cluster, PLANE, "true", f"sudo kubectl get {pod} {state} | grep -v {old_pod}", PATIENCE
-    )
-    wait_for(cluster, PLANE, "Ready", "sudo kubectl get nodes", PATIENCE)
+    wait_for(cluster, PLANE, "true", f"sudo kubectl get {pod} {state} | grep -v {old_pod}", TIMEOUT)
+    wait_for(cluster, PLANE, "Ready", "sudo kubectl get nodes", TIMEOUT)
 
 
 def test_a_snapshot_brings_back_what_was_deleted(cluster):
@@ -76,5 +74,5 @@ def test_a_snapshot_brings_back_what_was_deleted(cluster):
     snapshot = wait_for(cluster, PLANE, ".db", f"sudo find {SNAPSHOTS} -name '*.db'")
     kubectl(cluster, "delete configmap precious")
     cluster.run(PLANE, f"sudo proactl kubernetes restore {snapshot} --yes", timeout=300)
-    wait_for(cluster, PLANE, "precious", "sudo kubectl get configmaps", PATIENCE)
-    wait_for(cluster, PLANE, "2 of 2 nodes Ready, 1 of 1 control", STATUS, PATIENCE)
+    wait_for(cluster, PLANE, "precious", "sudo kubectl get configmaps", TIMEOUT)
+    wait_for(cluster, PLANE, "2 of 2 nodes Ready, 1 of 1 control", STATUS, TIMEOUT)

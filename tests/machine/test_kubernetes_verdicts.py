@@ -8,7 +8,7 @@ from proa.lab import releases
 from proa.lab.kubernetes import recipe
 from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.kubernetes import PAGE, PATIENCE, STATUS, VERSION, in_pod, kubectl
+from proa.lab.tours.kubernetes import PAGE, STATUS, TIMEOUT, VERSION, in_pod, kubectl
 from proa.testbed import up
 
 pytestmark = pytest.mark.machine
@@ -56,7 +56,7 @@ def cluster(stage):
     wait_for(machines, PLANE, "1 member, healthy")
     machines.run(PLANE, "sudo systemctl mask --now proa-update.service")
     kubernetes.start(stage, config, [WORKER])
-    wait_for(machines, PLANE, "2 of 2 nodes Ready", STATUS, PATIENCE)
+    wait_for(machines, PLANE, "2 of 2 nodes Ready", STATUS, TIMEOUT)
     kubernetes.deploy(machines)
     kubectl(machines, "delete poddisruptionbudget web")
     kubectl(machines, "apply -f -", json.dumps(DAEMON_SET))
@@ -80,7 +80,7 @@ def test_a_release_that_breaks_pods_is_rolled_back(stage, cluster, version, file
     releases.provide(stage.site, version, print, recipe([VERSION], files))
     up.publish(stage.site, version, deltas=0)
     cluster.run(WORKER, "sudo systemctl start --no-block proa-update.service")
-    status = wait_for(cluster, PLANE, f"{version} has failed", "proactl reboot status", PATIENCE)
+    status = wait_for(cluster, PLANE, f"{version} has failed", "proactl reboot status", TIMEOUT)
     assert reason in status
     assert "2 of 2 nodes Ready" in kubernetes.wait_until_idle(cluster)
     assert cluster.run(WORKER, ". /usr/lib/os-release; echo $VERSION_ID") == "1.0.0"

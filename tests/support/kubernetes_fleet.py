@@ -10,7 +10,7 @@ from proa.lab import kubernetes, owner_files
 from proa.lab.owner_files import edit
 from proa.lab.provider import FLEET
 from proa.lab.services.kubernetes import programs, serving
-from proa.lab.tours.kubernetes import PATIENCE, VERSION
+from proa.lab.tours.kubernetes import TIMEOUT, VERSION
 from support import rented
 
 GUIDE = Path(__file__).parents[2] / "docs/guides/kubernetes.md"
@@ -60,7 +60,7 @@ def install_the_others(lab):
 
 
 def wait_for_three_control_planes(lab):
-    lab.wait_for(as_printed(lab, "proa ssh")[0], "3 of 3 nodes Ready, 3 of 3 control", PATIENCE)
+    lab.wait_for(as_printed(lab, "proa ssh")[0], "3 of 3 nodes Ready, 3 of 3 control", TIMEOUT)
 
 
 def run_the_application(lab):

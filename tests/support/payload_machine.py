@@ -133,7 +133,7 @@ class Network:
         url: str,
         start: int,
         size: int,
-        _patience: downloads.Patience,
+        _timeouts: downloads.Timeouts,
         _pause: Callable[[float], None] = lambda _: None,
         *,
         end: int | None = None,
@@ -189,9 +189,9 @@ def stage_release(
     release: stage.Release,
     messages: list[str] | None = None,
     system: System | None = None,
-    patience: downloads.Patience = downloads.PATIENCE,
+    timeouts: downloads.Timeouts = downloads.TIMEOUTS,
 ) -> Transfer:
     """Stage a release whose signatures were checked. Its progress messages go to ``messages``."""
     report = (messages if messages is not None else []).append
     system = system or machine.system()
-    return stage.Staging(system, release, patience, lambda done, size: None, report).run()
+    return stage.Staging(system, release, timeouts, lambda done, size: None, report).run()

@@ -13,7 +13,7 @@ def download(
     url: str,
     start: int,
     size: int,
-    patience: downloads.Patience,
+    timeouts: downloads.Timeouts,
     pause: Callable[[float], None],
     *,
     end: int,
@@ -33,7 +33,7 @@ def put(machine: Machine, release: Release) -> None:
     stage.Staging(
         machine.system(),
         stage.Release(release.manifest, urls),
-        downloads.PATIENCE,
+        downloads.TIMEOUTS,
         lambda done, size: None,
         lambda line: None,
     ).run()

@@ -22,7 +22,7 @@ from proa.server.updates import autopilot
 from proa.wire.errors import UserError
 
 # Mirrors are often inconsistent for an hour, so a failure is news only after that.
-_PATIENCE = timedelta(hours=3)
+_FAILURE_GRACE_PERIOD = timedelta(hours=3)
 _REMEMBERED_RELEASES = 20
 
 
@@ -76,11 +76,11 @@ def _held(hold: Hold) -> HeldPackage:
 
 def send(pilot: Autopilot, state: AutopilotState, message: Message) -> AutopilotState:
     """Send a message to the webhook if it is news, and note the releases that are over."""
-    is_recent = state.failing_since and pilot.now() < state.failing_since + _PATIENCE
+    is_recent = state.failing_since and pilot.now() < state.failing_since + _FAILURE_GRACE_PERIOD
     if (message.error and is_recent) or message.news == state.told:
         return state
     if pilot.webhook and message.news:
-        webhook.post_patiently(pilot.webhook, _for_webhook(message))
+        webhook.post_with_retries(pilot.webhook, _for_webhook(message))
     ended = {release.version for release in message.releases if release.state.is_over}
     # Later messages still show the newest release, but no older one that is over.
     hidden = {release.version for release in message.releases[1:] if release.state.is_over}

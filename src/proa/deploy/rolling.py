@@ -74,7 +74,9 @@ def plan(
     machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
 ) -> list[Result]:
     """Return what a deployment would change on each machine."""
-    task = replace(agree(machines, task), action=Action.PLAN, architectures=_mixed(machines))
+    task = replace(
+        sync_revision(machines, task), action=Action.PLAN, architectures=_mixed(machines)
+    )
     return [perform(machine, task, listener, bundle) for machine in machines]
 
 
@@ -85,7 +87,7 @@ def deploy(
 
     The digest of a tag covers all its architectures. Other images are built once for each.
     """
-    task = agree(machines, task)
+    task = sync_revision(machines, task)
     _check_images(machines, task, bundle, listener)
 
     def deploy_to(machine: Machine, earlier: Sequence[Result]) -> Result:
@@ -155,7 +157,7 @@ def send_secrets(
     machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
 ) -> list[Result]:
     """Give machines the files and keys that their declarations need. If one gets worse, stop."""
-    task = replace(agree(machines, task), action=Action.SECRETS, variables={})
+    task = replace(sync_revision(machines, task), action=Action.SECRETS, variables={})
     results = []
     for machine in machines:
         results.append(perform(machine, task, listener, bundle))
@@ -203,7 +205,7 @@ def second_databases(
     return (empty, plan.databases) if plan.urls and plan.databases else ([], ())
 
 
-def agree(machines: Sequence[Machine], task: Task) -> Task:
+def sync_revision(machines: Sequence[Machine], task: Task) -> Task:
     """Return the task with a revision number, options and keys that suit all machines."""
     if len(machines) == 1:
         return task

@@ -90,7 +90,7 @@ def add_machine(
         return _Joining(fleet, options, owner, progress, work).run()
 
 
-def obstacles(server: Server) -> Iterator[str]:
+def preflight_errors(server: Server) -> Iterator[str]:
     """Yield the reasons why a server is too small to be the first machine."""
     memory = server.memory >> 20
     if memory < 2 * MIB_PER_GB:
@@ -216,9 +216,9 @@ class _Joining:
         chosen = replace(self._options.install, instance_id=access.instance_id(fleet))
         installation = install.Installation(old, chosen, self._work, self._progress)
         server = installation.server
-        problems = list(obstacles(server)) if self._becomes_first else []
+        problems = list(preflight_errors(server)) if self._becomes_first else []
         if self._inputs.recipe.kubernetes:
-            problems += kubernetes.obstacles(server.memory, self._position())
+            problems += kubernetes.preflight_errors(server.memory, self._position())
         if self._becomes_first and not old.run("command -v apt-get || true"):
             problems.append("the first machine builds with apt; start with Debian or Ubuntu")
         installation.check(problems)

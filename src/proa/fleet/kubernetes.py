@@ -47,7 +47,7 @@ def in_order(fleet: Fleet) -> list[str]:
     return sorted(fleet.machines, key=lambda name: name != fleet.first)
 
 
-def obstacles(memory: int, position: int) -> Iterator[str]:
+def preflight_errors(memory: int, position: int) -> Iterator[str]:
     """Yield why so many bytes are too few for the machine at this position of :func:`in_order`."""
     memory_mib = memory >> 20
     if position == 0 and memory_mib < 4 * preflight.MIB_PER_GB:
@@ -73,7 +73,7 @@ def check_control_planes(fleet: Fleet) -> None:
             message = f"Kubernetes cannot start without {name}: {error.message}"
             hint = f"start it, or run `proa machines remove {name}`"
             raise UserError(message, hint=hint, kind=ErrorKind.UNREACHABLE) from None
-        if problem := next(obstacles(memory, position), ""):
+        if problem := next(preflight_errors(memory, position), ""):
             hint = "give it more memory, or remove `kubernetes` from the recipe"
             raise UserError(f"{name} cannot run Kubernetes: {problem}", hint=hint)
 

@@ -108,7 +108,7 @@ def layout(disks: tuple[Disk, ...], stack: str, mirror: str) -> Layout:
     return Layout(disks, system, frozenset(kind for _, kind in devices) - {"disk", "part"}, mirror)
 
 
-def obstacles(server: Layout) -> Iterator[str]:
+def preflight_errors(server: Layout) -> Iterator[str]:
     """Yield the reasons why Proa cannot be installed on these disks."""
     if problem := _system_problem(server) or _mirror_problem(server):
         yield problem

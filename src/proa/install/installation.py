@@ -85,10 +85,10 @@ class Installation:
         return self.server.answers["hypervisor"] in ("", "none")
 
     def check(self, more: Sequence[str], size: int = 0, usr_size: int = 0) -> None:
-        """Raise :class:`UserError` with all obstacles, and ``more``. The sizes are a release's."""
+        """Raise :class:`UserError` with all preflight errors and ``more``. Sizes are a release's."""
         options = self._options
         problems = [
-            *preflight.obstacles(self.server, size, usr_size=usr_size, encrypt=options.encrypt)
+            *preflight.errors(self.server, size, usr_size=usr_size, encrypt=options.encrypt)
         ]
         if self._connection.split()[-1:] not in ([], ["22"]):
             problems.append("its SSH server must use port 22, like Proa's; let it use both ports")

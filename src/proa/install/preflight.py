@@ -87,7 +87,7 @@ class Server:
 
     @property
     def architecture(self) -> Architecture:
-        """Its processor. An unknown one is among the :func:`obstacles`."""
+        """Its processor. An unknown one is among the :func:`errors`."""
         return BY_MACHINE[self.answers["architecture"]]
 
     @property
@@ -141,9 +141,7 @@ def memory_size(meminfo: str, name: str) -> int:
     return 1024 * int(match[1]) if match else 0
 
 
-def obstacles(
-    server: Server, size: int, *, usr_size: int = 0, encrypt: bool = False
-) -> Iterator[str]:
+def errors(server: Server, size: int, *, usr_size: int = 0, encrypt: bool = False) -> Iterator[str]:
     """Yield the reasons why Proa cannot replace this system.
 
     ``size`` is that of the kernel and the initrd. A small server gets ``usr_size`` bytes more.
@@ -174,7 +172,7 @@ def obstacles(
     if encrypt and not answers["tpm"]:
         yield "it has no TPM 2.0, which --encrypt needs; its firmware may have a setting for one"
     yield from _sizes(server, size, usr_size)
-    yield from disks.obstacles(server.layout)
+    yield from disks.preflight_errors(server.layout)
 
 
 def _sizes(server: Server, size: int, usr_size: int) -> Iterator[str]:

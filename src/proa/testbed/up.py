@@ -297,17 +297,17 @@ def wait_for_health_check(
     """
 
     # A command that runs when the machine reboots never ends.
-    patience = 60
+    command_timeout = 60
     timeout = _HEALTH_TIMEOUT
     if guest.record.accelerator is Accelerator.NSPAWN:
-        patience = 5
+        command_timeout = 5
         timeout = _NSPAWN_HEALTH_TIMEOUT
 
     def passed(shell: Shell) -> bool | None:
         boot, running_version, health, *_ = shell.run(
             "cat /proc/sys/kernel/random/boot_id; . /etc/os-release; echo $IMAGE_VERSION; "
             "systemctl is-active proa-health.service || true",
-            timeout=patience,
+            timeout=command_timeout,
         ).splitlines()
         report(f"{running_version} is running; health check: {health}")
         counts = boot != not_boot and running_version == (version or running_version)

@@ -19,13 +19,13 @@ LARGE = 3800 << 20
     [(MEDIUM, 0, "4 GB"), (SMALL, 0, "4 GB"), (SMALL, 1, "2 GB"), (SMALL, 2, "2 GB")],
 )
 def test_a_small_control_plane_is_refused(memory, position, need):
-    (obstacle,) = kubernetes.obstacles(memory, position)
-    assert obstacle.endswith(f"needs {need}")
+    (error,) = kubernetes.preflight_errors(memory, position)
+    assert error.endswith(f"needs {need}")
 
 
 @pytest.mark.parametrize(("memory", "position"), [(LARGE, 0), (MEDIUM, 1), (MEDIUM, 2), (SMALL, 3)])
 def test_the_sizes_of_the_guide_are_enough(memory, position):
-    assert not list(kubernetes.obstacles(memory, position))
+    assert not list(kubernetes.preflight_errors(memory, position))
 
 
 @pytest.mark.parametrize(("size", "is_deleted"), [(1, True), (2, True), (3, False), (4, False)])

@@ -44,14 +44,14 @@ SYSTEM = entry("sda", {})
 @pytest.mark.parametrize("mirror", ["", "sdb"])
 def test_a_system_on_raid_1_is_replaced_on_both_disks(mirror: str) -> None:
     server = layout(RAID, *PAIR, entry("sdc"), mirror=mirror)
-    assert not list(disks.obstacles(server))
+    assert not list(disks.preflight_errors(server))
     assert [disk.name for disk in server.targets] == ["sda", "sdb"]
 
 
 def test_a_second_disk_is_erased_only_on_request() -> None:
     assert len(layout(SINGLE, SYSTEM, entry("sdb")).targets) == 1
     server = layout(SINGLE, SYSTEM, entry("sdb"), mirror="sdb")
-    assert not list(disks.obstacles(server))
+    assert not list(disks.preflight_errors(server))
     assert len(server.targets) == 2
 
 
@@ -72,7 +72,7 @@ def test_a_second_disk_is_erased_only_on_request() -> None:
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_disks_that_cannot_be_used(server: Layout, reason: str) -> None:
-    (found,) = disks.obstacles(server)
+    (found,) = disks.preflight_errors(server)
     assert reason in found
 
 

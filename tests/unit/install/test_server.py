@@ -64,7 +64,7 @@ def server(**changes: str) -> preflight.Server:
 
 def test_a_common_server() -> None:
     found = server()
-    assert not list(preflight.obstacles(found, SIZE))
+    assert not list(preflight.errors(found, SIZE))
     (disk,) = found.layout.targets
     assert (found.hostname, disk.name, disk.start) == ("web-1", "vda", "5f70bf18")
     assert [other.name for other in found.layout.others] == ["vdb"]
@@ -119,27 +119,27 @@ def disks(second: dict[str, str], first: dict[str, Any] = ROOT, **more: object) 
     ids=lambda value: value if isinstance(value, str) else None,
 )
 def test_a_server_that_cannot_run_proa(changes: dict[str, str], reason: str) -> None:
-    (found,) = preflight.obstacles(server(**changes), SIZE)
+    (found,) = preflight.errors(server(**changes), SIZE)
     assert reason in found
 
 
 def test_a_small_server_needs_room_for_the_releases_usr() -> None:
     small = server(memory=SMALL, free=f"Avail\n{300 << 20}")
-    assert not list(preflight.obstacles(small, 16 << 20, usr_size=246 << 20))
-    (found,) = preflight.obstacles(small, 16 << 20, usr_size=371 << 20)
+    assert not list(preflight.errors(small, 16 << 20, usr_size=246 << 20))
+    (found,) = preflight.errors(small, 16 << 20, usr_size=371 << 20)
     assert "403 MiB are needed" in found
 
 
 def test_encryption_needs_a_tpm() -> None:
-    (found,) = preflight.obstacles(server(), SIZE, encrypt=True)
+    (found,) = preflight.errors(server(), SIZE, encrypt=True)
     assert "no TPM 2.0" in found
-    assert not list(preflight.obstacles(server(tpm="tpmrm0"), SIZE, encrypt=True))
+    assert not list(preflight.errors(server(tpm="tpmrm0"), SIZE, encrypt=True))
 
 
 def test_a_small_server() -> None:
     found = server(memory=SMALL)
     assert found.is_small
-    assert not list(preflight.obstacles(found, 16 << 20))
+    assert not list(preflight.errors(found, 16 << 20))
 
 
 def test_an_answer_that_was_cut_short() -> None:

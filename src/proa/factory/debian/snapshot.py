@@ -39,7 +39,7 @@ _FAILED_SUITE = re.compile(rf"(?:/dists/| )({archive.SUITE}[a-z-]*)(?:/| (?:In)?
 _REJECTED = re.compile(r"  (401|403|407) ")
 
 # For callers that retry later, when the mirror accepts connections but does not answer.
-_IMPATIENT = {
+_SHORT_TIMEOUTS = {
     "Acquire::Retries": "1",
     "Acquire::http::Timeout": "10",
     "Acquire::https::Timeout": "10",
@@ -172,7 +172,7 @@ def cached(mirrors: archive.Mirrors, caches: Path) -> Snapshot | None:
 def fetch(mirrors: archive.Mirrors, caches: Path) -> Snapshot:
     """Return the state of the mirrors now. Other builds do not use it before :func:`adopt`."""
     with cache.locked(caches / "snapshots.lock"):
-        return _fetch(mirrors, caches, archive.KEYRING, _IMPATIENT)
+        return _fetch(mirrors, caches, archive.KEYRING, _SHORT_TIMEOUTS)
 
 
 def adopt(state: Snapshot, mirrors: archive.Mirrors, caches: Path) -> None:

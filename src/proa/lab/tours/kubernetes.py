@@ -24,7 +24,7 @@ VERSION = "1.34"
 PLANES = ("node-1", "node-2", "node-3")
 WORKER = "node-4"
 STATUS = "sudo proactl kubernetes status"
-PATIENCE = 900
+TIMEOUT = 900
 """Seconds for a change of the cluster. Four nodes share the processors of one host."""
 
 _BOOT = "cat /proc/sys/kernel/random/boot_id"
@@ -193,10 +193,10 @@ def create(tour: Tour) -> list[str]:
     started = time.monotonic()
     start(tour, config, PLANES)
     tour.report("waiting for the cluster")
-    wait_for(machines, PLANES[0], "3 members, healthy", seconds=PATIENCE)
+    wait_for(machines, PLANES[0], "3 members, healthy", seconds=TIMEOUT)
     start(tour, config, [WORKER])
     tour.report("waiting for Kubernetes")
-    status = wait_for(machines, PLANES[0], "4 of 4 nodes Ready, 3 of 3 control", STATUS, PATIENCE)
+    status = wait_for(machines, PLANES[0], "4 of 4 nodes Ready, 3 of 3 control", STATUS, TIMEOUT)
     return [
         f"$ proa cluster new --kubernetes {VERSION}",
         f"{time.monotonic() - started:.0f} s after the first machine began to boot:",
@@ -206,7 +206,7 @@ def create(tour: Tour) -> list[str]:
 
 def deploy(machines: Cluster) -> None:
     """Run the service ``web``, and a pod for commands on each node."""
-    wait_for(machines, PLANES[0], "default", "sudo kubectl get serviceaccount default", PATIENCE)
+    wait_for(machines, PLANES[0], "default", "sudo kubectl get serviceaccount default", TIMEOUT)
     kubectl(machines, "apply -f -", _WEB)
     own = (f"-n kube-system {name}" for name in ("daemonset/kube-proxy", "deployment/coredns"))
     for name in ("deployment/web", "daemonset/shell", *own):
@@ -239,7 +239,7 @@ def _answers(machines: Cluster) -> str:
 
 def wait_until_idle(machines: Cluster) -> str:
     """Wait until no machine reboots, and return the status of Kubernetes."""
-    wait_for(machines, PLANES[0], "true", _IS_IDLE, PATIENCE)
+    wait_for(machines, PLANES[0], "true", _IS_IDLE, TIMEOUT)
     status = machines.run(PLANES[0], STATUS)
     expect("drained" not in status and "cordoned" not in status, status)
     return status
@@ -253,7 +253,7 @@ def reboot(tour: Tour) -> list[str]:
     boot = machines.run(name, _BOOT)
     machines.run(name, "sudo proactl reboot")
     tour.report(f"waiting until {name} is drained")
-    drained = wait_for(machines, PLANES[0], "drained for a reboot", STATUS, PATIENCE)
+    drained = wait_for(machines, PLANES[0], "drained for a reboot", STATUS, TIMEOUT)
     tour.report(f"waiting until {name} is back")
     wait_until_idle(machines)
     expect(machines.run(name, _BOOT) != boot, f"{name} has not rebooted")
@@ -273,12 +273,12 @@ def reject(tour: Tour) -> list[str]:
     first = PLANES[2]
     machines.run(first, _UPDATE)
     tour.report(f"waiting until {first} has its turn")
-    wait_for(machines, PLANES[0], "rebooting (", "proactl reboot status", PATIENCE)
+    wait_for(machines, PLANES[0], "rebooting (", "proactl reboot status", TIMEOUT)
     for name in machines.machines:
         if name != first:
             machines.run(name, _UPDATE)
     tour.report(f"waiting until {first} has rolled back")
-    blocked = wait_for(machines, PLANES[0], "1.1.0 has failed", "proactl reboot status", PATIENCE)
+    blocked = wait_for(machines, PLANES[0], "1.1.0 has failed", "proactl reboot status", TIMEOUT)
     expect("kubelet" in blocked, f"the verdict does not name kubelet:\n{blocked}")
     status = wait_until_idle(machines)
     for name in machines.machines:
@@ -302,8 +302,8 @@ def update(tour: Tour) -> list[str]:
         remote.run(_UPDATE)
     for name in machines.machines:
         tour.report(f"waiting until {name} runs 1.2.0")
-        wait_for(machines, name, "1.2.0", _RELEASE, PATIENCE)
-    wait_for(machines, PLANES[0], "true", _IS_IDLE, PATIENCE)
+        wait_for(machines, name, "1.2.0", _RELEASE, TIMEOUT)
+    wait_for(machines, PLANES[0], "true", _IS_IDLE, TIMEOUT)
     evidence = ["1.2.0 has the same kernel"]
     for name, remote in machines.shells.items():
         status = json.loads(remote.run("proactl status --json"))

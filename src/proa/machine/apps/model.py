@@ -208,11 +208,11 @@ def complete(
         if (policy := restart_policy(revision, name)) != own_restart_policy(service):
             service["restart"] = policy
             service.get("deploy", {}).pop("restart_policy", None)
-        if patience := health_seconds(service, images[name]):
+        if start_period := health_seconds(service, images[name]):
             # Otherwise, Docker's first check comes only after the whole interval.
             check = service.setdefault("healthcheck", {})
             check.setdefault("start_interval", _FIRST_INTERVAL if name in new else _START_INTERVAL)
-            check.setdefault("start_period", f"{patience:.0f}s")
+            check.setdefault("start_period", f"{start_period:.0f}s")
         for target, volume in revision.volumes.get(name, {}).items():
             _attach(service, target, volume)
             model.setdefault("volumes", {})[volume] = {"name": volume, "external": True}

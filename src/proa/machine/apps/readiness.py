@@ -83,7 +83,7 @@ def of_answer(answer: Answer, expected: Expectation, elapsed: float) -> Problem 
         return Problem(f"{answer.url} does not answer", expected.is_late(elapsed), _MORE_TIME)
     if answer.status < answer.lowest_error or answer.status == UNAUTHORIZED:
         return None
-    # A service that reports an error and does not ask for patience will hardly recover.
+    # A service that reports an error and does not ask for more time will hardly recover.
     is_definite = answer.status not in _STILL_STARTING and not expected.timeout
     is_lasting = answer.seconds > _ERROR_SECONDS and elapsed > expected.grace
     is_final = expected.is_late(elapsed) or (is_definite and is_lasting)

@@ -151,7 +151,7 @@ class Work:
         """Wait until all of it has ended. Meanwhile, the members at ``urls`` must answer."""
         system = self._system
         begun = busy = system.monotonic()
-        patience = settings.read(system).health_timeout
+        timeout = settings.read(system).health_timeout
         while (now := system.monotonic()) < busy + _START_SECONDS:
             system.sleep(1)
             if units := self._jobs.unfinished():
@@ -160,7 +160,7 @@ class Work:
                     return Outcome(Verdict.BAD, reason)
                 busy = system.monotonic()
             # An engine may also keep a connection, or a container that never starts, on purpose.
-            elif now < begun + patience and activity.of_engines(system) - self._earlier:
+            elif now < begun + timeout and activity.of_engines(system) - self._earlier:
                 busy = system.monotonic()
             if urls and not _answers(system, urls):  # or the others would give up on this machine
                 return _CUT_OFF

@@ -23,13 +23,13 @@ def main() -> None:
     voters = system.text(upgrade.VOTERS)
     try:
         found = access.find(system)
-        with_etcd = obstacles(Etcd(found.urls, found.context), database, voters.split())
+        with_etcd = blockers(Etcd(found.urls, found.context), database, voters.split())
         print(json.dumps(asyncio.run(with_etcd)))
     except (EtcdError, MachineError, OSError, ValueError) as error:
         print(json.dumps([f"the data cannot be checked: {error}"]))
 
 
-async def obstacles(etcd: Etcd, database: Path, voters: Collection[str]) -> list[str]:
+async def blockers(etcd: Etcd, database: Path, voters: Collection[str]) -> list[str]:
     """Return what etcd 3.6 would reject, even after the promotion of ``voters`` is stored."""
     with contextlib.closing(etcd):
         actual = {member.id: member.learner for member in await members.listed(etcd)}

@@ -24,7 +24,7 @@ _MAX_SECONDS = 24 * 3600
 _MIN_FREE = 16 << 20
 
 
-def obstacle(system: System) -> str:
+def blocker(system: System) -> str:
     """Return why a configuration cannot be judged on this machine now, or ""."""
     if is_disk_full(system):
         return DISK_FULL

@@ -41,7 +41,7 @@ from proa.wire.record import replace
 VERSION = "1.14.0+proa"
 """The last version of the original, which this program follows."""
 
-FIRST_PAUSE, LONGEST_PAUSE, PATIENCE = 0.1, 30.0, 300.0
+FIRST_PAUSE, LONGEST_PAUSE, TIMEOUT = 0.1, 30.0, 300.0
 """Seconds: the first and longest pause between attempts to read a source, and the time limit."""
 
 OK = 0
@@ -181,10 +181,10 @@ SOURCES: Mapping[str, tuple[str, str]] = {
 not supported."""
 
 
-def _read(name: str, value: str, machine: Machine, patience: float) -> Source | None:
+def _read(name: str, value: str, machine: Machine, timeout: float) -> Source | None:
     """Read the source of a flag; return ``None`` if it is not available yet.
 
-    ``patience`` is the time limit for the network in seconds.
+    ``timeout`` is the time limit for the network in seconds.
     """
     _, kind = SOURCES[name]
     if kind == "file":
@@ -203,10 +203,10 @@ def _read(name: str, value: str, machine: Machine, patience: float) -> Source | 
         if not urls:
             return None
         value = urls[-1]
-    from proa.machine.cloudconfig.sources.client import PATIENCE  # imports HTTP
+    from proa.machine.cloudconfig.sources.client import TIMEOUTS  # imports HTTP
 
-    waits = replace(PATIENCE, deadline=patience)
-    source = find_named(kind, value, machine, waits)
+    timeouts = replace(TIMEOUTS, deadline=timeout)
+    source = find_named(kind, value, machine, timeouts)
     if source is not None and source.unread and source.metadata == NO_METADATA:
         for problem in source.problems:
             _log(problem.message)
@@ -214,17 +214,15 @@ def _read(name: str, value: str, machine: Machine, patience: float) -> Source | 
     return source
 
 
-def select(
-    flags: Mapping[str, str], machine: Machine, patience: float
-) -> tuple[str, Source] | None:
+def select(flags: Mapping[str, str], machine: Machine, timeout: float) -> tuple[str, Source] | None:
     """Read all requested sources in parallel; return the type and content of the first one.
 
-    Return ``None`` after ``patience`` seconds, or if all have failed.
+    Return ``None`` after ``timeout`` seconds, or if all have failed.
     """
     requested = [name for name in SOURCES if name in flags]
     answers: queue.Queue[tuple[str, Source] | None] = queue.Queue()
     stop = threading.Event()
-    deadline = time.monotonic() + patience
+    deadline = time.monotonic() + timeout
 
     def ask(name: str) -> None:
         title, kind = SOURCES[name]
@@ -267,7 +265,7 @@ def select(
 def main(
     arguments: Sequence[str] | None = None,
     machine: Machine | None = None,
-    patience: float = PATIENCE,
+    timeout: float = TIMEOUT,
 ) -> int:
     """Run the program on this machine, or on ``machine``; return the exit status."""
     try:
@@ -293,7 +291,7 @@ def main(
     if "validate" not in flags and sudo.is_needed(machine.root):
         _log(f"coreos-cloudinit: {sudo.NEEDS_ROOT}; {sudo.HINT}")
         return FAILED
-    selected = select(flags, machine, patience)
+    selected = select(flags, machine, timeout)
     if selected is None:
         _log("No datasources available in time")
         return FAILED

@@ -126,7 +126,7 @@ def _download(system: System, repair: str = "") -> None:
     with progress.lock(system):
         if repair and not extensions.is_merged(system, repair):
             extensions.remove_if_damaged(system, repair)
-        extensions.fetch_for_running(system, downloads.PATIENCE, report)
+        extensions.fetch_for_running(system, downloads.TIMEOUTS, report)
 
 
 def _merge(system: System) -> None:

@@ -252,7 +252,7 @@ def _find(system: System, options: argparse.Namespace) -> Release:
     def find() -> Release:
         from proa.machine.update import trust  # large; the child's memory is freed afterwards
 
-        return trust.find_release(system, offer, "", downloads.PATIENCE, log)
+        return trust.find_release(system, offer, "", downloads.TIMEOUTS, log)
 
     release: Release = system.apart(find)
     if manifest.BOOT not in release.urls:

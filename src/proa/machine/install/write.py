@@ -70,7 +70,7 @@ def check_drivers(system: System, disks: Sequence[Disk], release: Release, repor
     size = release.manifest.files[manifest.UKI].size
     report(f"downloading the boot image ({size_words(size)}) to check its drivers")
     try:
-        data = _download(system, release, manifest.UKI, Mirrors(system, downloads.PATIENCE, report))
+        data = _download(system, release, manifest.UKI, Mirrors(system, downloads.TIMEOUTS, report))
     except (http.FetchError, Unusable) as error:
         raise MachineError(Code.DOWNLOAD_FAILED, f"{error}; no disk was changed") from None
     with tempfile.NamedTemporaryFile() as image:
@@ -85,7 +85,7 @@ def install(
     files: Mapping[str, bytes],
     report: Report,
     progress: Progress,
-    patience: downloads.Patience = downloads.PATIENCE,
+    timeouts: downloads.Timeouts = downloads.TIMEOUTS,
     keep: Sequence[str] = (),
     layout: root.Layout = _PLAIN,
 ) -> None:
@@ -94,7 +94,7 @@ def install(
     ``files`` are written to the root file system, by path. The partitions with the names in
     ``keep`` stay.
     """
-    mirrors = Mirrors(system, patience, report)
+    mirrors = Mirrors(system, timeouts, report)
     try:
         pieces = _download_pieces(system, release, mirrors, report)
     except (http.FetchError, Unusable) as error:

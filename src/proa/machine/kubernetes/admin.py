@@ -38,7 +38,7 @@ class Status:
     behind: Sequence[str]
     """The nodes that still have to upgrade, in their order."""
     obstacle: str
-    """Why the next of them does not begin, or ""."""
+    """The blocker of the next upgrade, or "". This name is a key of the JSON output."""
 
 
 def control_plane(system: System) -> Node:
@@ -75,14 +75,14 @@ def status(system: System) -> Status:
     planes = sorted(member.name for member in _with_etcd(system, node, members.listed))
     nodes = [decide.node_state(item) for item in Api.as_admin(system, node).items(api.NODES)]
     behind = decide.behind(nodes, planes, record.version)
-    obstacle = (decide.upgrade_obstacle(nodes, planes) or behind[0].problem) if behind else ""
+    blocker = (decide.upgrade_blocker(nodes, planes) or behind[0].problem) if behind else ""
     return Status(
         version=record.version,
         size=record.size,
         control_planes=list(filter(None, planes)),
         nodes=nodes,
         behind=[state.name for state in behind],
-        obstacle=obstacle,
+        obstacle=blocker,
     )
 
 

@@ -134,9 +134,9 @@ class _Agent:
             self._repair()
         self._set_up_network(node, model.load_overview(system))
         if node.is_control_plane:
-            is_busy = await self._be_control_plane(node, joined, shared)
+            is_busy = await self._reconcile_control_plane(node, joined, shared)
         else:
-            is_busy = await self._be_worker(node, joined, shared)
+            is_busy = await self._reconcile_worker(node, joined, shared)
         if model.load_node(system) != node:
             return _Outcome.CHANGED
         overview = self._follow_overview(node)
@@ -221,7 +221,7 @@ class _Agent:
 
     # --- Roles ---
 
-    async def _be_worker(self, node: Node, joined: Answer, shared: Etcd) -> bool:
+    async def _reconcile_worker(self, node: Node, joined: Answer, shared: Etcd) -> bool:
         """Ask to become a control plane if this is a member. Return whether a request is open."""
         self._leader = None
         self._recovery = None
@@ -233,7 +233,7 @@ class _Agent:
                 await self._stop_asking(joined, shared)
         return False
 
-    async def _be_control_plane(self, node: Node, joined: Answer, shared: Etcd) -> bool:
+    async def _reconcile_control_plane(self, node: Node, joined: Answer, shared: Etcd) -> bool:
         """Lead if this node's etcd does. Return whether more work is expected soon."""
         system = self._system
         with store.connected(system, [node.address]) as own:

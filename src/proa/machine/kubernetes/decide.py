@@ -97,7 +97,7 @@ def to_add(planes: Sequence[ControlPlane], candidates: Iterable[str], size: int)
     return min(set(candidates) - {plane.address for plane in planes}, default="")
 
 
-def reboot_obstacle(voters: int, silent: Collection[str]) -> str:
+def reboot_blocker(voters: int, silent: Collection[str]) -> str:
     """Return why a control plane must not reboot while these others do not answer, or ""."""
     remaining = voters - len(silent) - 1
     if not silent or remaining > voters // 2:
@@ -156,7 +156,7 @@ def behind(nodes: Iterable[NodeState], planes: Collection[str], target: str) -> 
     return sorted(waiting, key=lambda node: (node.name not in planes, node.name))
 
 
-def upgrade_obstacle(nodes: Iterable[NodeState], planes: Collection[str]) -> str:
+def upgrade_blocker(nodes: Iterable[NodeState], planes: Collection[str]) -> str:
     """Return why no node may begin its upgrade now, or ""."""
     by_name = {node.name: node for node in nodes}
     for name in sorted({*by_name, *planes}):
@@ -169,7 +169,7 @@ def upgrade_obstacle(nodes: Iterable[NodeState], planes: Collection[str]) -> str
 
 def next_to_upgrade(nodes: Sequence[NodeState], planes: Collection[str], target: str) -> str:
     waiting = behind(nodes, planes, target)
-    return waiting[0].name if waiting and not upgrade_obstacle(nodes, planes) else ""
+    return waiting[0].name if waiting and not upgrade_blocker(nodes, planes) else ""
 
 
 def upgrade_refusal(nodes: Iterable[NodeState], target: str) -> str:

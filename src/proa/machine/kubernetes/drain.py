@@ -33,8 +33,8 @@ def before_reboot(system: System, seconds: int) -> None:
     node = model.load_node(system)
     if node is None or model.load_overview(system).addresses.keys() <= {node.name}:
         return  # there is no other node
-    if node.is_control_plane and (obstacle := asyncio.run(_quorum_obstacle(system, node))):
-        raise MachineError(Code.UNEXPECTED, obstacle)
+    if node.is_control_plane and (blocker := asyncio.run(_quorum_blocker(system, node))):
+        raise MachineError(Code.UNEXPECTED, blocker)
     client = Api.as_node(system, node)
     path = f"{api.NODES}/{node.name}"
     stored = _ready_node(client, path)
@@ -100,7 +100,7 @@ def _check_other_nodes(system: System, node: Node) -> None:
         raise MachineError(Code.UNEXPECTED, "no other node of Kubernetes can take the pods")
 
 
-async def _quorum_obstacle(system: System, node: Node) -> str:
+async def _quorum_blocker(system: System, node: Node) -> str:
     """The turns for reboots protect only the cluster's etcd, not that of Kubernetes."""
     with store.connected(system, [node.address]) as etcd:
         try:
@@ -110,7 +110,7 @@ async def _quorum_obstacle(system: System, node: Node) -> str:
         answering = await store.answering(etcd, voters)
     others = (member for member in voters if member.name != node.name)
     silent = [member.name for member in others if member.id not in answering]
-    return decide.reboot_obstacle(len(voters), silent)
+    return decide.reboot_blocker(len(voters), silent)
 
 
 def _ready_node(client: Api, path: str) -> Document | None:

@@ -16,14 +16,14 @@ from proa.machine.kubernetes.model import Node, Overview
 from proa.machine.system.machine import System
 from proa.wire.join import Answer
 
-PATIENCE = 30.0
+TIMEOUT = 30.0
 """For so many seconds, a member waits for the others. Then it begins as the only control plane."""
 
 
 async def take_turn(system: System, joined: Answer, shared: Etcd, waited: float) -> None:
     """Found the cluster if it is time. This member has asked for ``waited`` seconds."""
     voters = await store.voters(shared)
-    is_overdue = waited > PATIENCE
+    is_overdue = waited > TIMEOUT
     if joined.name != min(voters.values()) and not is_overdue:
         return
     version = model.installed_minor(system)

@@ -41,7 +41,11 @@ def _run(system: System, job: str, arguments: list[str]) -> None:
         from proa.machine.kubernetes import health, shutdown
         from proa.wire import findings
 
-        print(shutdown.look_or_recall(system, job, lambda: findings.dump(health.observe(system))))
+        print(
+            shutdown.cached_during_shutdown(
+                system, job, lambda: findings.dump(health.observe(system))
+            )
+        )
     elif job in ("probe", "connect"):
         from proa.machine.kubernetes import probe
 

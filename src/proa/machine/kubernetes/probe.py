@@ -22,7 +22,7 @@ _CONNECT = "/usr/lib/proa/kubernetes", "connect"
 
 def check(system: System) -> None:
     """Raise :class:`MachineError` unless a new pod can reach the API and DNS by their services."""
-    if problem := shutdown.look_or_recall(system, "probe", lambda: _problem(system)):
+    if problem := shutdown.cached_during_shutdown(system, "probe", lambda: _problem(system)):
         raise MachineError(Code.UNEXPECTED, problem)
 
 

@@ -20,7 +20,7 @@ class Recovery:
     def __init__(self, system: System) -> None:
         self._system = system
         self._began = system.monotonic()
-        self._patience = _START_SECONDS
+        self._timeout = _START_SECONDS
 
     async def take_turn(self, node: Node) -> None:
         """Become a worker if the others continue without this node, or help its etcd to start.
@@ -40,8 +40,8 @@ class Recovery:
             if own is None:
                 print("this machine is no longer a control plane", flush=True)
                 model.save_node(system, Node(node.name, node.address, node.networks, node.size))
-            elif not own.learner and system.monotonic() - self._began > self._patience:
+            elif not own.learner and system.monotonic() - self._began > self._timeout:
                 # Ever more rarely: each new leader counts anew how long others have been absent.
-                self._patience = 2 * (system.monotonic() - self._began)
+                self._timeout = 2 * (system.monotonic() - self._began)
                 print("etcd does not start; letting another control plane lead", flush=True)
                 await members.change_leader(list(others.values()), etcd.context)

@@ -15,12 +15,12 @@ from proa.machine.system.machine import System
 _LOGIND = ("org.freedesktop.login1", "/org/freedesktop/login1", "org.freedesktop.login1.Manager")
 
 
-def look_or_recall(system: System, name: str, look: Callable[[], str]) -> str:
-    """Return the result of ``look``. During a shutdown, return the last one with this name."""
+def cached_during_shutdown(system: System, name: str, observe: Callable[[], str]) -> str:
+    """Return the result of ``observe``. During a shutdown, return the last one with this name."""
     path = f"/run/proa/kubernetes-last-{name}"
     if system.path(path).exists() and _has_begun(system):
         return system.text(path)
-    result = look()
+    result = observe()
     with contextlib.suppress(OSError):
         model.write(system, path, result)
     return result

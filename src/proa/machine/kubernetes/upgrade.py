@@ -55,5 +55,5 @@ def _enable(system: System, name: str) -> None:
         # That version has only the old extension, and its trial would judge both changes.
         if Trial(system).phase is Phase.STAGED:
             raise MachineError(Code.BUSY, "a system update is staged, and must start first")
-        extensions.fetch_one(system, name, downloads.PATIENCE, print)
+        extensions.fetch_one(system, name, downloads.TIMEOUTS, print)
         model.write(system, KUBERNETES_EXTENSION, f"{name}\n", 0o644)

@@ -145,9 +145,9 @@ def _look_after(app: App, config: Config, period: Period | None) -> None:
     if not _has_work(state, current, period, system.now()):
         return
     until = period.end if period.contains(system.now()) else system.now() + _AGAIN_SECONDS
-    if obstacle := app_turn.take(system, config, app.name, until):
-        _log(f"{app.name}: the update waits: {obstacle}")
-        _change(app, failure=f"the update waits: {obstacle}")
+    if blocker := app_turn.take(system, config, app.name, until):
+        _log(f"{app.name}: the update waits: {blocker}")
+        _change(app, failure=f"the update waits: {blocker}")
         return
     with store.exclusive(system, _log):
         trial.recover(system, _REPORTER)

@@ -78,8 +78,8 @@ class Wait:
     """How long to wait before checking again."""
     since: float = 0
     """When the reason began, in seconds since 1970, or 0."""
-    from_obstacle: bool = False
-    """True for the results of :func:`obstacle`, which any command can check for itself."""
+    from_blocker: bool = False
+    """True for the results of :func:`blocker`, which any command can check for itself."""
     kind: RebootWaitKind = RebootWaitKind.OTHER
 
 
@@ -122,7 +122,7 @@ def find(system: System, config: Config) -> Reboot | None:
 def forecast(system: System, config: Config) -> Forecast:
     """Return when the pending reboot begins, or what it waits for."""
     pending = find(system, config)
-    wait = obstacle(system, config, pending) if pending else None
+    wait = blocker(system, config, pending) if pending else None
     wait = wait or _wait_of_service(system, pending)
     if wait is None:
         if pending is None or pending.is_update:
@@ -153,26 +153,26 @@ def _end_of_countdown(system: System, config: Config) -> float:
     return system.now() + float(max([0, *ends]))
 
 
-def obstacle(system: System, config: Config, reboot: Reboot) -> Wait | None:
+def blocker(system: System, config: Config, reboot: Reboot) -> Wait | None:
     """Return why this machine must not reboot now. An operator's request skips window and users."""
     if reboot.waits_for_trial and first_boot.is_unfinished(system):
-        return Wait(first_boot.REASON, 5, from_obstacle=True)
+        return Wait(first_boot.REASON, 5, from_blocker=True)
     if reboot.waits_for_trial and system.path(apps.BUSY).exists():
-        return Wait("an application is being changed", 5, from_obstacle=True)
+        return Wait("an application is being changed", 5, from_blocker=True)
     if system.path(apps.TURN).exists():  # a machine has only one place in the queue
-        return Wait("an application is being updated", 5, from_obstacle=True)
+        return Wait("an application is being updated", 5, from_blocker=True)
     if reboot.by:
         return None
     if config.reboot_problem:
-        return Wait(config.reboot_problem, 60, from_obstacle=True)
+        return Wait(config.reboot_problem, 60, from_blocker=True)
     if config.reboot_windows:
         opening = windows.opening(system, config.reboot_windows)
         if opening is None:
-            return Wait("its reboot window never opens", 60, from_obstacle=True)
+            return Wait("its reboot window never opens", 60, from_blocker=True)
         if opening > system.now():
             when = time.strftime("%a %Y-%m-%d %H:%M", time.localtime(opening))
             seconds = min(opening - system.now(), 60)
-            return Wait(f"its reboot window opens on {when}", seconds, from_obstacle=True)
+            return Wait(f"its reboot window opens on {when}", seconds, from_blocker=True)
     return _users(system, config, "A system update" if reboot.is_update else "A reboot")
 
 
@@ -190,7 +190,7 @@ def _users(system: System, config: Config, what: str) -> Wait | None:
     reason = f"it starts in {_minutes(left)}; in use by {', '.join(sorted(found))}"
     # Check often at first: the session that has started the update may end right away.
     seconds = min(left, 1 + config.reboot_delay - left, 10)
-    return Wait(reason, seconds, from_obstacle=True, kind=RebootWaitKind.COUNTDOWN)
+    return Wait(reason, seconds, from_blocker=True, kind=RebootWaitKind.COUNTDOWN)
 
 
 def _minutes(seconds: float) -> str:
@@ -278,7 +278,7 @@ def show(system: System, wait: Wait | None) -> None:
         shown = {
             "reason": wait.reason,
             "since": wait.since,
-            "local": wait.from_obstacle,
+            "local": wait.from_blocker,
             "kind": wait.kind,
         }
         write(system, STATUS, shown)

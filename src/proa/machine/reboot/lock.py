@@ -21,7 +21,7 @@ from proa.machine.cluster.access import Access
 from proa.machine.cluster.etcd import Etcd, EtcdError, KeyValue, Range
 from proa.machine.reboot import turns
 from proa.machine.reboot.gates import Reboot, Wait
-from proa.machine.reboot.turns import BLOCKED, QUEUE, REBOOTS, STARTED, Obstacle, Place, Situation
+from proa.machine.reboot.turns import BLOCKED, QUEUE, REBOOTS, STARTED, Blocker, Place, Situation
 from proa.machine.system import FetchError, http
 from proa.machine.system.machine import System
 from proa.machine.update import signing
@@ -112,10 +112,10 @@ class EtcdLock:
         )
         if self._mine is None or not self._mine.ticket:
             keep = False
-            found = await self._obstacle(now, wanted)
+            found = await self._blocker(now, wanted)
             if await self._enter(wanted, found, again=not renewed):
                 now = await self._look()
-                found = await self._obstacle(now, wanted)
+                found = await self._blocker(now, wanted)
             if found:
                 return _wait_for(found)
             started = replace(wanted, ticket=ticket, since=round(time.time()))
@@ -123,7 +123,7 @@ class EtcdLock:
             mine = self._mine
             keep = keep or self._mine.ticket == LOCKED_BY_HAND
             started = replace(wanted, ticket=ticket, since=mine.since, problem=mine.problem)
-            if keep and (found := await self._obstacle(now, started)):
+            if keep and (found := await self._blocker(now, started)):
                 return _wait_for(found)
         if self._mine is not None and self._mine != started:
             await self._move(STARTED, started)
@@ -131,7 +131,7 @@ class EtcdLock:
         # This look decides, and not the answers to requests, which can get lost.
         if self._mine is None or self._mine.ticket != ticket:
             return _LOST
-        if found := await self._obstacle(now, self._mine):
+        if found := await self._blocker(now, self._mine):
             if keep:
                 return _wait_for(found)
             # A machine of another group may have started at the same moment. Next time, one of them
@@ -154,8 +154,8 @@ class EtcdLock:
         self._lease = await self._etcd.lease(_LEASE_SECONDS)
         return False
 
-    async def _enter(self, wanted: Place, found: Obstacle | None, *, again: bool) -> bool:
-        """Wait in the queue, or outside of it for an obstacle of this machine's own.
+    async def _enter(self, wanted: Place, found: Blocker | None, *, again: bool) -> bool:
+        """Wait in the queue, or outside of it for a blocker of this machine's own.
 
         Returns whether the place has changed.
         """
@@ -200,8 +200,8 @@ class EtcdLock:
         self._most = max(1, turns.limit(self._now.settings, group, self._now.machines))
         return self._now
 
-    async def _obstacle(self, now: Situation, me: Place) -> Obstacle | None:
-        found = turns.obstacle(now, me)
+    async def _blocker(self, now: Situation, me: Place) -> Blocker | None:
+        found = turns.blocker(now, me)
         if found is not None or not self._member:
             return found
         # Without this member and another one, the cluster may have no quorum.
@@ -210,7 +210,7 @@ class EtcdLock:
                 continue
             if machine.problem or machine.role == "learner":
                 problem = machine.problem or "copies the data"
-                return Obstacle(f"etcd on {machine.name} {problem}", own=True)
+                return Blocker(f"etcd on {machine.name} {problem}", own=True)
         return None
 
     async def _hand_over(self) -> None:
@@ -255,7 +255,7 @@ class EtcdLock:
         mine = self._mine
         if mine is None or not mine.key.startswith(QUEUE):
             await asyncio.sleep(_TURN_SECONDS)
-        elif turns.obstacle(self._now, mine) is not None:
+        elif turns.blocker(self._now, mine) is not None:
             (before,), _ = await self._etcd.read(
                 Range(f"{QUEUE}{mine.group}/", before=mine.created)
             )
@@ -283,7 +283,7 @@ class EtcdLock:
                 return
 
 
-def _wait_for(found: Obstacle) -> Wait:
+def _wait_for(found: Blocker) -> Wait:
     return Wait(found.reason, _OWN_SECONDS if found.own else _TURN_SECONDS, found.since)
 
 

@@ -123,7 +123,7 @@ def prepare_quiet_update(system: System) -> bool:
     """Prepare a quiet update, or print why that is not possible and return False."""
     from proa.machine.reboot import quiet  # not at every boot
 
-    problem = quiet.obstacle(system)
+    problem = quiet.blocker(system)
     if not problem and system.run(["systemctl", "restart", QUIET_UNIT], 900).code != 0:
         problem = f"see `journalctl -u {QUIET_UNIT}`"
         system.run(["systemctl", "reset-failed", QUIET_UNIT], 60)  # the machine is still healthy

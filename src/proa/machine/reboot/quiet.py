@@ -38,7 +38,7 @@ _NETWORKS = "/run/systemd/network"
 _START_SECONDS = 120
 
 
-def obstacle(system: System) -> str:
+def blocker(system: System) -> str:
     """Return why the version in the other slot cannot start without a new kernel, or ""."""
     if problem := system.text(_FAILED):
         return problem

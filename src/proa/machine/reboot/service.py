@@ -131,7 +131,7 @@ class Service:
             if problem := await self._give_up_turn(config):
                 return Wait(problem)
             return Wait("") if unreported or blocked else None
-        if wait := _wait_for_boot(system, pending) or gates.obstacle(system, config, pending):
+        if wait := _wait_for_boot(system, pending) or gates.blocker(system, config, pending):
             await self._give_up_turn(config)
             return wait
         # Otherwise, a newer version could need a second reboot soon.
@@ -159,7 +159,7 @@ class Service:
             await self._give_up_turn(config)
             return Wait(problem, 60)
         # The programs may have taken minutes.
-        if gates.find(system, config) != pending or gates.obstacle(system, config, pending):
+        if gates.find(system, config) != pending or gates.blocker(system, config, pending):
             return Wait("checking again", 0)
         if wait := await self._ask_for_turn(config, pending):
             return wait
@@ -171,7 +171,7 @@ class Service:
         return Wait(problem)
 
     def _may_be_quiet(self, pending: Reboot) -> bool:
-        if self._not_quiet != pending and (problem := quiet.obstacle(self._system)):
+        if self._not_quiet != pending and (problem := quiet.blocker(self._system)):
             print(f"a quiet update is not possible: {problem}", flush=True)
             self._not_quiet = pending
         return self._not_quiet != pending

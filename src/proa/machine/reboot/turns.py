@@ -2,7 +2,7 @@
 
 A machine that wants to reboot waits in the queue of its group, in etcd. When it is its turn, it
 moves its place to the machines that have started, then reads these again, and reboots only if
-:func:`obstacle` still finds nothing. So machines that start at the same moment see each other, and
+:func:`blocker` still finds nothing. So machines that start at the same moment see each other, and
 at most as many go on as may be down. A machine that has started keeps its place until it has passed
 its health check after the reboot. No clock ends this.
 """
@@ -206,7 +206,7 @@ class Situation:
 
 
 @dataclass(frozen=True)
-class Obstacle:
+class Blocker:
     """Why a machine must not reboot now, and since when another machine reboots.
 
     If it is ``own``, the machines behind this one in the queue need not wait for it.
@@ -217,17 +217,17 @@ class Obstacle:
     since: int = 0
 
 
-def obstacle(now: Situation, me: Place) -> Obstacle | None:
+def blocker(now: Situation, me: Place) -> Blocker | None:
     """Return why the machine ``me`` must not reboot now, or None if it may."""
     if not me.by or me.whole_group:
         reason = stopped(now.settings, me.group)
         if not reason and me.next != me.running and not me.forced:
             reason = failure(now.settings, me.group, me.next, me.name)
         if reason:
-            return Obstacle(reason, own=True)
+            return Blocker(reason, own=True)
     most = limit(now.settings, me.group, now.machines)
     if most == 0:
-        return Obstacle(f"no machine of {me.group} may reboot: its limit is 0", own=True)
+        return Blocker(f"no machine of {me.group} may reboot: its limit is 0", own=True)
     others = [place for place in now.started if place.name != me.name]
     same_group = [place for place in others if place.group == me.group]
     if len(same_group) >= most:
@@ -235,22 +235,22 @@ def obstacle(now: Situation, me: Place) -> Obstacle | None:
     if me.member and (members := [place for place in others if place.member]):
         return replace(_occupied(members), own=True)
     for missed in missed_services(now.services, me.name, {place.name for place in others}):
-        return Obstacle(missed, own=True)
+        return Blocker(missed, own=True)
     if not me.ticket and me.name not in now.first[: most - len(same_group)]:
-        return Obstacle(f"{now.first[0]} goes first" if now.first else "it enters the queue")
+        return Blocker(f"{now.first[0]} goes first" if now.first else "it enters the queue")
     return None
 
 
-def _occupied(started: Sequence[Place]) -> Obstacle:
+def _occupied(started: Sequence[Place]) -> Blocker:
     """Say which machines reboot now."""
     since = min(place.since for place in started)
     if unhealthy := next((place for place in started if place.problem), None):
-        return Obstacle(f"{unhealthy.name} is not healthy: {unhealthy.problem}", since=since)
+        return Blocker(f"{unhealthy.name} is not healthy: {unhealthy.problem}", since=since)
     if updating := next((place for place in started if place.app), None):
-        return Obstacle(f"{updating.name} is updating {updating.app}", since=since)
+        return Blocker(f"{updating.name} is updating {updating.app}", since=since)
     names = [place.name for place in started]
     shown = ", ".join(names[:3]) + (" and others" if len(names) > 3 else "")
-    return Obstacle(f"{shown} {'is' if len(names) == 1 else 'are'} rebooting", since=since)
+    return Blocker(f"{shown} {'is' if len(names) == 1 else 'are'} rebooting", since=since)
 
 
 def missed_services(entries: Mapping[str, KeyValue], name: str, down: set[str]) -> Iterator[str]:

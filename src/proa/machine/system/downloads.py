@@ -23,8 +23,8 @@ _CONTENT_RANGE = re.compile(r"bytes ([0-9]{1,18})-([0-9]{1,18})/([0-9]{1,18})")
 
 
 @dataclass(frozen=True)
-class Patience:
-    """How long a download may take, in seconds and bytes. The defaults are update_engine's.
+class Timeouts:
+    """Timeouts, retries and the rate limit of a download. The defaults are update_engine's.
 
     A download has stalled if it brings fewer than ``slow_bytes`` bytes per second for ``slow_for``
     seconds. ``retries`` limits the consecutive tries that bring less than that. ``rate`` is the
@@ -40,33 +40,33 @@ class Patience:
     rate: int = 0
 
 
-PATIENCE = Patience()
+TIMEOUTS = Timeouts()
 
 
 class WrongSize(FetchError):
     """The file on the server is not as long as the signed one."""
 
 
-def post(url: str, body: bytes, headers: dict[str, str], limit: int, patience: Patience) -> bytes:
+def post(url: str, body: bytes, headers: dict[str, str], limit: int, timeouts: Timeouts) -> bytes:
     """POST ``body`` and return the answer of at most ``limit`` bytes, or raise FetchError."""
-    with request("POST", url, headers, body, idle=patience.connect) as response:
-        return b"".join(_paced(response, patience, limit))
+    with request("POST", url, headers, body, idle=timeouts.connect) as response:
+        return b"".join(_paced(response, timeouts, limit))
 
 
-def get(url: str, limit: int, patience: Patience) -> Iterator[bytes]:
+def get(url: str, limit: int, timeouts: Timeouts) -> Iterator[bytes]:
     """Yield a small file of at most ``limit`` bytes, or raise FetchError."""
     if url.startswith(_FILE):
         yield from _read_file(url, 0, limit)
         return
-    with request("GET", url, idle=patience.connect) as response:
-        yield from _paced(response, patience, limit)
+    with request("GET", url, idle=timeouts.connect) as response:
+        yield from _paced(response, timeouts, limit)
 
 
 def download(
     url: str,
     start: int,
     size: int,
-    patience: Patience,
+    timeouts: Timeouts,
     pause: Callable[[float], None] = time.sleep,
     *,
     end: int | None = None,
@@ -81,10 +81,10 @@ def download(
     while start < end:
         received = 0
         try:
-            for chunk in _range(url, start, end, size, patience):
+            for chunk in _range(url, start, end, size, timeouts):
                 start += len(chunk)
                 received += len(chunk)
-                if received >= patience.slow_bytes * patience.slow_for:
+                if received >= timeouts.slow_bytes * timeouts.slow_for:
                     empty_tries = 0
                 yield chunk
             if start >= end:
@@ -95,12 +95,12 @@ def download(
                 raise
             failure = error
         empty_tries += 1
-        if empty_tries > patience.retries:
+        if empty_tries > timeouts.retries:
             raise failure
-        pause(min(patience.pause * 2 ** (empty_tries - 1), patience.longest_pause))
+        pause(min(timeouts.pause * 2 ** (empty_tries - 1), timeouts.longest_pause))
 
 
-def _range(url: str, start: int, end: int, size: int, patience: Patience) -> Iterator[bytes]:
+def _range(url: str, start: int, end: int, size: int, timeouts: Timeouts) -> Iterator[bytes]:
     """Yield what one request brings of the bytes from ``start`` to ``end``."""
     if url.startswith(_FILE):
         yield from _read_file(url, start, end, size)
@@ -108,7 +108,7 @@ def _range(url: str, start: int, end: int, size: int, patience: Patience) -> Ite
     headers = {}
     if start or end < size:
         headers["Range"] = f"bytes={start}-{end - 1 if end < size else ''}"
-    with request("GET", url, headers, idle=patience.connect) as response:
+    with request("GET", url, headers, idle=timeouts.connect) as response:
         place = response.place
         skip = 0
         if response.status == 206:
@@ -124,7 +124,7 @@ def _range(url: str, start: int, end: int, size: int, patience: Patience) -> Ite
         if total is not None and total != size:
             message = f"the file has {total} bytes instead of the signed {size}"
             raise WrongSize(message, place=place, temporary=False)
-        for chunk in _paced(response, patience):
+        for chunk in _paced(response, timeouts):
             data = chunk[skip:]
             skip -= len(chunk) - len(data)
             if end == size and len(data) > size - start:
@@ -159,20 +159,20 @@ def _read_file(url: str, start: int, end: int, size: int | None = None) -> Itera
         raise FetchError(reason, place=shown(url), status=status, temporary=False) from None
 
 
-def _paced(response: Response, patience: Patience, limit: float = math.inf) -> Iterator[bytes]:
+def _paced(response: Response, timeouts: Timeouts, limit: float = math.inf) -> Iterator[bytes]:
     """Yield a body no faster than the rate limit, or raise FetchError if it is too slow."""
     since = time.monotonic()
     received = 0
     # Unread data fills the socket's buffer, and TCP then slows the server down.
-    most = min(CHUNK, max(1024, patience.rate // 10)) if patience.rate else CHUNK
+    most = min(CHUNK, max(1024, timeouts.rate // 10)) if timeouts.rate else CHUNK
     for chunk in response.chunks(limit, most):
         yield chunk
         received += len(chunk)
-        if patience.rate:
-            time.sleep(max(0.0, received / patience.rate - (time.monotonic() - since)))
+        if timeouts.rate:
+            time.sleep(max(0.0, received / timeouts.rate - (time.monotonic() - since)))
         now = time.monotonic()
-        if now - since > patience.slow_for:
-            if received < patience.slow_bytes * (now - since):
+        if now - since > timeouts.slow_for:
+            if received < timeouts.slow_bytes * (now - since):
                 message = f"stalled: {received} bytes in {now - since:.0f} s"
                 raise FetchError(message, place=response.place)
             since = now

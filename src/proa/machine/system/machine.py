@@ -73,7 +73,7 @@ def in_child(work: Callable[[], Any]) -> Any:
     reader, writer = os.pipe()
     child = os.fork()
     if child == 0:
-        _be_child(work, writer)
+        _run_child(work, writer)
     os.close(writer)
     try:
         with os.fdopen(reader, "rb") as pipe:
@@ -92,7 +92,7 @@ def in_child(work: Callable[[], Any]) -> Any:
     return result
 
 
-def _be_child(work: Callable[[], Any], pipe: int) -> NoReturn:
+def _run_child(work: Callable[[], Any], pipe: int) -> NoReturn:
     import pickle
 
     status = 1

@@ -64,12 +64,12 @@ class ArgumentStatus:
 
 
 def choose(
-    lines: Iterable[str], committed: tuple[str, ...], built_in: Collection[str], obstacle: str
+    lines: Iterable[str], committed: tuple[str, ...], built_in: Collection[str], blocker: str
 ) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Return the arguments that the machine should add, and warnings about the others.
 
     Each word is an argument, or ``-`` and one that must not exist. A repeated line counts once.
-    ``built_in`` are those of the boot image. ``obstacle`` is why the machine cannot add any.
+    ``built_in`` are those of the boot image. ``blocker`` is why the machine cannot add any.
     """
     added = []
     removed = []
@@ -93,9 +93,9 @@ def choose(
     if len(" ".join(wanted)) > _MAX_LENGTH:
         warnings.append(f"the kernel arguments have more than {_MAX_LENGTH} characters; ignored")
         wanted = committed
-    elif obstacle and missing:
-        warnings.append(f"cannot add the kernel arguments {missing}: {obstacle}")
-    if obstacle or not (missing or committed):
+    elif blocker and missing:
+        warnings.append(f"cannot add the kernel arguments {missing}: {blocker}")
+    if blocker or not (missing or committed):
         wanted = committed
     return wanted, tuple(warnings)
 
@@ -156,7 +156,7 @@ class Arguments:
         """Read the owner's files, the ESP and the record of the last trial."""
         system = self._system
         tried = self.tried
-        obstacle = self._obstacle()
+        blocker = self._blocker()
         lists = (path for path in listing(system.path(KERNEL_ARGUMENTS)) if path.is_file())
         lines = []
         for path in lists:
@@ -168,8 +168,8 @@ class Arguments:
 
             with contextlib.suppress(pe.PeError):  # an update must be able to replace it
                 built_in = pe.read_text(image, ".cmdline").split()
-        committed = () if obstacle else self._loaders.arguments(self._trial.slot)
-        wanted, warnings = choose(lines, committed, built_in, obstacle)
+        committed = () if blocker else self._loaders.arguments(self._trial.slot)
+        wanted, warnings = choose(lines, committed, built_in, blocker)
         left = self._loaders.argument_tries()
         phase = phase_of(wanted, committed, tried, left, running, system.boot_id)
         reason = failure(tried, system.boot_id) if tried and phase is ArgumentPhase.FAILED else ""
@@ -181,7 +181,7 @@ class Arguments:
             warnings=warnings,
         )
 
-    def _obstacle(self) -> str:
+    def _blocker(self) -> str:
         """Return why this machine cannot add kernel arguments, or ""."""
         if self._system.in_memory:
             return "this system runs in memory; add them where the machine boots it"

@@ -20,15 +20,15 @@ def check(system: System, manifest: Manifest) -> None:
     if new < WITHOUT_V2 or not etcd_settings.is_member(system):
         return
     old = installed(system)
-    obstacles = []
+    blockers = []
     if new > (old[0], old[1] + 1):
-        obstacles = [f"etcd cannot skip version {old[0]}.{old[1] + 1}"]
+        blockers = [f"etcd cannot skip version {old[0]}.{old[1] + 1}"]
     elif old < WITHOUT_V2:
         # The updater's unit may not read the data.
         program = (sys.executable, "-I", "-m", "proa.machine.cluster.readiness")
-        obstacles = json.loads(system.output(*UNCONFINED, "--", *program).splitlines()[-1])
-    if obstacles:
-        message = f"{manifest.version} has etcd {new[0]}.{new[1]}: {'; '.join(obstacles)}"
+        blockers = json.loads(system.output(*UNCONFINED, "--", *program).splitlines()[-1])
+    if blockers:
+        message = f"{manifest.version} has etcd {new[0]}.{new[1]}: {'; '.join(blockers)}"
         hint = 'see "Prepare for etcd 3.6" in Proa\'s docs/guides/clusters.md'
         raise MachineError(Code.UNEXPECTED, message, hint)
 

@@ -36,7 +36,7 @@ _ERRORS = "/run/proa-extensions"
 """Where /usr/lib/proa/extensions writes NAME.error if it cannot merge an extension."""
 
 _MAX_METADATA = 8 << 20
-_SHORT_PATIENCE = downloads.Patience(connect=5, slow_for=5)
+_SHORT_TIMEOUTS = downloads.Timeouts(connect=5, slow_for=5)
 _UNREADABLE = (http.FetchError, ValueError, LookupError, TypeError, RecursionError)
 
 
@@ -95,16 +95,16 @@ def remove_if_damaged(system: System, name: str) -> None:
             system.files.remove(path)
 
 
-def fetch_for_running(system: System, patience: downloads.Patience, report: Report) -> None:
+def fetch_for_running(system: System, timeouts: downloads.Timeouts, report: Report) -> None:
     """Download the enabled extensions that the running version lacks."""
-    fetch(system, Offer(running(system).version, (_repository(system),)), patience, report)
+    fetch(system, Offer(running(system).version, (_repository(system),)), timeouts, report)
 
 
-def fetch_one(system: System, name: str, patience: downloads.Patience, report: Report) -> None:
+def fetch_one(system: System, name: str, timeouts: downloads.Timeouts, report: Report) -> None:
     """Download an extension of the running version, even if it is not enabled."""
     offer = Offer(running(system).version, (_repository(system),))
     if not is_here(system, name, str(offer.version)):
-        _fetch(system, name, offer, patience, report)
+        _fetch(system, name, offer, timeouts, report)
 
 
 def _repository(system: System) -> str:
@@ -131,7 +131,7 @@ def _targets(repository: str) -> set[str]:
     """Return the files that a repository lists; none if it does not exist."""
 
     def read(file: str) -> Any:
-        pieces = downloads.get(f"{repository}metadata/{file}", _MAX_METADATA, _SHORT_PATIENCE)
+        pieces = downloads.get(f"{repository}metadata/{file}", _MAX_METADATA, _SHORT_TIMEOUTS)
         return json.loads(b"".join(pieces))["signed"]
 
     try:
@@ -148,7 +148,7 @@ def _targets(repository: str) -> set[str]:
 def fetch(
     system: System,
     offer: Offer,
-    patience: downloads.Patience,
+    timeouts: downloads.Timeouts,
     report: Report,
     packages: Collection[str] = (),
 ) -> None:
@@ -166,7 +166,7 @@ def fetch(
         if name in included and (is_running or {*known(system)[name]} <= {*packages}):
             continue
         try:
-            _fetch(system, name, offer, patience, report)
+            _fetch(system, name, offer, timeouts, report)
         except MachineError as error:
             if is_running or name in included or is_here(system, name, running_version):
                 raise
@@ -182,7 +182,7 @@ def clean(system: System, versions: Collection[str]) -> None:
 
 
 def _fetch(
-    system: System, name: str, offer: Offer, patience: downloads.Patience, report: Report
+    system: System, name: str, offer: Offer, timeouts: downloads.Timeouts, report: Report
 ) -> None:
     version = str(offer.version)
     part = variant.qualified(name, system.architecture)
@@ -195,7 +195,7 @@ def _fetch(
         from proa.machine.update import trust  # large; the child's memory is freed afterwards
 
         return trust.find_release(
-            system, offer, root_hash, patience, report, metadata=f"tuf-{part}"
+            system, offer, root_hash, timeouts, report, metadata=f"tuf-{part}"
         )
 
     try:
@@ -205,7 +205,7 @@ def _fetch(
             raise _not_published(name, version) from None
         message = f"the extension {name} of {version} is not available: {error.message}"
         raise MachineError(Code(error.code), message, error.hint) from None
-    _write(system, f"{IMAGES}/{name}-{version}", release, before, patience, report)
+    _write(system, f"{IMAGES}/{name}-{version}", release, before, timeouts, report)
     report(f"downloaded the extension {name} of {version}")
 
 
@@ -269,7 +269,7 @@ def _write(
     target: str,
     release: Release,
     before: Path | None,
-    patience: downloads.Patience,
+    timeouts: downloads.Timeouts,
     report: Report,
 ) -> None:
     """Write an image, its hash tree and its root hash. The root hash comes last."""
@@ -279,7 +279,7 @@ def _write(
     if system.free(directory) < file.size + file.size // 64:
         message = f"{target}.raw needs {size_words(file.size)} of free space on /"
         raise MachineError(Code.NO_ROOM, message, "free some space on /")
-    mirrors = payload.Mirrors(system, patience, report)
+    mirrors = payload.Mirrors(system, timeouts, report)
     image = system.path(f"{target}.raw")
     choice = plan.choose(
         release.payloads,

@@ -12,7 +12,7 @@ from proa.machine.update import settings, signing
 from proa.machine.update.server import Server
 from proa.machine.update.state import Store
 
-_PATIENCE = downloads.Patience(connect=3, slow_for=3, retries=0)
+_TIMEOUTS = downloads.Timeouts(connect=3, slow_for=3, retries=0)
 _SECONDS = 6
 """The limit for the whole report. It also covers a DNS server that does not answer."""
 
@@ -22,7 +22,7 @@ def leave(system: System) -> None:
     config = settings.read(system)
     # A machine without a key has never sent a request, so no server misses it.
     if config.reports and signing.public_key(system):
-        server = Server(system, config, running(system), _PATIENCE, scheduled=True, leaving=True)
+        server = Server(system, config, running(system), _TIMEOUTS, scheduled=True, leaving=True)
         server.leave(Store(system))
 
 

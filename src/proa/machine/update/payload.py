@@ -86,9 +86,9 @@ class Part(Protocol):
 class Mirrors:
     """Downloads from several mirrors. ``fetched`` is how many bytes came from them."""
 
-    def __init__(self, system: System, patience: downloads.Patience, report: Report) -> None:
+    def __init__(self, system: System, timeouts: downloads.Timeouts, report: Report) -> None:
         self._pause = system.sleep
-        self._patience = patience
+        self._timeouts = timeouts
         self._report = report
         self.fetched = 0
 
@@ -106,7 +106,7 @@ class Mirrors:
                 while True:
                     begun = part.size
                     for chunk in downloads.download(
-                        url, start + begun, size, self._patience, self._pause, end=end
+                        url, start + begun, size, self._timeouts, self._pause, end=end
                     ):
                         self.fetched += len(chunk)
                         part.add(chunk)

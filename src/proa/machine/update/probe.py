@@ -23,7 +23,7 @@ from proa.wire.findings import Condition, Finding, Kind, State
 
 PART = "updater"
 UNIT = "proa-update.service"
-PATIENCE = downloads.Patience(connect=10, slow_for=10, retries=0)
+TIMEOUTS = downloads.Timeouts(connect=10, slow_for=10, retries=0)
 _QUESTION = "/run/proa/probe"
 _ANSWER = "/run/proa/probe.json"
 # All other errors may end without a change on this machine.
@@ -106,7 +106,7 @@ def _try_update(system: System) -> None:
     else:
         offer = None
         with contextlib.suppress(Postponed):
-            offer = Server(system, config, running(system), PATIENCE).check(store)
+            offer = Server(system, config, running(system), TIMEOUTS).check(store)
         _verify(system, offer.bases if offer else (*store.load().repositories, own))
 
 
@@ -131,7 +131,7 @@ def _verify(system: System, bases: Sequence[str]) -> None:
                 shutil.copyfile(system.state_dir / "tuf" / name, f"{metadata}/{name}")
         for base in dict.fromkeys(bases):
             try:
-                trust.Repository(system, base, PATIENCE, metadata)
+                trust.Repository(system, base, TIMEOUTS, metadata)
                 return
             except MachineError as error:
                 errors.append(error)

@@ -182,12 +182,12 @@ class _Updater:
         self._report = report
         self._on_progress = on_progress
         self._running = running(system)
-        self._patience = downloads.Patience(rate=config.download_rate)
+        self._timeouts = downloads.Timeouts(rate=config.download_rate)
         self._server = Server(
             system,
             config,
             self._running,
-            self._patience,
+            self._timeouts,
             options.scheduled,
             version=options.version,
         )
@@ -266,7 +266,7 @@ class _Updater:
             self._store.change(lambda state: state.allowing(self._offered))
             downgrade.record(self._system, step)
         packages = {package.name for package in release.manifest.packages}
-        extensions.fetch(self._system, offer, self._patience, self._report, packages)
+        extensions.fetch(self._system, offer, self._timeouts, self._report, packages)
         self._report(f"downloading {download}")
         self._store.update(repositories=offer.bases, blocked=None)
         release = dataclasses.replace(release, is_from_owner=bool(self._options.source))
@@ -346,7 +346,7 @@ class _Updater:
             from proa.machine.update import trust  # large; the child's memory is freed afterwards
 
             return trust.find_release(
-                self._system, offer, self._disk.active.root_hash, self._patience, self._report
+                self._system, offer, self._disk.active.root_hash, self._timeouts, self._report
             )
 
         release: stage.Release = self._system.apart(find)
@@ -424,7 +424,7 @@ class _Updater:
             f"writing {version} to slot {disk.passive.name}; slot {disk.running} keeps running"
         )
         staging = stage.Staging(
-            self._system, release, self._patience, self._progress_publisher(version), self._report
+            self._system, release, self._timeouts, self._progress_publisher(version), self._report
         )
         self._record_transfer(staging.run())
         expect_reboot(self._system)

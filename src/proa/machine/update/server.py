@@ -43,7 +43,7 @@ class Server:
     system: System
     config: Config
     running: Running
-    patience: downloads.Patience = downloads.PATIENCE
+    timeouts: downloads.Timeouts = downloads.TIMEOUTS
     scheduled: bool = False
     """True if a timer has started the request, not the owner."""
     leaving: bool = False
@@ -134,7 +134,7 @@ class Server:
         """Send a request. With an observation, it is an update check."""
         if static.base_of(self.config.server):
             running = self.running.version
-            return static.answer(self.system, self.config, running, self.patience, self.version)
+            return static.answer(self.system, self.config, running, self.timeouts, self.version)
         self._check_allowed()
         with signing.turn(self.system):
             state = store.load()
@@ -175,7 +175,7 @@ class Server:
             if not self.leaving and _has_left(self.system):
                 raise MachineError(Code.SERVER_UNREACHABLE, "this machine is shutting down")
             headers = {"Content-Type": omaha.CONTENT_TYPE, report.HEADER: signed}
-            return downloads.post(self.config.server, body, headers, omaha.MAX_BYTES, self.patience)
+            return downloads.post(self.config.server, body, headers, omaha.MAX_BYTES, self.timeouts)
 
         try:
             return send("")

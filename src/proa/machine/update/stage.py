@@ -110,7 +110,7 @@ class Staging:
         self,
         system: System,
         release: Release,
-        patience: downloads.Patience,
+        timeouts: downloads.Timeouts,
         progress: Progress,
         report: Report,
     ) -> None:
@@ -123,7 +123,7 @@ class Staging:
         self._disk = slot.find(system)
         self._store = Store(system)
         self._loaders = Loaders(system)
-        self._mirrors = payload.Mirrors(system, patience, report)
+        self._mirrors = payload.Mirrors(system, timeouts, report)
         self._paths = {
             manifest.USR: self._disk.passive.usr.node,
             manifest.USR_VERITY: self._disk.passive.verity.node,

@@ -70,7 +70,7 @@ def for_another_attempt(now: Condition, inconclusive: InconclusiveVersion) -> Co
 
 def arm_arguments(system: System, condition: Condition, report: Report) -> None:
     """Record the condition of this machine, and give new kernel arguments a boot entry."""
-    server = Server(system, settings.read(system), running(system), probe.PATIENCE)
+    server = Server(system, settings.read(system), running(system), probe.TIMEOUTS)
     updater = _updater(system, lambda: server.report(Store(system)) is not None)
     Arguments(system, report).arm({**condition, **updater})
 
@@ -146,7 +146,7 @@ def at_reboot(system: System, ask_cluster: AskCluster, report: Report) -> None:
     elif candidate.passed_in == system.boot_id:
         store.update(before=findings.dump(observe.condition(system)))
     elif trial.phase is Phase.STAGED and not (trial.is_armed and store.load().before):
-        server = Server(system, settings.read(system), running(system), probe.PATIENCE)
+        server = Server(system, settings.read(system), running(system), probe.TIMEOUTS)
         with progress.lock(system, seconds=30):
             try:
                 offer = server.check(store)

@@ -41,7 +41,7 @@ def as_server(place: str) -> str:
 
 
 def answer(
-    system: System, config: Config, running: Version, patience: downloads.Patience, version: str
+    system: System, config: Config, running: Version, timeouts: downloads.Timeouts, version: str
 ) -> omaha.AppResponse:
     """Return what an update server would answer. A ``version`` replaces that of the channel."""
     base = base_of(config.server)
@@ -51,7 +51,7 @@ def answer(
     def decide() -> omaha.AppResponse:
         from proa.machine.update import trust  # large; the child's memory is freed afterwards
 
-        return _decide(system, trust.Repository(system, base, patience), config.group, running)
+        return _decide(system, trust.Repository(system, base, timeouts), config.group, running)
 
     response: omaha.AppResponse = system.apart(decide)
     return response

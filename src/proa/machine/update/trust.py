@@ -48,7 +48,7 @@ def find_release(
     system: System,
     offer: Offer,
     running: str,
-    patience: downloads.Patience,
+    timeouts: downloads.Timeouts,
     report: Report,
     metadata: str = "tuf",
 ) -> Release:
@@ -60,7 +60,7 @@ def find_release(
     errors: list[MachineError] = []
     for number, base in enumerate(offer.bases, start=1):
         try:
-            repository = Repository(system, base, patience, metadata)
+            repository = Repository(system, base, timeouts, metadata)
             return _read_release(system, offer, running, repository, report)
         except MachineError as error:
             if error.code not in _FAULT_OF_MIRROR:
@@ -156,18 +156,18 @@ class Repository:
     """One consistent state of a TUF repository. Its base URL ends with a slash."""
 
     def __init__(
-        self, system: System, base_url: str, patience: downloads.Patience, directory: str = "tuf"
+        self, system: System, base_url: str, timeouts: downloads.Timeouts, directory: str = "tuf"
     ) -> None:
         self.base = base_url
         self.name = http.shown(base_url)
-        self._patience = patience
+        self._timeouts = timeouts
         metadata = system.state_dir / directory
         _seed(system, metadata)
         try:
             self._updater = Updater(
                 metadata_dir=str(metadata),
                 metadata_base_url=f"{self.base}metadata/",
-                fetcher=_Fetcher(patience),
+                fetcher=_Fetcher(timeouts),
                 config=UpdaterConfig(prefix_targets_with_hash=True),
             )
             self._updater.refresh()
@@ -235,7 +235,7 @@ class Repository:
                 f"{http.shown(url)} is too large: {file.length} of at most {limit} bytes",
             )
         try:
-            data = b"".join(downloads.download(url, 0, file.length, self._patience))
+            data = b"".join(downloads.download(url, 0, file.length, self._timeouts))
         except downloads.WrongSize as error:
             raise MachineError(Code.PAYLOAD_MISMATCH, str(error)) from None
         except http.FetchError as error:
@@ -297,12 +297,12 @@ def _number(value: object) -> int:
 class _Fetcher(FetcherInterface):
     """Downloads metadata with our own timeouts and retries."""
 
-    def __init__(self, patience: downloads.Patience) -> None:
-        self._patience = patience
+    def __init__(self, timeouts: downloads.Timeouts) -> None:
+        self._timeouts = timeouts
 
     def _fetch(self, url: str) -> Iterator[bytes]:
         try:
-            yield from downloads.get(url, _MAX_METADATA, self._patience)
+            yield from downloads.get(url, _MAX_METADATA, self._timeouts)
         except http.FetchError as error:
             if error.status is not None:
                 raise exceptions.DownloadHTTPError(str(error), error.status) from None

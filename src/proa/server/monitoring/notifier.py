@@ -32,8 +32,8 @@ _CLAIM_SECONDS = 3 * webhook.TIMEOUT_SECONDS
 _SHORTEST_RETRY = 5
 _LONGEST_RETRY = 300
 _KEPT = timedelta(days=1)
-_RATE_LIMIT_PATIENCE = timedelta(minutes=5)
-_DATABASE_PATIENCE = timedelta(minutes=1)
+_RATE_LIMIT_GRACE_PERIOD = timedelta(minutes=5)
+_DATABASE_GRACE_PERIOD = timedelta(minutes=1)
 _ANNOUNCED = pydantic.TypeAdapter(dict[str, Announced])
 _NOTIFICATION = pydantic.TypeAdapter(Notification)
 _log = logging.getLogger("proa.server")
@@ -88,7 +88,7 @@ class Notifier:
         self._database_fails_since = self._database_fails_since or now
         if (
             self._database_notification is None
-            and now - self._database_fails_since >= _DATABASE_PATIENCE
+            and now - self._database_fails_since >= _DATABASE_GRACE_PERIOD
         ):
             notification = Notification(server.failing(cause))
             webhook.post(self._url, _message(notification, int(now.timestamp()), stamp(now)))
@@ -183,7 +183,7 @@ def _record(
         after = replace(after, position=queued.id - 1, failing_since=since)
         if isinstance(failure, webhook.RateLimited):
             retry = now.timestamp() + failure.seconds
-        is_brief = isinstance(failure, webhook.RateLimited) and lasted < _RATE_LIMIT_PATIENCE
+        is_brief = isinstance(failure, webhook.RateLimited) and lasted < _RATE_LIMIT_GRACE_PERIOD
         reason = before.failure if is_brief else failure.message
         after = replace(after, paused_until=retry, failure=reason)
     outbox.save_delivery(db, after)

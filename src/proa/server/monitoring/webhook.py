@@ -25,7 +25,7 @@ LONGEST_WAIT = 3600
 
 _DEFAULT_WAIT = 5
 _ATTEMPTS = 3
-_PATIENCE = 60
+_LONGEST_WAIT = 60
 # These are not about the message.
 _UNAVAILABLE = (
     HTTPStatus.REQUEST_TIMEOUT,
@@ -78,7 +78,7 @@ def post(url: str, message: ChatMessage) -> None:
         raise failure(f"the webhook has answered with status {answer.status_code}")
 
 
-def post_patiently(
+def post_with_retries(
     url: str, message: ChatMessage, sleep: Callable[[float], None] = time.sleep
 ) -> None:
     """Send a message, and wait if the receiver asks for a short pause."""
@@ -86,7 +86,7 @@ def post_patiently(
         try:
             post(url, message)
         except RateLimited as error:
-            if error.seconds > _PATIENCE:
+            if error.seconds > _LONGEST_WAIT:
                 raise
             sleep(error.seconds)
         else:

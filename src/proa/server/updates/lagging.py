@@ -7,8 +7,8 @@ from datetime import datetime, timedelta
 from proa.server.model import Channel, Machine, Trust, stamp
 from proa.server.updates import waves
 
-PATIENCE = timedelta(days=1)
-PATIENCE_WITH_WINDOW = timedelta(days=8)
+GRACE_PERIOD = timedelta(days=1)
+GRACE_PERIOD_WITH_WINDOW = timedelta(days=8)
 """A reboot window may be weekly."""
 
 
@@ -27,8 +27,8 @@ def after_check(
     if before.missing and not machine.has_window:
         since += now - datetime.fromisoformat(before.last_seen)
         machine = machine._replace(behind_since=stamp(since))
-    patience = PATIENCE_WITH_WINDOW if machine.has_window else PATIENCE
-    return machine._replace(lagging=1) if now - since > patience else machine
+    grace_period = GRACE_PERIOD_WITH_WINDOW if machine.has_window else GRACE_PERIOD
+    return machine._replace(lagging=1) if now - since > grace_period else machine
 
 
 def _is_behind(machine: Machine, channel: Channel | None) -> bool:

@@ -51,16 +51,16 @@ def delay(db: Connection, rollout: Rollout, seconds: int) -> None:
     for bucket in holders:
         if waves.stage_of(bucket, rollout) not in (Stage.OFFERED, Stage.STAGED):
             continue
-        patience = _patience(bucket, rollout.rules, others_wait)
-        if age > patience:  # this spares a large fleet the search at most times
-            late = machines.in_bucket(bucket) & machines.in_stage_before(seconds - patience)
+        timeout = _start_timeout(bucket, rollout.rules, others_wait)
+        if age > timeout:  # this spares a large fleet the search at most times
+            late = machines.in_bucket(bucket) & machines.in_stage_before(seconds - timeout)
             if machines.update(db, late, stage=Stage.DELAYED, stage_since=seconds):
                 has_delayed = True
     if has_delayed:
         _take_places_of_delayed(db, rollout, seconds)
 
 
-def _patience(bucket: Bucket, rules: Rules, others_wait: bool) -> int:
+def _start_timeout(bucket: Bucket, rules: Rules, others_wait: bool) -> int:
     """Return the seconds that some machines may take to start the version."""
     if bucket.status is Status.FAILED:  # they cannot download it
         return min(rules.silent_seconds, rules.patience_seconds)

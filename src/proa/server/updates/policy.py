@@ -156,8 +156,8 @@ def hold(machine: Machine, rollout: Rollout, *, manual: bool = False) -> Decisio
         state = rollout.state.replace("-", " ")
         return _refuse(Reason.ROLLOUT_STOPPED, f"the rollout of {version} was {state}")
     if waves.is_left_out(machine, rollout):
-        obstacle = variants.obstacle(machine, version, rollout.variants)
-        return _refuse(Reason.NO_SUITABLE_VARIANT, obstacle)
+        blocker = variants.blocker(machine, version, rollout.variants)
+        return _refuse(Reason.NO_SUITABLE_VARIANT, blocker)
     if not waves.needs(machine, rollout):
         return None  # _offer finds the reason
 
@@ -247,8 +247,8 @@ def _offer(
         return _refuse(Reason.AHEAD, f"already runs a newer version than {version}")
     if variants.fits(machine, release.variants) or unreported_variant.is_vouched_for(machine):
         return Decision(release, reason, f"from {source}")
-    obstacle = variants.obstacle(machine, version, release.variants)
-    return Decision(None, Reason.NO_SUITABLE_VARIANT, obstacle, unfit=release)
+    blocker = variants.blocker(machine, version, release.variants)
+    return Decision(None, Reason.NO_SUITABLE_VARIANT, blocker, unfit=release)
 
 
 def _refuse(reason: Reason, explanation: str) -> Decision:

@@ -29,9 +29,9 @@ def unfit(rollout: Rollout, buckets: Mapping[Bucket, int]) -> list[str]:
     found = Counter[str]()
     for bucket, number in buckets.items():
         if waves.is_left_out(bucket, rollout):
-            obstacle = variants.obstacle(bucket, rollout.version, rollout.variants)
+            blocker = variants.blocker(bucket, rollout.version, rollout.variants)
             remedy = variants.remedy(bucket, rollout.version, rollout.variants)
-            found[f"{obstacle}. {remedy}"] += number
+            found[f"{blocker}. {remedy}"] += number
     return [
         printable(f"{count(number)} cannot get this release: {text}")
         for text, number in found.most_common(_MAX_UNFIT)
@@ -77,7 +77,7 @@ def about_way_back(
     for bucket, number in buckets.items():
         is_due = bucket.version == rollout.version and not bucket.pin
         if is_due and not variants.fits(bucket, release.variants):
-            found[variants.obstacle(bucket, release.version, release.variants)] += number
+            found[variants.blocker(bucket, release.version, release.variants)] += number
     for reason, number in found.most_common(_MAX_UNFIT):
         yield (
             f"{count(number)} cannot return: {reason}. Choose another release for them with "

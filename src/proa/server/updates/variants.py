@@ -24,15 +24,15 @@ def fits(machine: Bucket | Machine, available: Sequence[str]) -> bool:
     return not available or bool(received(machine, available))
 
 
-def obstacle(machine: Bucket | Machine, version: str, available: Sequence[str]) -> str:
+def blocker(machine: Bucket | Machine, version: str, available: Sequence[str]) -> str:
     """Return why a version does not fit a machine."""
     if unreported_variant.applies(machine):
-        return unreported_variant.obstacle(machine, version, available)
+        return unreported_variant.blocker(machine, version, available)
     return f"{version} lacks the variant {machine.variant}"
 
 
 def remedy(machine: Bucket | Machine, version: str, available: Sequence[str]) -> str:
-    """Return what the owner can do about the :func:`obstacle`, as a sentence."""
+    """Return what the owner can do about the :func:`blocker`, as a sentence."""
     if unreported_variant.applies(machine):
         return unreported_variant.remedy(machine, version)
     architecture = variant.architecture(machine.variant)

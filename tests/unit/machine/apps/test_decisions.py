@@ -91,7 +91,7 @@ def test_the_list_of_changes_has_no_values():
     assert validation.changes(old, old) == ()
 
 
-def test_a_health_check_of_the_image_starts_early_and_keeps_its_patience():
+def test_a_health_check_of_the_image_starts_early_and_keeps_its_timeout():
     image = {"Config": {"Healthcheck": {"Test": ["CMD", "true"], "Interval": 20 * 10**9}}}
     completed = model.complete(revision({"web": {}}), {"web": image}, "", {})["services"]["web"]
     assert completed["healthcheck"] == {"start_interval": "500ms", "start_period": "60s"}

@@ -36,8 +36,8 @@ class Fake:
         path.write_bytes(content if isinstance(content, bytes) else content.encode())
         return str(path)
 
-    def call(self, *arguments: str, patience: float = 5) -> int:
-        return main(arguments, self.machine, patience)
+    def call(self, *arguments: str, timeout: float = 5) -> int:
+        return main(arguments, self.machine, timeout)
 
 
 @pytest.fixture
@@ -100,7 +100,7 @@ def test_version_and_help_need_no_source(fake: Fake, capsys: pytest.CaptureFixtu
 def test_oem_selects_the_sources(fake: Fake, monkeypatch: pytest.MonkeyPatch) -> None:
     selected: dict[str, str] = {}
     monkeypatch.setattr(
-        coreos_cloudinit, "select", lambda flags, machine, patience: selected.update(flags)
+        coreos_cloudinit, "select", lambda flags, machine, timeout: selected.update(flags)
     )
     assert fake.call("-oem", "rackspace-onmetal") == 1
     assert selected["from-configdrive"] == "/media/configdrive"
@@ -180,7 +180,7 @@ def test_keys_with_another_ssh_key_name_are_added(fake: Fake) -> None:
 def test_waiting_for_a_source_has_a_time_limit(
     fake: Fake, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert fake.call("-from-file", str(fake.root / "nothing"), patience=0.01) == 1
+    assert fake.call("-from-file", str(fake.root / "nothing"), timeout=0.01) == 1
     assert capsys.readouterr().err.splitlines()[-1] == "No datasources available in time"
 
 
@@ -193,7 +193,7 @@ def test_the_first_available_source_is_used(fake: Fake, capsys: pytest.CaptureFi
 def test_an_unsupported_cloud_fails_immediately(
     fake: Fake, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert fake.call("-from-cloudsigma-metadata", patience=60) == 1
+    assert fake.call("-from-cloudsigma-metadata", timeout=60) == 1
     assert "this cloud is not supported" in capsys.readouterr().err
 
 
@@ -234,7 +234,7 @@ def test_the_last_url_on_the_kernel_command_line_is_used(
 def test_an_unavailable_url_is_reported(
     fake: Fake, server_url: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    assert fake.call("-from-url", f"{server_url}/nothing", patience=0.5) == 1
+    assert fake.call("-from-url", f"{server_url}/nothing", timeout=0.5) == 1
     assert capsys.readouterr().err.splitlines()[-1] == "No datasources available in time"
 
 

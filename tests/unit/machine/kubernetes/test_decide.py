@@ -63,7 +63,7 @@ def test_a_control_plane_is_lost_only_after_a_long_absence(third, member, is_rem
     ],
 )
 def test_a_reboot_waits_if_it_would_cost_a_quorum_that_waiting_can_keep(voters, silent, may_reboot):
-    assert (decide.reboot_obstacle(voters, list(silent)) == "") == may_reboot
+    assert (decide.reboot_blocker(voters, list(silent)) == "") == may_reboot
 
 
 def test_a_node_is_deleted_only_if_the_cluster_has_dropped_its_machine():
@@ -134,7 +134,7 @@ def test_an_upgrade_stops_at_a_node_that_does_not_become_ready():
     assert decide.next_to_upgrade([done, *others], PLANES, "1.35") == "c"
     for stuck in (replace(done, is_ready=False), replace(done, is_drained=True)):
         assert decide.next_to_upgrade([stuck, *others], PLANES, "1.35") == ""
-    assert decide.upgrade_obstacle(others, PLANES) == "b is not Ready"
+    assert decide.upgrade_blocker(others, PLANES) == "b is not Ready"
 
 
 @given(st.permutations(nodes(a="1.34", b="1.34", c="1.34", d="1.34")))

@@ -84,10 +84,10 @@ def host(tmp_path, monkeypatch):
 
 @pytest.fixture
 def control_plane(host, monkeypatch):
-    async def no_obstacle(*_):
+    async def no_blocker(*_):
         return ""
 
-    monkeypatch.setattr(drain, "_quorum_obstacle", no_obstacle)
+    monkeypatch.setattr(drain, "_quorum_blocker", no_blocker)
     model.save_node(host.system, replace(model.load_node(host.system), etcd_data="first"))
 
 

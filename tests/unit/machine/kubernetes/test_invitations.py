@@ -163,7 +163,7 @@ def test_no_cluster_is_founded_with_a_network_that_has_its_machines(new, key):
     with new["a"].path(KUBERNETES_CONF).open("a") as file:
         file.write(f"\n{key.upper()}=10.0.0.0/16")
     with pytest.raises(MachineError, match=f"is in the cluster's network for {key}"):
-        keys.found(new["a"], waited=founding.PATIENCE + 1)
+        keys.found(new["a"], waited=founding.TIMEOUT + 1)
     assert invitations.FOUNDER not in keys
 
 
@@ -204,9 +204,9 @@ def test_a_member_that_waits_in_vain_begins_alone_and_no_other_does(new):
     keys = Keys()
     for name in "bc":
         keys.ask(new[name], name, has_joined=False)
-    keys.found(new["b"], waited=founding.PATIENCE - 1)
+    keys.found(new["b"], waited=founding.TIMEOUT - 1)
     assert invitations.FOUNDER not in keys
     for name in "bc":
-        keys.found(new[name], waited=founding.PATIENCE + 1)
+        keys.found(new[name], waited=founding.TIMEOUT + 1)
     assert keys.ask(new["b"], "b", has_joined=False).node.etcd_peers == {"b": MEMBERS["b"]}
     assert keys.ask(new["c"], "c", has_joined=False) is None

@@ -12,7 +12,7 @@ NO_LOGIND = Completed(1, "Failed to connect to bus\n")
 
 def look(root, logind, result):
     system = System(root, run=lambda command, seconds: logind)
-    return shutdown.look_or_recall(system, "probe", lambda: result)
+    return shutdown.cached_during_shutdown(system, "probe", lambda: result)
 
 
 @pytest.mark.parametrize("last", ["", "no network"])

@@ -37,9 +37,9 @@ def requests(monkeypatch):
 def test_a_reboot_waits_until_the_turn_is_given_back(system, requests):
     reboot = gates.Reboot("1.0.0", "1.0.0", 0, by="alice")
     assert app_turn.take(system, CONFIG, "shop", 0) == ""
-    assert gates.obstacle(system, CONFIG, reboot).reason == "an application is being updated"
+    assert gates.blocker(system, CONFIG, reboot).reason == "an application is being updated"
     app_turn.give_back(system, CONFIG)
-    assert gates.obstacle(system, CONFIG, reboot) is None
+    assert gates.blocker(system, CONFIG, reboot) is None
     assert requests == ["pre-reboot", "steady-state"]
 
 

@@ -77,7 +77,7 @@ def test_post_reboot_also_runs_if_the_reboot_does_not_happen(machine):
 
 @pytest.mark.parametrize("can_prepare", [True, False])
 def test_a_quiet_update_becomes_a_reboot_only_after_a_drain(machine, monkeypatch, can_prepare):
-    monkeypatch.setattr(quiet, "obstacle", lambda _: "")
+    monkeypatch.setattr(quiet, "blocker", lambda _: "")
     monkeypatch.setattr(manager, "prepare_quiet_update", lambda _: can_prepare)
     machine.stage()
     running = service.Service(machine.system())

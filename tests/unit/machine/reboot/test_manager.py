@@ -126,10 +126,10 @@ def test_users_that_cannot_be_listed_get_five_minutes_too(machine: Machine, prog
 
     system = replace(machine.system(), run=run)
     pending = Reboot("1.0.0", "1.1.0", machine.now)
-    wait = gates.obstacle(system, Config(), pending)
+    wait = gates.blocker(system, Config(), pending)
     assert wait.reason.startswith("it starts in 5 min; in use by unknown users")
     system.sleep(301)
-    assert gates.obstacle(system, Config(), pending) is None
+    assert gates.blocker(system, Config(), pending) is None
 
 
 def test_users_and_programs_get_five_minutes(machine: Machine) -> None:

@@ -77,7 +77,7 @@ def host(tmp_path, monkeypatch):
 def test_both_versions_need_the_same_kernel(host, kernel, possible):
     image = make_uki("1.1.0", "1" * 64, kernel=kernel)
     host.system.path("/boot/EFI/Linux/proa-b+3.efi").write_bytes(image)
-    assert (quiet.obstacle(host.system) == "") == possible
+    assert (quiet.blocker(host.system) == "") == possible
 
 
 def test_an_update_begins_a_new_boot_and_cleans_up(host):
@@ -209,7 +209,7 @@ def test_after_a_failed_switch_the_next_attempt_is_a_reboot(host):
     quiet.prepare(host.system)
     host.failing = ("mount -t overlay",)
     quiet.switch(host.system)
-    assert "has failed" in quiet.obstacle(host.system)
+    assert "has failed" in quiet.blocker(host.system)
     assert sorted(host.leftovers()) == ["docker.service", "proa-quiet-end.service"]
 
 
@@ -242,4 +242,4 @@ def test_many_containers_share_the_memory_for_their_output():
 
 def test_an_iscsi_session_needs_a_reboot(host):
     host.system.path("/sys/class/iscsi_session/session1").mkdir(parents=True)
-    assert "iSCSI" in quiet.obstacle(host.system)
+    assert "iSCSI" in quiet.blocker(host.system)

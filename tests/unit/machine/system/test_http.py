@@ -14,11 +14,11 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 import pytest
 
 from proa.machine.system.connection import failure as described
-from proa.machine.system.downloads import Patience, WrongSize, download, get, post
+from proa.machine.system.downloads import Timeouts, WrongSize, download, get, post
 from proa.machine.system.http import FetchError, Redirects, request, shown
 
 DATA = bytes(range(256)) * 1000
-IMPATIENT = Patience(connect=5, retries=2, pause=0)
+SHORT_TIMEOUTS = Timeouts(connect=5, retries=2, pause=0)
 
 Answer = Callable[["Handler", int], None]  # the request's number, from 1
 
@@ -73,7 +73,7 @@ Serve = Callable[[Answer], tuple[str, list[str | None]]]
 
 
 def fetched(url: str, start: int = 0, size: int = len(DATA)) -> bytes:
-    return b"".join(download(url, start, size, IMPATIENT, lambda seconds: None))
+    return b"".join(download(url, start, size, SHORT_TIMEOUTS, lambda seconds: None))
 
 
 def test_a_file_is_downloaded_in_one_request(serve: Serve) -> None:
@@ -192,7 +192,7 @@ def test_a_silent_server_times_out(serve: Serve) -> None:
     url, _ = serve(answer)
     try:
         with pytest.raises(FetchError, match="timed out"):
-            b"".join(download(url, 0, len(DATA), Patience(connect=0.2, retries=0)))
+            b"".join(download(url, 0, len(DATA), Timeouts(connect=0.2, retries=0)))
     finally:
         release.set()
 
@@ -205,7 +205,7 @@ def test_a_download_that_is_too_slow_fails(serve: Serve) -> None:
         handler.wfile.write(DATA)
 
     url, _ = serve(answer)
-    demanding = Patience(slow_bytes=1 << 50, slow_for=0, retries=0)
+    demanding = Timeouts(slow_bytes=1 << 50, slow_for=0, retries=0)
     with pytest.raises(FetchError, match="stalled"):
         b"".join(download(url, 0, len(DATA), demanding))
 
@@ -215,13 +215,13 @@ def test_a_refused_connection_is_reported() -> None:
         unused.bind(("127.0.0.1", 0))
         url = f"http://127.0.0.1:{unused.getsockname()[1]}/"
     with pytest.raises(FetchError, match="Connection refused"):
-        post(url, b"", {}, 1000, IMPATIENT)
+        post(url, b"", {}, 1000, SHORT_TIMEOUTS)
 
 
 def test_small_answers_are_limited_in_size(serve: Serve) -> None:
     url, _ = serve(lambda handler, _: handler.partial())
     with pytest.raises(FetchError, match="larger than 1000 bytes"):
-        b"".join(get(url, 1000, IMPATIENT))
+        b"".join(get(url, 1000, SHORT_TIMEOUTS))
 
 
 @pytest.mark.parametrize("url", ["file:///etc/passwd", "ftp://host/file", "data:,x"])
@@ -261,7 +261,7 @@ def test_memory_use_does_not_depend_on_the_size_of_the_file(serve: Serve) -> Non
     url, _ = serve(answer)
     tracemalloc.start()
     try:
-        total = sum(len(chunk) for chunk in download(url, 0, size, IMPATIENT))
+        total = sum(len(chunk) for chunk in download(url, 0, size, SHORT_TIMEOUTS))
         peak = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()
@@ -289,7 +289,7 @@ def test_redirects_end(serve: Serve) -> None:
 def test_a_post_follows_no_redirect_that_would_make_it_a_get(serve: Serve) -> None:
     url, requests = serve(lambda handler, _: redirect(handler, "/again"))
     with pytest.raises(FetchError, match="the server answered 302") as failed:
-        post(url, b"", {}, 1000, IMPATIENT)
+        post(url, b"", {}, 1000, SHORT_TIMEOUTS)
     assert failed.value.status == 302
     assert len(requests) == 1
 

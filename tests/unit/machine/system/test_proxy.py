@@ -14,7 +14,7 @@ import pytest
 
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cloudconfig.sources import find_named
-from proa.machine.cloudconfig.sources.client import Patience, WebClient
+from proa.machine.cloudconfig.sources.client import Timeouts, WebClient
 from proa.machine.cluster import joining
 from proa.machine.commands import proxy as command
 from proa.machine.system import http, proxy, tls
@@ -259,8 +259,8 @@ def test_a_silent_address_leaves_time_for_the_next_one(serve, monkeypatch):
 
 
 def document(tmp_path, url):
-    patience = Patience(deadline=5, first_pause=0.01, longest_pause=0.01)
-    return find_named("url", url, Machine(tmp_path, None, None), patience)
+    timeouts = Timeouts(deadline=5, first_pause=0.01, longest_pause=0.01)
+    return find_named("url", url, Machine(tmp_path, None, None), timeouts)
 
 
 def test_a_document_uses_the_proxy_only_if_its_server_does_not_answer(serve, file, tmp_path):
@@ -277,7 +277,7 @@ def test_a_proxy_does_not_end_the_wait_for_a_local_server(serve, file, status, t
     between = serve(status=status)
     file.write_text(f"http_proxy={between.url}")
     with pytest.raises(http.FetchError, match=f"proxy.* answered {status}"):
-        WebClient("", "", Patience(first_pause=0.01)).get("http://far.test/config", tries=3)
+        WebClient("", "", Timeouts(first_pause=0.01)).get("http://far.test/config", tries=3)
     assert len(between.seen) == tries
 
 

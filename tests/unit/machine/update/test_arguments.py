@@ -76,7 +76,7 @@ def test_an_argument_that_is_reserved_or_needs_quotes_is_rejected(word):
 
 
 @pytest.mark.parametrize(
-    ("lines", "committed", "obstacle", "wanted", "warning"),
+    ("lines", "committed", "blocker", "wanted", "warning"),
     [
         ("b a b panic_on_oops=1", (), "", ("b", "a", "panic_on_oops=1"), ""),
         ("a b -a -absent", (), "", ("b",), ""),
@@ -89,8 +89,8 @@ def test_an_argument_that_is_reserved_or_needs_quotes_is_rejected(word):
         ("a" * 1025, ("b",), "", ("b",), "more than 1024 characters"),
     ],
 )
-def test_what_the_machine_adds_to_its_boot_image(lines, committed, obstacle, wanted, warning):
-    chosen, warnings = arguments.choose(lines.split(), committed, ["gpt"], obstacle)
+def test_what_the_machine_adds_to_its_boot_image(lines, committed, blocker, wanted, warning):
+    chosen, warnings = arguments.choose(lines.split(), committed, ["gpt"], blocker)
     assert chosen == wanted
     assert [warning in text for text in warnings] == [True] * bool(warning)
 

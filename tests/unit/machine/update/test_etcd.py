@@ -11,10 +11,10 @@ from proa.wire.manifest import Manifest, Package
 from proa.wire.version import parse
 
 
-def check(root, version, obstacles, *, member=True, guard=etcd.check):
+def check(root, version, blockers, *, member=True, guard=etcd.check):
     def run(command, timeout):
         is_etcd = command[0] == "etcd"
-        return Completed(0, "etcd Version: 3.5.16\n" if is_etcd else json.dumps(obstacles))
+        return Completed(0, "etcd Version: 3.5.16\n" if is_etcd else json.dumps(blockers))
 
     if member:
         (root / "var/lib/proa/cluster").mkdir(parents=True, exist_ok=True)

@@ -17,7 +17,7 @@ def test_a_built_in_extension_is_not_downloaded(tmp_path, monkeypatch, built_in,
     for name in ("lvm", "nfs"):
         extensions.change_by_hand(system, name, enable=True)
     monkeypatch.setattr(extensions, "_fetch", lambda system, name, *_: fetched.append(name))
-    extensions.fetch_for_running(system, downloads.PATIENCE, print)
+    extensions.fetch_for_running(system, downloads.TIMEOUTS, print)
     assert fetched == expected
 
 

@@ -21,7 +21,7 @@ from pathlib import Path
 import pytest
 
 from proa.machine.system import downloads
-from proa.machine.system.downloads import Patience
+from proa.machine.system.downloads import Timeouts
 from proa.machine.system.errors import Code, MachineError
 from support import payload_machine
 from support.machine import Machine
@@ -29,7 +29,7 @@ from support.payload_machine import Network, Pair, also_at, only, serve, stage_r
 
 PORTAL = b"<html><body>Welcome to our hotel! Please log in.</body></html>" * 40
 # A transfer must receive 5 bytes in 50 ms. Slow mirrors send 2.
-IMPATIENT = Patience(
+SHORT_TIMEOUTS = Timeouts(
     connect=5, slow_bytes=100, slow_for=0.05, retries=2, pause=0.001, longest_pause=0.001
 )
 
@@ -235,8 +235,8 @@ def machine(tmp_path: Path, pair: Pair) -> Machine:
     return payload_machine.make_machine(tmp_path / "machine", pair)
 
 
-def impatient(behave: Callable[[Mirror], None]) -> Patience:
-    return dataclasses.replace(IMPATIENT, connect=1) if behave is stalls else IMPATIENT
+def short_timeouts(behave: Callable[[Mirror], None]) -> Timeouts:
+    return dataclasses.replace(SHORT_TIMEOUTS, connect=1) if behave is stalls else SHORT_TIMEOUTS
 
 
 @pytest.mark.parametrize("behave", BEHAVIOURS)
@@ -247,7 +247,9 @@ def test_the_next_mirror_is_used_if_the_first_misbehaves(
     faulty, _ = net.mirror(pair.delta.data, behave)
     working, sent = net.mirror(pair.delta.data, Mirror.send_range)
     release = replace(release, payloads=[replace(release.payloads[0], urls=(faulty, working))])
-    assert stage_release(machine, release, patience=impatient(behave)).way == "delta from 1.0.0"
+    assert (
+        stage_release(machine, release, timeouts=short_timeouts(behave)).way == "delta from 1.0.0"
+    )
     # The first bytes from a captive portal may have been kept as the beginning of the head.
     assert sent[0] <= len(pair.delta.data) + pair.delta.head_length
     assert machine.boot().version == pair.new.version
@@ -260,7 +262,7 @@ def test_nothing_is_downloaded_twice_after_a_connection_reset(
     faulty, sent_before = net.mirror(pair.delta.data, resets)
     working, sent = net.mirror(pair.delta.data, Mirror.send_range)
     release = replace(release, payloads=[replace(release.payloads[0], urls=(faulty, working))])
-    stage_release(machine, release, patience=IMPATIENT)
+    stage_release(machine, release, timeouts=SHORT_TIMEOUTS)
     assert sent_before[0] > 2000
     assert sent_before[0] + sent[0] == len(pair.delta.data)
 
@@ -295,12 +297,14 @@ def test_a_misbehaving_mirror_without_an_alternative(
     release = replace(release, payloads=payloads)
     if behave in WRONG:
         messages: list[str] = []
-        assert stage_release(machine, release, messages, patience=IMPATIENT).way == "full image"
+        assert (
+            stage_release(machine, release, messages, timeouts=SHORT_TIMEOUTS).way == "full image"
+        )
         assert any("cannot be used: http://127.0.0.1" in line for line in messages)
         assert machine.boot().version == pair.new.version
         return
     with pytest.raises(MachineError) as failure:
-        stage_release(machine, release, patience=impatient(behave))
+        stage_release(machine, release, timeouts=short_timeouts(behave))
     assert failure.value.code == Code.DOWNLOAD_FAILED
     assert sent[0] == 0
     assert machine.boot().version == pair.old.version
@@ -346,8 +350,8 @@ def test_a_dead_mirror_is_only_tried_once(machine: Machine, net: Net, pair: Pair
     working, _ = net.mirror(pair.delta.data, Mirror.send_range)
     release = serve(Network(), pair)
     release = replace(release, payloads=[replace(release.payloads[0], urls=(faulty, working))])
-    stage_release(machine, release, patience=IMPATIENT)
-    assert requests == IMPATIENT.retries + 1
+    stage_release(machine, release, timeouts=SHORT_TIMEOUTS)
+    assert requests == SHORT_TIMEOUTS.retries + 1
 
 
 def test_a_captive_portal_does_not_rule_out_the_delta(
@@ -367,9 +371,9 @@ def test_a_captive_portal_does_not_rule_out_the_delta(
     ]
     release = replace(release, urls=urls, payloads=payloads)
     with pytest.raises(MachineError):
-        stage_release(machine, release, patience=IMPATIENT)
+        stage_release(machine, release, timeouts=SHORT_TIMEOUTS)
     logged_in = True
-    assert stage_release(machine, release, patience=IMPATIENT).way == "delta from 1.0.0"
+    assert stage_release(machine, release, timeouts=SHORT_TIMEOUTS).way == "delta from 1.0.0"
 
 
 def test_a_mirror_without_range_requests(machine: Machine, net: Net, pair: Pair) -> None:
@@ -391,7 +395,7 @@ def test_the_raw_image_comes_from_the_second_mirror_if_the_first_is_slow(
     urls = {}
     for name, data in pair.new.content.items():
         urls[name] = [net.mirror(data, trickles)[0], net.mirror(data, Mirror.send_range)[0]]
-    transfer = stage_release(machine, replace(release, urls=urls), patience=IMPATIENT)
+    transfer = stage_release(machine, replace(release, urls=urls), timeouts=SHORT_TIMEOUTS)
     assert transfer.way == "raw image"
     assert machine.boot().version == pair.new.version
 
@@ -421,6 +425,6 @@ def test_the_download_rate_is_limited(
     release = serve(Network(), pair)
     release = replace(release, payloads=[replace(release.payloads[0], urls=(url,))])
     monkeypatch.setattr(downloads, "CHUNK", 256)  # the delta's ranges are small
-    stage_release(machine, release, patience=Patience(rate=rate))
+    stage_release(machine, release, timeouts=Timeouts(rate=rate))
     # There is no pause after the last chunk of a range.
     assert now == pytest.approx(len(pair.delta.data) / rate, rel=0.04)

@@ -79,11 +79,11 @@ def test_a_long_text_is_one_message_that_keeps_its_command(service, filler):
 def test_a_short_rate_limit_is_waited_for_and_a_long_one_is_an_error(service):
     waited = []
     service.scripted = [service.too_many(3)]
-    webhook.post_patiently(service.url, message("Done.", Level.GOOD), waited.append)
+    webhook.post_with_retries(service.url, message("Done.", Level.GOOD), waited.append)
     assert (len(service.posts), [round(seconds) for seconds in waited]) == (1, [3])
     service.scripted = [service.too_many(900)]
     with pytest.raises(UserError, match="status 429"):
-        webhook.post_patiently(service.url, message("Done."), waited.append)
+        webhook.post_with_retries(service.url, message("Done."), waited.append)
 
 
 @pytest.mark.parametrize(

@@ -145,8 +145,8 @@ class Repository:
             if error.status != Status.LOCKED:
                 raise
         self._run(("unlock",), failure, 600)  # only the locks of programs that have died
-        patient = (f"--retry-lock={_LOCK_WAIT}", *arguments)
-        return self._run(patient, failure, LONGEST_SECONDS, variables)
+        with_retry = (f"--retry-lock={_LOCK_WAIT}", *arguments)
+        return self._run(with_retry, failure, LONGEST_SECONDS, variables)
 
     @contextlib.contextmanager
     def stream(self, snapshot: str, path: str) -> Iterator[IO[bytes]]:

@@ -36,7 +36,7 @@ from proa.machine.system import CommandFailed, FetchError, files
 from proa.wire.record import asdict, replace
 
 if TYPE_CHECKING:  # only a machine that asks the network needs HTTP
-    from proa.machine.cloudconfig.sources.client import Patience
+    from proa.machine.cloudconfig.sources.client import Timeouts
 
 SETTLE_SECONDS = 10
 _NO_ANSWER = "no source answered"
@@ -213,16 +213,16 @@ def wants_network(machine: Machine, found: Source | None = None) -> bool:
 
 
 def find_online(
-    machine: Machine, found: Source | None = None, patience: Patience | None = None
+    machine: Machine, found: Source | None = None, timeouts: Timeouts | None = None
 ) -> Source | None:
     """Return the source on the network; ``None`` if there is none to try.
 
-    ``found`` is the result of :func:`find`, which this completes. ``patience`` defaults to the
+    ``found`` is the result of :func:`find`, which this completes. ``timeouts`` defaults to the
     setting ``DEADLINE`` and coreos-cloudinit's timeouts. If no service answers, the source has an
     error that lists the attempts, and the OEM's vendor-data.
     """
     if found is not None:
-        return _follow(found, machine, patience)
+        return _follow(found, machine, timeouts)
     candidates = detect.detect(gather(machine))
     if not candidates.network:
         return None
@@ -231,8 +231,8 @@ def find_online(
     if local is not None and _is_valid(local):
         local = _unless_overridden(local, candidates)
         if local is not None:
-            return _follow(_with_oem(replace(local, tried=tried), oem), machine, patience)
-    source = _ask(candidates.network, machine, patience)
+            return _follow(_with_oem(replace(local, tried=tried), oem), machine, timeouts)
+    source = _ask(candidates.network, machine, timeouts)
     tried += source.tried
     if local is not None and source.name == _NO_ANSWER:
         source = local.plus(*source.problems)
@@ -241,15 +241,15 @@ def find_online(
     return replace(_with_oem(source, oem).plus(*candidates.problems), tried=tried)
 
 
-def _ask(candidates: Sequence[Candidate], machine: Machine, patience: Patience | None) -> Source:
+def _ask(candidates: Sequence[Candidate], machine: Machine, timeouts: Timeouts | None) -> Source:
     """Return one of these sources on the network, or else an error that lists the attempts."""
     from proa.machine.cloudconfig.sources import client, race  # they import HTTP
 
-    if patience is None:
+    if timeouts is None:
         seconds = detect.deadline(gather(machine))
-        patience = client.Patience(deadline=seconds) if seconds else client.PATIENCE
-    racers = [racer for each in candidates for racer in race.racers(each, machine, patience)]
-    source, tried = race.race(racers, machine, patience)
+        timeouts = client.Timeouts(deadline=seconds) if seconds else client.TIMEOUTS
+    racers = [racer for each in candidates for racer in race.racers(each, machine, timeouts)]
+    source, tried = race.race(racers, machine, timeouts)
     if source is None:
         attempts = "; ".join(f"{t.name}: {t.outcome} ({t.seconds:.0f} s)" for t in tried)
         problem = Problem("error", f"no source of configuration answered: {attempts}")
@@ -257,7 +257,7 @@ def _ask(candidates: Sequence[Candidate], machine: Machine, patience: Patience |
     return replace(source, tried=tried)
 
 
-def _follow(found: Source, machine: Machine, patience: Patience | None) -> Source:
+def _follow(found: Source, machine: Machine, timeouts: Timeouts | None) -> Source:
     """Complete a local source with the user-data or the seed that it refers to."""
     if not found.follow:
         return found
@@ -268,7 +268,7 @@ def _follow(found: Source, machine: Machine, patience: Patience | None) -> Sourc
     if found.follow_seed:
         kind = "nocloud"
         at = detect.seed_address(at, gather(machine).dmi)
-    other = find_named(kind, at, machine, patience) or Source(_NO_ANSWER, Metadata(), None)
+    other = find_named(kind, at, machine, timeouts) or Source(_NO_ANSWER, Metadata(), None)
     if found.follow_seed and other.user_data is None and not other.unread:
         other = other.plus(Problem("error", f"{other.name} has no user-data; check seedfrom"))
     source = replace(found, tried=found.tried + other.tried, follow="")
@@ -286,7 +286,7 @@ def _follow(found: Source, machine: Machine, patience: Patience | None) -> Sourc
 
 
 def find_named(
-    kind: str, at: str, machine: Machine, patience: Patience | None = None
+    kind: str, at: str, machine: Machine, timeouts: Timeouts | None = None
 ) -> Source | None:
     """Read one source, as requested with ``coreos-cloudinit -from-…``; ``None`` if it is missing.
 
@@ -299,7 +299,7 @@ def find_named(
         from proa.machine.cloudconfig.sources.local import look
 
         return look(candidate, machine)
-    return _ask([candidate], machine, patience)
+    return _ask([candidate], machine, timeouts)
 
 
 def wants_check_in(source: Source) -> bool:
@@ -307,7 +307,7 @@ def wants_check_in(source: Source) -> bool:
     return source.metadata.cloud == "azure"
 
 
-def check_in(source: Source, patience: Patience | None = None, base: str = "") -> Problem | None:
+def check_in(source: Source, timeouts: Timeouts | None = None, base: str = "") -> Problem | None:
     """Report to the cloud that this machine is ready, if it waits for that (Azure).
 
     Call this after the configuration has been applied at the first boot of an instance. ``base``
@@ -315,11 +315,11 @@ def check_in(source: Source, patience: Patience | None = None, base: str = "") -
     """
     if not wants_check_in(source):
         return None
-    from proa.machine.cloudconfig.sources.client import PATIENCE, Client
+    from proa.machine.cloudconfig.sources.client import TIMEOUTS, Client
     from proa.machine.cloudconfig.sources.clouds import azure
 
     try:
-        azure.report_ready(Client("Azure", base or azure.WIRE_SERVER, patience or PATIENCE))
+        azure.report_ready(Client("Azure", base or azure.WIRE_SERVER, timeouts or TIMEOUTS))
     except FetchError as failed:
         return Problem("warning", f"cannot report to Azure that this machine is ready: {failed}")
     return None

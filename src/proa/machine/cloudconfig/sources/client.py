@@ -40,8 +40,8 @@ _PAGE = (b"<!doctype html", b"<html")
 
 
 @dataclass(frozen=True)
-class Patience:
-    """How long to wait, in seconds.
+class Timeouts:
+    """Timeouts and retry intervals for a metadata service, in seconds.
 
     ``request`` limits one request, from connecting to the last byte, and ``deadline`` all of them.
     The pause between two tries doubles from ``first_pause`` to ``longest_pause``. ``grace`` is how
@@ -58,16 +58,16 @@ class Patience:
     wait: Callable[[threading.Event, float], bool] = threading.Event.wait
 
 
-PATIENCE = Patience()
+TIMEOUTS = Timeouts()
 
 
-def pauses(patience: Patience, vary: Callable[[], float]) -> Iterator[float]:
+def pauses(timeouts: Timeouts, vary: Callable[[], float]) -> Iterator[float]:
     """Yield the seconds between tries. They double, and ``vary`` (a random number from 0 to 1)
     shortens each by up to half, so that machines that start together do not retry together."""
-    pause = patience.first_pause
+    pause = timeouts.first_pause
     while True:
         yield pause * (0.5 + 0.5 * vary())
-        pause = min(pause * 2, patience.longest_pause)
+        pause = min(pause * 2, timeouts.longest_pause)
 
 
 class Client:
@@ -79,11 +79,11 @@ class Client:
 
     redirects: http.Redirects = "same server"
 
-    def __init__(self, name: str, base: str, patience: Patience) -> None:
+    def __init__(self, name: str, base: str, timeouts: Timeouts) -> None:
         self.name = name
         self.base = base
-        self.patience = patience
-        self.end = patience.now() + patience.deadline
+        self.timeouts = timeouts
+        self.end = timeouts.now() + timeouts.deadline
         self.stop = threading.Event()
         self.headers: Mapping[str, str] = {}
         self.answer_headers: Mapping[str, str] = {}
@@ -99,13 +99,13 @@ class Client:
         count = 0
         ready_by = self.end
         reason: FetchError | None = None
-        waits = pauses(self.patience, random.random)
+        waits = pauses(self.timeouts, random.random)
         while True:
             count += 1
             try:
                 return call()
             except FetchError as error:
-                now = self.patience.now()
+                now = self.timeouts.now()
                 # If the deadline cut this try short, the reason of the one before says more.
                 if reason is None or now < self.end:
                     reason = error
@@ -114,11 +114,11 @@ class Client:
                 if error.status in self.not_ready:
                     ready_by = min(ready_by, now + NOT_READY_SECONDS)
                     retry = now < ready_by
-                pause = min(NO_NETWORK_PAUSE, self.patience.longest_pause)
+                pause = min(NO_NETWORK_PAUSE, self.timeouts.longest_pause)
                 if not error.offline:
                     pause = max(next(waits), min(error.retry_after, MAX_PAUSE))
                 last = count == tries or now + pause >= self.end
-                if not retry or last or self.patience.wait(self.stop, pause):
+                if not retry or last or self.timeouts.wait(self.stop, pause):
                     raise reason from None
 
     def once(self, path: str, method: str = "GET", content: bytes | None = None) -> bytes:
@@ -127,7 +127,7 @@ class Client:
 
     def _send(self, path: str, method: str, content: bytes | None, *, proxy: bool) -> bytes:
         url = self.base + path
-        left = min(self.patience.request, self.end - self.patience.now())
+        left = min(self.timeouts.request, self.end - self.timeouts.now())
         if left <= 0:
             raise FetchError("timed out", place=http.shown(url))
         with http.request(

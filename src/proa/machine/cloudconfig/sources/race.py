@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cloudconfig.sources import nocloud
-from proa.machine.cloudconfig.sources.client import Client, Fetch, Patience, WebClient
+from proa.machine.cloudconfig.sources.client import Client, Fetch, Timeouts, WebClient
 from proa.machine.cloudconfig.sources.clouds import CLOUDS
 from proa.machine.cloudconfig.sources.detect import Candidate
 from proa.machine.cloudconfig.sources.source import Source, Tried
@@ -27,14 +27,14 @@ class Racer:
     fetch: Fetch
 
 
-def racers(candidate: Candidate, machine: Machine, patience: Patience) -> Iterator[Racer]:
+def racers(candidate: Candidate, machine: Machine, timeouts: Timeouts) -> Iterator[Racer]:
     """Yield a racer for each address of a source."""
     at = candidate.at
     if candidate.kind == "url":
-        client = WebClient(f"cloud-config-url {shown(at).rstrip('/')}", "", patience)
+        client = WebClient(f"cloud-config-url {shown(at).rstrip('/')}", "", timeouts)
         yield Racer(candidate, client, lambda c, _: c.source(Metadata(), c.get(at)))
     elif candidate.kind == "nocloud":
-        client = WebClient(f"NoCloud {shown(at).rstrip('/')}", "", patience)
+        client = WebClient(f"NoCloud {shown(at).rstrip('/')}", "", timeouts)
         yield Racer(candidate, client, lambda c, _: nocloud.fetch(c, at, candidate.seed))
     else:
         cloud = CLOUDS[candidate.kind]
@@ -42,7 +42,7 @@ def racers(candidate: Candidate, machine: Machine, patience: Patience) -> Iterat
             cards = sorted((machine.root / "sys/class/net").glob("e*"))
             for base in [url.replace("*", card.name) for card in cards] if "%*" in url else [url]:
                 name = f"{cloud.title} metadata service ({shown(base).partition('://')[2]})"
-                yield Racer(candidate, Client(name, base, patience), cloud.load())
+                yield Racer(candidate, Client(name, base, timeouts), cloud.load())
 
 
 def winner(
@@ -63,12 +63,12 @@ def winner(
 
 
 def race(
-    racers: Sequence[Racer], machine: Machine, patience: Patience
+    racers: Sequence[Racer], machine: Machine, timeouts: Timeouts
 ) -> tuple[Source | None, tuple[Tried, ...]]:
     """Return the chosen source, if any, and all attempts, at the latest at the deadline."""
     start = time.monotonic()
     # Accept answers that arrive exactly at the deadline.
-    last_call = start + patience.deadline + patience.grace
+    last_call = start + timeouts.deadline + timeouts.grace
     answers: queue.SimpleQueue[tuple[int, Source | str]] = queue.SimpleQueue()
 
     def run(position: int) -> None:
@@ -93,7 +93,7 @@ def race(
             for n, candidate in enumerate(candidates)
             if n not in finished and candidates.index(candidate) not in finished
         ]
-        choice = winner(answered, running, patience.grace)
+        choice = winner(answered, running, timeouts.grace)
         until = min(last_call, choice[1]) if choice else last_call
         wait = until - time.monotonic()
         if wait <= 0 or not running:

@@ -51,7 +51,7 @@ async def _step(node: Node, state: Group, lease: Lease, absences: Absences) -> f
     elif action in ("nothing", "leave"):
         await lease.hold({})
         return _BUSY_SECONDS if state.started else _IDLE_SECONDS
-    elif reason := await asyncio.to_thread(_obstacle, node, state):
+    elif reason := await asyncio.to_thread(_blocker, node, state):
         await lease.hold({state.key(f"blocked/{node.name}"): json.dumps({"reason": reason})})
     elif action == "apply":
         await _apply(node, state, lease)
@@ -60,10 +60,10 @@ async def _step(node: Node, state: Group, lease: Lease, absences: Absences) -> f
     return _BUSY_SECONDS
 
 
-def _obstacle(node: Node, state: Group) -> str:
+def _blocker(node: Node, state: Group) -> str:
     if not encryption.is_readable(node.system, state.versions[state.target]):
         return "no member has encrypted the version for it yet"
-    return worker.obstacle(node.system)
+    return worker.blocker(node.system)
 
 
 async def _release_lost(node: Node, state: Group, absences: Absences) -> None:

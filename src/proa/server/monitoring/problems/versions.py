@@ -148,29 +148,29 @@ def _version(machine: Machine) -> str:
     return machine.version
 
 
-def _obstacle(snapshot: FleetSnapshot, group: GroupSnapshot, bucket: Bucket) -> str:
+def _blocker(snapshot: FleetSnapshot, group: GroupSnapshot, bucket: Bucket) -> str:
     """Return why some machines cannot get the newest version in their variant, or ""."""
     release = snapshot.catalogue.releases.get(_newest(group))
     if release is None or bucket.pin or not waves.is_older(bucket.version, release.version):
         return ""
     if variants.fits(bucket, release.variants):
         return ""
-    return variants.obstacle(bucket, release.version, release.variants)
+    return variants.blocker(bucket, release.version, release.variants)
 
 
 def _unfit(snapshot: FleetSnapshot, group: GroupSnapshot) -> Iterator[Issue]:
     unfit = Counter[tuple[str, str, str]]()
     for bucket, number in group.running.items():
-        if obstacle := _obstacle(snapshot, group, bucket):
+        if blocker := _blocker(snapshot, group, bucket):
             version = "" if bucket.reports_variant else bucket.version
-            unfit[obstacle, version, bucket.variant] += number
-    for (obstacle, version, variant), number in unfit.most_common(_MAX_UNFIT):
+            unfit[blocker, version, bucket.variant] += number
+    for (blocker, version, variant), number in unfit.most_common(_MAX_UNFIT):
         selection = f"--variant {variant}" if variant else f"--version {argument(version)}"
         yield Issue(
             id=f"{IssueKind.VARIANT_MISSING}/{group.name}/{variant}/{version}",
             kind=IssueKind.VARIANT_MISSING,
             level=Level.WARN,
-            text=f"{count(number)} of group {group.name} cannot update: {obstacle}.",
+            text=f"{count(number)} of group {group.name} cannot update: {blocker}.",
             command=f"proa machines --group {group.name} {selection}",
             topic="machines",
             filters={"group": group.name, "version": version, "variant": variant},
@@ -213,7 +213,7 @@ def _behind(snapshot: FleetSnapshot, group: GroupSnapshot) -> Iterator[Issue]:
     """Yield the machines that have lacked their version for too long, without a failure."""
 
     def stays_behind(bucket: Bucket) -> bool:
-        if bucket.status in _FAILED or _obstacle(snapshot, group, bucket):
+        if bucket.status in _FAILED or _blocker(snapshot, group, bucket):
             return False
         if bucket.stage is Stage.DELAYED and not bucket.pin:
             return waves.is_older(bucket.version, _newest(group))

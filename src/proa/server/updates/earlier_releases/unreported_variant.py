@@ -49,7 +49,7 @@ def is_vouched_for(machine: Machine) -> bool:
     return bool(machine.pin) and not machine.variant
 
 
-def obstacle(machine: Bucket | Machine, version: str, available: Sequence[str]) -> str:
+def blocker(machine: Bucket | Machine, version: str, available: Sequence[str]) -> str:
     """Return why a version does not fit a machine."""
     if not machine.variant:
         return f"{version} has several variants, and it is unknown which one {machine.version} is"
@@ -62,7 +62,7 @@ def obstacle(machine: Bucket | Machine, version: str, available: Sequence[str]) 
 
 
 def remedy(machine: Bucket | Machine, version: str) -> str:
-    """Return what the owner can do about the :func:`obstacle`, as a sentence."""
+    """Return what the owner can do about the :func:`blocker`, as a sentence."""
     if not machine.variant:
         return (
             f"Publish {machine.version}, or pin virtual machines to {version} and unpin them "

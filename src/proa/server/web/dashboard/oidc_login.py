@@ -24,7 +24,7 @@ if TYPE_CHECKING:
 
 # It has the secret of the login and the page to show afterwards, so any server can finish it.
 _COOKIE = "proa_oidc"
-_PATIENCE = timedelta(minutes=15)
+_LOGIN_TIMEOUT = timedelta(minutes=15)
 
 
 def routes(site: Site) -> list[Route]:
@@ -47,7 +47,7 @@ class _Steps:
         except UserError as error:
             return self._broken(request, error)
         wanted = quote(browser.safe_page(request.query_params.get("next", "")), safe="")
-        browser.set_cookie(request, response, _COOKIE, f"{secret}.{wanted[:2000]}", _PATIENCE)
+        browser.set_cookie(request, response, _COOKIE, f"{secret}.{wanted[:2000]}", _LOGIN_TIMEOUT)
         return response
 
     async def finish(self, request: Request) -> Response:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cloudconfig.sources import wants_network
-from proa.machine.cloudconfig.sources.client import PATIENCE
+from proa.machine.cloudconfig.sources.client import TIMEOUTS
 from proa.machine.cloudconfig.sources.clouds import CLOUDS
 from proa.machine.cloudconfig.sources.detect import KINDS, deadline, detect
 from proa.machine.cloudconfig.sources.facts import LABELS, Facts, gather, value_of, words
@@ -98,7 +98,7 @@ def test_each_cloud_is_detected(dmi: dict[str, str], kind: str) -> None:
 def test_a_cloud_has_all_addresses_of_its_service(tmp_path: Path, kind: str, hosts: str) -> None:
     machine = machine_with(tmp_path, {"sys/class/net/ens3/mtu": "", "sys/class/net/lo/mtu": ""})
     (candidate,) = detect(facts(f"proa.datasource={kind}")).network
-    urls = [racer.client.base for racer in racers(candidate, machine, PATIENCE)]
+    urls = [racer.client.base for racer in racers(candidate, machine, TIMEOUTS)]
     assert urls == [f"http://{host}" for host in hosts.split()]
 
 

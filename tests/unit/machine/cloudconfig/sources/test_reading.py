@@ -21,7 +21,7 @@ from proa.lab.services.metadata.model import (
 from proa.machine.cloudconfig.document import Problem, Refused
 from proa.machine.cloudconfig.machine import Machine
 from proa.machine.cloudconfig.sources import nocloud, ovf, vmware, xen
-from proa.machine.cloudconfig.sources.client import Client, Patience, pauses
+from proa.machine.cloudconfig.sources.client import Client, Timeouts, pauses
 from proa.machine.cloudconfig.sources.clouds import CLOUDS, azure, openstack
 from proa.machine.cloudconfig.sources.clouds.digitalocean import metadata as droplet
 from proa.machine.cloudconfig.sources.clouds.gce import metadata as gce_metadata
@@ -207,7 +207,7 @@ class Scripted(Client):
     """A client that returns the given responses in turn."""
 
     def __init__(self, responses: list[bytes]) -> None:
-        super().__init__("service", "http://127.0.0.1:9", Patience(deadline=0.01))
+        super().__init__("service", "http://127.0.0.1:9", Timeouts(deadline=0.01))
         self._responses = itertools.cycle(responses)
         self._lock = threading.Lock()
 
@@ -221,7 +221,7 @@ class Scripted(Client):
 @pytest.mark.parametrize("kind", [*CLOUDS, "nocloud", "url"])
 def test_any_response_of_a_service_is_read_or_rejected(kind: str, responses: list[bytes]) -> None:
     machine = Machine(Path("/nonexistent"), lambda *_: None, lambda _: None)
-    (racer,) = racers(Candidate(kind, "http://127.0.0.1:9"), machine, Patience())
+    (racer,) = racers(Candidate(kind, "http://127.0.0.1:9"), machine, Timeouts())
     try:
         source = racer.fetch(Scripted(responses), machine)
     except FetchError as error:
@@ -340,8 +340,8 @@ def test_a_droplet_has_ipv4_and_ipv6_addresses() -> None:
 
 @given(vary=st.floats(0, 1, exclude_max=True))
 def test_pauses_grow_to_a_limit_and_are_random(vary: float) -> None:
-    patience = Patience(first_pause=0.1, longest_pause=5)
-    result = list(itertools.islice(pauses(patience, lambda: vary), 12))
+    timeouts = Timeouts(first_pause=0.1, longest_pause=5)
+    result = list(itertools.islice(pauses(timeouts, lambda: vary), 12))
     for number, pause in enumerate(result):
         maximum = min(0.1 * 2**number, 5)
         assert maximum / 2 <= pause < maximum or pause == pytest.approx(maximum)
@@ -358,7 +358,7 @@ def test_the_preferred_service_wins_if_it_responds_soon_enough() -> None:
 
 def test_a_machine_without_network_retries_after_a_short_pause() -> None:
     waits = []
-    client = Client("", "", Patience(first_pause=60, wait=lambda _, pause: waits.append(pause)))
+    client = Client("", "", Timeouts(first_pause=60, wait=lambda _, pause: waits.append(pause)))
     failures = [FetchError("no way", offline=True)] * 2
 
     def call() -> str:
@@ -382,5 +382,5 @@ def test_a_server_can_request_a_pause_of_up_to_30_seconds(retry_after: float, pa
         raise FetchError("busy", status=503, retry_after=retry_after)
 
     with pytest.raises(FetchError):
-        Client("", "", Patience(wait=wait)).until(call)
+        Client("", "", Timeouts(wait=wait)).until(call)
     assert pauses_made == [pytest.approx(pause, abs=0.025)]
