@@ -85,7 +85,7 @@ class Installation:
         return self.server.answers["hypervisor"] in ("", "none")
 
     def check(self, more: Sequence[str], size: int = 0, usr_size: int = 0) -> None:
-        """Raise :class:`UserError` with all preflight errors and ``more``. Sizes are a release's."""
+        """Raise :class:`UserError` with all problems, and ``more``. The sizes are a release's."""
         options = self._options
         problems = [
             *preflight.errors(self.server, size, usr_size=usr_size, encrypt=options.encrypt)
