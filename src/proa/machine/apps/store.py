@@ -7,16 +7,15 @@ it, and the one write that makes it :attr:`State.current` commits it.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
-import os
 from collections.abc import Iterator, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
 from proa.machine import apps
-from proa.machine.system import disk
+from proa.machine.system import disk, file_locks
 from proa.machine.system.machine import System
 from proa.machine.system.progress import Report
 from proa.wire import app_settings
@@ -180,7 +179,7 @@ class App:
             with self.locked("files"):
                 self.write("keys.json", json.dumps({**self.keys(), **keys}))
 
-    def locked(self, purpose: str) -> contextlib.AbstractContextManager[None]:
+    def locked(self, purpose: str) -> AbstractContextManager[object]:
         """Hold one of the application's own locks, for what happens beside a deployment."""
         return locked(self.system, f"app-{self.name}.{purpose}")
 
@@ -228,13 +227,6 @@ def exclusive(system: System, progress: Report) -> Iterator[None]:
         yield
 
 
-@contextlib.contextmanager
-def locked(system: System, name: str, *, wait: bool = True) -> Iterator[None]:
+def locked(system: System, name: str, *, wait: bool = True) -> AbstractContextManager[object]:
     """Hold a lock of the machine. Without ``wait``, raise BlockingIOError if it is taken."""
-    system.run_dir.mkdir(parents=True, exist_ok=True)
-    lock = os.open(system.run_dir / f"{name}.lock", os.O_WRONLY | os.O_CREAT, 0o600)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_EX | (0 if wait else fcntl.LOCK_NB))
-        yield
-    finally:
-        os.close(lock)
+    return file_locks.acquire(system.run_dir / f"{name}.lock", timeout=None if wait else 0)

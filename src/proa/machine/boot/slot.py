@@ -6,14 +6,14 @@ line has a root hash, too, but it is that of the last boot: a quiet update chang
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 from pathlib import Path
 from uuid import UUID, uuid5
 
 from proa.machine.boot import gpt, mirror
+from proa.machine.system import file_locks
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.wire.record import dataclass
@@ -222,12 +222,6 @@ def _load(disk: Path) -> gpt.Found:
         raise _broken(f"{disk.name}: {error}") from None
 
 
-@contextlib.contextmanager
-def _locked(disk: Path) -> Iterator[None]:
+def _locked(disk: Path) -> AbstractContextManager[object]:
     """Hold a lock that keeps udev from probing the disk (systemd.io/BLOCK_DEVICE_LOCKING)."""
-    fd = os.open(disk, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX)
-        yield
-    finally:
-        os.close(fd)
+    return file_locks.acquire(disk, create=None)

@@ -15,14 +15,14 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import fnmatch
 import json
 import os
 import re
 import shutil
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import PurePosixPath
 from typing import Any
 
@@ -38,7 +38,7 @@ from proa.machine.cloudconfig.changes import (
     ImportKeys,
 )
 from proa.machine.cloudconfig.machine import MAX_FILE, Machine, find_account, root_ids
-from proa.machine.system import CONFIG_TRIAL, CommandFailed, files
+from proa.machine.system import CONFIG_TRIAL, CommandFailed, file_locks, files
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import Code, MachineError
 
@@ -392,11 +392,6 @@ def _remove(machine: Machine, folder: str) -> None:
         shutil.rmtree(machine.root / folder.lstrip("/"))
 
 
-@contextlib.contextmanager
-def exclusive(machine: Machine) -> Iterator[None]:
+def exclusive(machine: Machine) -> AbstractContextManager[object]:
     """Wait for others: the timer may expire while changes are still being made."""
-    path = machine.root / LOCK.lstrip("/")
-    path.parent.mkdir(parents=True, exist_ok=True)
-    with path.open("w") as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield
+    return file_locks.acquire(machine.root / LOCK.lstrip("/"))

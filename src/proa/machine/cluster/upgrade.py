@@ -7,7 +7,6 @@ that. So this program corrects the database before each start of etcd. See decis
 
 from __future__ import annotations
 
-import fcntl
 import json
 import mmap
 import os
@@ -16,6 +15,7 @@ from collections.abc import Collection
 from pathlib import Path
 
 from proa.machine.cluster import bolt
+from proa.machine.system import file_locks
 
 VOTERS = "/var/lib/proa/cluster/voters"
 """The IDs of the members that vote. A voter never becomes a learner again."""
@@ -67,8 +67,7 @@ def store_promotions(database: Path, voters: Collection[str]) -> int:
 
     Raises OSError while etcd runs.
     """
-    with database.open("r+b") as file:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    with file_locks.acquire(database, create=None, timeout=0), database.open("r+b") as file:
         with mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as data:
             marks = [
                 place.start + data[place].index(_LEARNER)

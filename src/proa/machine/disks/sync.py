@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
-import fcntl
 import json
-from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from uuid import UUID
 
 from proa.machine.boot import mirror, slot
 from proa.machine.disks import choose, clone, member, raid, status, usr
 from proa.machine.disks.member import Member
+from proa.machine.system import file_locks
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 from proa.machine.system.progress import Report
@@ -21,11 +20,8 @@ _SOURCE_ESP = f"{mirror.STATE}/esp"  # for 61-proa-esp.rules
 _COMPARED = f"{mirror.STATE}/compared"
 
 
-@contextlib.contextmanager
-def locked(system: System) -> Iterator[None]:
-    with system.path(_ID).open() as file:
-        fcntl.flock(file, fcntl.LOCK_EX)
-        yield
+def locked(system: System) -> AbstractContextManager[object]:
+    return file_locks.acquire(system.path(_ID), create=None)
 
 
 def disks(system: System) -> tuple[Member, list[Member]]:

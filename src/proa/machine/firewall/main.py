@@ -6,13 +6,12 @@ It can run at any time, and as often as needed. After an error, the earlier rule
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import sys
 from pathlib import Path
 
 from proa.machine.firewall import host, policy, ruleset
-from proa.machine.system import FIREWALL_STATE
+from proa.machine.system import FIREWALL_STATE, file_locks
 from proa.machine.system.errors import MachineError
 from proa.machine.system.firewall import State, parse, read_state
 from proa.machine.system.machine import System, system_from_environment
@@ -57,10 +56,7 @@ def main() -> int:
 
 def update(system: System) -> None:
     """Make the kernel's rules match the documents and the machine."""
-    system.run_dir.mkdir(parents=True, exist_ok=True)
-    with system.path(_LOCK).open("w") as lock:
-        system.path(_LOCK).chmod(0o600)  # or any user could hold it
-        fcntl.flock(lock, fcntl.LOCK_EX)
+    with file_locks.acquire(system.path(_LOCK)):
         listed = host.listed(system)
         if listed is None:
             _turn_off(system)

@@ -2,21 +2,20 @@
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import hashlib
 import json
 import os
 import shutil
 import time
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
+from contextlib import AbstractContextManager
 
 from proa.machine.kubernetes import additions, api, kubeadm, model, settings
 from proa.machine.kubernetes.additions import Additions, Record
 from proa.machine.kubernetes.kubeadm import Documents
 from proa.machine.kubernetes.model import Node, write
-from proa.machine.system import NAMES_ADDRESS, CommandFailed, kubernetes, programs
+from proa.machine.system import NAMES_ADDRESS, CommandFailed, file_locks, kubernetes, programs
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
@@ -83,16 +82,13 @@ def _check_domain(system: System, configuration: Documents) -> None:
         raise MachineError(Code.UNEXPECTED, f"the cluster's domain must stay {used}")
 
 
-@contextlib.contextmanager
-def locked(system: System) -> Iterator[None]:
+def locked(system: System) -> AbstractContextManager[object]:
     """Hold the lock of :func:`configure`, which runs in the agent and whenever kubelet starts.
 
     On a worker, it deletes the authorities' keys. So save keys and a new role under this lock.
     """
     system.path(model.DIRECTORY).mkdir(mode=0o700, parents=True, exist_ok=True)
-    with system.path(f"{model.DIRECTORY}/lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        yield
+    return file_locks.acquire(system.path(f"{model.DIRECTORY}/lock"))
 
 
 def save_keys(system: System, files: Mapping[str, str]) -> None:

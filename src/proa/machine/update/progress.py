@@ -7,11 +7,11 @@ That file is out of date if nobody holds the lock.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 from collections.abc import Iterator
 
+from proa.machine.system import file_locks
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -48,28 +48,22 @@ def reboot_waits_for(system: System) -> str:
 def lock(system: System, seconds: int = 0) -> Iterator[None]:
     """Hold the updater's lock, or raise :class:`MachineError` if it is not free in ``seconds``."""
     path = system.run_dir / "update.lock"
-    path.parent.mkdir(parents=True, exist_ok=True)
-    fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o644)
+    wait_for_check(system)
     try:
-        wait_for_check(system)
-        while not _try_lock(fd):
-            if seconds <= 0:
-                pid = os.pread(fd, 20, 0).decode("ascii", "replace").strip()
-                raise MachineError(
-                    Code.BUSY,
-                    f"another updater is running (process {pid or 'unknown'})",
-                    "`proactl status` shows its progress",
-                )
-            system.sleep(1)
-            seconds -= 1
-        os.ftruncate(fd, 0)
-        os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)
+        held = file_locks.acquire(path, create=0o644, timeout=seconds, sleep=system.sleep)
+    except BlockingIOError:
+        pid = path.read_text("ascii", "replace").strip()
+        raise MachineError(
+            Code.BUSY,
+            f"another updater is running (process {pid or 'unknown'})",
+            "`proactl status` shows its progress",
+        ) from None
+    with held:
+        path.write_text(f"{os.getpid()}\n")
         try:
             yield
         finally:
             (system.run_dir / "progress.json").unlink(missing_ok=True)
-    finally:
-        os.close(fd)
 
 
 def wait_for_check(system: System) -> None:
@@ -80,14 +74,6 @@ def wait_for_check(system: System) -> None:
         system.sleep(0.5)
 
 
-def _try_lock(fd: int) -> bool:
-    try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError:
-        return False
-    return True
-
-
 def publish(system: System, activity: Activity) -> None:
     """Publish the progress to all users."""
     Files().replace(system.run_dir / "progress.json", json.dumps(asdict(activity)))
@@ -95,13 +81,11 @@ def publish(system: System, activity: Activity) -> None:
 
 def read(system: System) -> Activity:
     """Return the progress of the running updater, or an idle one if none is running."""
-    try:
-        with (system.run_dir / "update.lock").open("rb") as file:
-            try:
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                text = (system.run_dir / "progress.json").read_text()
-                return Activity(**json.loads(text))
-    except (OSError, ValueError, TypeError):
-        pass
+    path = system.run_dir / "update.lock"
+    with contextlib.suppress(OSError, ValueError, TypeError):
+        try:
+            with file_locks.acquire(path, create=None, shared=True, timeout=0):
+                return Activity()
+        except BlockingIOError:
+            return Activity(**json.loads((system.run_dir / "progress.json").read_text()))
     return Activity()

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import base64
 import contextlib
-import fcntl
-import time
-from collections.abc import Iterator
+from contextlib import AbstractContextManager
 
-from proa.machine.system import CommandFailed, etcd_settings
+from proa.machine.system import CommandFailed, etcd_settings, file_locks
 from proa.machine.system.disk import Files
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
@@ -35,17 +33,12 @@ def public_key(system: System) -> str:
     return _public_key_in(system, REPORT_KEY) or _public_key_in(system, _UNSAVED_KEY)
 
 
-@contextlib.contextmanager
-def turn(system: System) -> Iterator[None]:
+def turn(system: System) -> AbstractContextManager[object]:
     """Wait briefly for the requests of other programs, so that numbers arrive in order."""
-    system.run_dir.mkdir(parents=True, exist_ok=True)
-    with (system.run_dir / "request.lock").open("w") as lock:
-        for _ in range(_TURN_SECONDS * 20):
-            with contextlib.suppress(BlockingIOError):
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            time.sleep(0.05)
-        yield
+    try:
+        return file_locks.acquire(system.run_dir / "request.lock", timeout=_TURN_SECONDS)
+    except BlockingIOError:
+        return contextlib.nullcontext()
 
 
 def header(system: System, body: bytes, *, enrol: bool, seen: str = "") -> str:
@@ -55,10 +48,8 @@ def header(system: System, body: bytes, *, enrol: bool, seen: str = "") -> str:
     """
     from proa.wire import report  # `proactl status` needs only the public key
 
-    system.run_dir.mkdir(parents=True, exist_ok=True)
     try:
-        with (system.run_dir / "report.lock").open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with file_locks.acquire(system.run_dir / "report.lock"):
             path = REPORT_KEY if _public_key_in(system, REPORT_KEY) else _create(system)
             key = _public_key_in(system, path)
             number = _next_number(system, _number(seen))

@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import functools
 import json
 import os
@@ -18,7 +17,7 @@ import typing
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from proa.machine.system import disk
+from proa.machine.system import disk, file_locks
 from proa.machine.system.disk import Files
 from proa.machine.system.machine import System
 from proa.wire.event import Event
@@ -381,9 +380,7 @@ class Store:
 
     def change(self, change: Callable[[UpdaterState], UpdaterState]) -> UpdaterState:
         """Apply a change to the state on disk; return the new state."""
-        self._lock.parent.mkdir(parents=True, exist_ok=True)
-        with self._lock.open("w") as lock:
-            fcntl.flock(lock, fcntl.LOCK_EX)
+        with file_locks.acquire(self._lock):
             before = self._read()
             if before is None:
                 self._files.move(self.path, self.path.with_suffix(".unreadable"))

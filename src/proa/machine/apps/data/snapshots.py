@@ -8,7 +8,6 @@ as soon as no process has its lock.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import json
 import os
 import secrets
@@ -22,7 +21,7 @@ from proa.machine.apps.data import mirror, mounts
 from proa.machine.apps.data.data_paths import Place
 from proa.machine.apps.data.mirror import Index, Mirror, Signature
 from proa.machine.apps.store import App
-from proa.machine.system import disk
+from proa.machine.system import disk, file_locks
 from proa.machine.system.machine import System
 from proa.wire.app_backups import Reason
 from proa.wire.apps import known_fields
@@ -110,28 +109,21 @@ def scratch(app: App) -> Iterator[str]:
     snapshot_id = secrets.token_hex(4)
     with app.locked("files"):  # or else an expiry could find it before it is locked
         directory(app, snapshot_id).mkdir(mode=0o700, parents=True)
-        lock = os.open(directory(app, snapshot_id), os.O_RDONLY)
-        fcntl.flock(lock, fcntl.LOCK_SH)
-    try:
-        yield snapshot_id
-    finally:
+        lock = file_locks.acquire(directory(app, snapshot_id), create=None, shared=True)
+    with lock:
         try:
+            yield snapshot_id
+        finally:
             if not (directory(app, snapshot_id) / _FILE).exists():
                 _remove(app, directory(app, snapshot_id))
-        finally:
-            os.close(lock)
 
 
 @contextlib.contextmanager
 def in_use(app: App, snapshot: Snapshot) -> Iterator[None]:
     """Keep a snapshot from expiring. Raise FileNotFoundError if it has."""
-    lock = os.open(directory(app, snapshot.id), os.O_RDONLY)
-    try:
-        fcntl.flock(lock, fcntl.LOCK_SH)
+    with file_locks.acquire(directory(app, snapshot.id), create=None, shared=True):
         (directory(app, snapshot.id) / _FILE).stat()
         yield
-    finally:
-        os.close(lock)
 
 
 def storage_for(app: App, place: Place, places: Sequence[Place]) -> Path:
@@ -241,14 +233,12 @@ def delete(app: App, snapshot: Snapshot) -> bool:
 
 
 def _delete_unless_used(app: App, path: Path, *, only_leftover: bool) -> bool:
-    with contextlib.ExitStack() as stack:
-        try:
-            with app.locked("files"):
-                lock = os.open(path, os.O_RDONLY)
-                stack.callback(os.close, lock)
-                fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except (BlockingIOError, FileNotFoundError):
-            return False
+    try:
+        with app.locked("files"):
+            lock = file_locks.acquire(path, create=None, timeout=0)
+    except (BlockingIOError, FileNotFoundError):
+        return False
+    with lock:
         is_needed = disk.read(app.directory / RETURN_TO) == path.name.encode()
         if is_needed or (only_leftover and (path / _FILE).exists()):
             return False
