@@ -1,1 +1,15 @@
-"""Turn Debian's updates into tested releases and rollouts. Each step has its own module."""
+"""Turn Debian's updates into tested releases and rollouts.
+
+``steps`` runs these modules in order, and saves the state after each:
+
+    notice   lock today's packages; ``updates`` decides which of their updates ship now
+    build    lock only those updates and build them; decide which errors blame a package
+    trial    update a test machine; after a failure, ``blame`` chooses what to build next
+    publish  publish the release, or submit it for the owner's signature, and start its rollout
+
+After each run, ``tell`` sends the owner what is new. Locks, builds and test machines are behind
+``builder``, which fast tests replace. ``errors`` decides which errors keep their exit status.
+
+``apps`` overrides the settings of an application for the test, and ``copies`` has the order in
+which test copies are made.
+"""

@@ -1,1 +1,12 @@
-"""Formats and protocols that all packages share, without network, subprocesses or clock."""
+"""Formats and protocols that all packages share, without network, subprocesses or clock.
+
+Rules that several packages must agree on are here, too:
+
+    health             ``judge`` decides whether a change is good, bad or inconclusive
+    findings           the facts that it compares, and their sentences
+    health_report      the health that a machine reports to the server
+    errors             ``ErrorKind`` gives each error its exit status and its HTTP status
+    variant            which build a machine installs, and how its files are named
+    initrd             whether a release can boot from a disk
+    earlier_findings   the findings of earlier releases
+"""

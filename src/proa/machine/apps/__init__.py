@@ -1,4 +1,22 @@
-"""Applications: Compose projects that are deployed, judged and rolled back as revisions."""
+"""Applications: Compose projects that are deployed, judged and rolled back as revisions.
+
+docs/code.md follows a deployment through these modules. A declared application takes the same path
+once it has its files, and an automatic update begins at the switch.
+
+    main            run a task; also recover at boot (proa-apps-boot.service), back up
+                    (proa-apps-backup.service) and upload snapshots (proa-apps-upload.service)
+    validation      why a revision is rejected
+    model           what Proa adds to a Compose project, and when a service restarts
+    switch          replace containers, while ``proxy`` holds requests
+    readiness       when a new container is ready
+    trial           commit a revision, or roll it back
+    declared_state  when an entry of ``proa.apps`` is deployed (proa-apps.service)
+    updates         which new images an application gets
+    summary         what the update server learns
+    caddy           the proxy's configuration; ``handover`` keeps connections during a reload
+    data            snapshots, the rollback of data, and risky deployments
+    backup          backups, restores and drills
+"""
 
 DIRECTORY = "/var/lib/proa/apps"
 """Has a directory for each application, which only root can enter."""

@@ -7,4 +7,11 @@ Each step uses only the result of the one before it:
     keys      read and check the keys (``ignition``: for Ignition and Butane) → Config, problems
     plan      decide what to change on this machine                           → ``changes``
     apply     make the changes. Only this package changes the machine.
+
+``boot`` runs these steps in each stage of a boot. If the inputs have not changed, it applies the
+plan of the last boot again. ``later`` saves the changes of later stages, whose units start only if
+they have work. ``proa config validate`` runs only the three steps in the middle (``examine``).
+
+``absent`` warns about what Proa lacks, and ``plan/ostree.py`` maps the paths of Fedora CoreOS. To
+add a key or a cloud, see docs/contributing/adding-a-key.md and docs/contributing/clouds.md.
 """

@@ -1,4 +1,8 @@
-"""Containers that the cloud-config declares, and images for Docker and systemd-nspawn."""
+"""Containers that the cloud-config declares, and images for Docker and systemd-nspawn.
+
+``deploy`` decides when a container is replaced or rolled back (proa-containers.service), and
+deletes unused images (proa-images.service).
+"""
 
 DECLARED = "/etc/proa/containers"
 """Directory with a file for each cloud-config that declares containers."""

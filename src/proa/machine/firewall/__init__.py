@@ -2,6 +2,8 @@
 
 ``host`` reads what the rules depend on, ``policy`` decides what is open, and ``ruleset`` turns that
 into a table of nftables. ``main`` runs these steps whenever one of their inputs has changed.
+
+proa-firewall.service and proa-firewall-refresh.service start ``main``.
 """
 
 from __future__ import annotations

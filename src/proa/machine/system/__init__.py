@@ -2,6 +2,9 @@
 
 This module has the errors of programs and requests, so that callers can catch them without loading
 ``programs`` and ``http``.
+
+Use ``disk`` for files: its ``read`` and ``listing`` treat only a missing file as empty, and
+``Files.replacing`` survives a power cut.
 """
 
 CONFIG_TRIAL = "/var/lib/proa/config-try/manifest.json"

@@ -11,4 +11,12 @@ functions:
 * ``pace``: when a machine checks again
 
 ``earlier_releases`` has everything that is needed only for older machines and rollouts.
+
+``sizing`` limits how many machines try a release, ``attrition`` decides when silent machines count
+against it, and ``blocks`` when its failures block a group. ``lifecycle`` stores each change of a
+rollout, and ``overview`` is what ``proa rollout`` shows.
+
+A new rule of rollouts is a field of ``Rules`` in ``server/model.py``; one with a default needs no
+migration. Its limits are in ``rollouts.check_rules`` and ``server/web/parameter_limits.py``, its
+option in ``cli/shipping/rollout.py``, and its key in ``autopilot/settings.py``.
 """

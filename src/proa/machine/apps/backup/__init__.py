@@ -7,4 +7,6 @@ has succeeded. ``catalog`` lists them.
 
 ``restore`` replaces the data with a backup, and ``drill`` restores one into an isolated copy. Only
 a restore holds the machine's lock while it waits for the repository.
+
+``access`` decides which password and login a repository gets.
 """

@@ -1,6 +1,9 @@
 """The functions that make changes on the machine, one for each class in ``changes``.
 
 This module has what a change needs to know about earlier boots and changes, and its result.
+
+``run`` passes each change to ``dispatch``. ``storage`` decides what a document may do to data
+disks, and ``updated`` what a boot holds back after an update.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Support for the machines and rollouts of earlier releases.
 
-The rules in ``fleet`` call these modules by name, and know nothing else about earlier releases:
+The rules in ``updates`` call these modules by name, and know nothing else about earlier releases:
 
 * ``unsigned``: machines that cannot sign their reports. They also never unstage a version, do
   not report their trial, and check for updates at a fixed interval.
