@@ -16,7 +16,7 @@ from pathlib import Path
 
 import httpx
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import cache
 
 LOCK = Path(__file__).parents[1] / "oidc-provider.lock"
@@ -45,7 +45,7 @@ def provider() -> Iterator[httpx.Client]:
 def _installed() -> Path:
     digest = hashlib.sha256(LOCK.read_bytes()).hexdigest()[:16]
     target = paths.cache_dir() / f"oidc-provider-{digest}"
-    with cache.locked(target.with_suffix(".lock")):
+    with file_locks.held(target.with_suffix(".lock")):
         if not target.exists():
             with cache.scratch(paths.cache_dir()) as work:
                 pip = [sys.executable, "-m", "pip", "install", "-q", "--no-deps", "--no-compile"]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import cache
 from proa.factory.debian import archive, snapshot
 from proa.testbed.site import Site
@@ -48,7 +48,7 @@ def sources(commit: str) -> Path:
     if found.returncode:
         pytest.skip(f"this checkout has no history with the released commit {commit}")
     target = paths.cache_dir() / "released" / commit
-    with cache.locked(target.with_suffix(".lock")):
+    with file_locks.held(target.with_suffix(".lock")):
         if not target.exists():
             with cache.scratch(paths.cache_dir()) as work:
                 files = subprocess.check_output([*git, "archive", "--prefix=files/", commit])
@@ -76,7 +76,7 @@ def release(site: OldSite, recipe: str = "") -> Path:
     inputs = f"{packages} {site.commit} {site.root.read_text()}{recipe}"
     key = hashlib.sha256(inputs.encode()).hexdigest()
     cached = site.cache / "releases" / key[:16]
-    with cache.locked(cached.with_name(f".{cached.name}.lock")):
+    with file_locks.held(cached.with_name(f".{cached.name}.lock")):
         if not cached.exists():
             options = ("--version", VERSION, "--root", site.root)
             if recipe:

@@ -17,13 +17,13 @@ from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
 
+from proa import file_locks
 from proa.autopilot import state
 from proa.autopilot.builder import Builder, HostBuilder
 from proa.autopilot.errors import explained
 from proa.autopilot.settings import Settings
 from proa.autopilot.state import AutopilotState
 from proa.client.server import Server
-from proa.factory import atomic
 from proa.factory.debian import store
 from proa.progress import StartStep, within
 from proa.release.fetch import fetch
@@ -83,7 +83,7 @@ class Autopilot:
         message = f"another `proa autopilot` is working on channel {self.settings.channel}"
         busy = UserError(message, hint="`proa autopilot` shows its state.", kind=ErrorKind.LOCKED)
         self.directory.mkdir(parents=True, exist_ok=True)
-        with atomic.lock(self.directory / "lock", seconds=1, busy=lambda: busy):
+        with file_locks.held(self.directory / "lock", mode=0o600, busy=busy, timeout=1):
             yield
 
     def release(self, version: str) -> Path:

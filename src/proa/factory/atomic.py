@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import hashlib
 import os
 import shutil
 import subprocess
 import tempfile
-import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -79,29 +77,6 @@ def move_directory(source: Path, target: Path) -> None:
         # cp keeps disk images sparse.
         subprocess.run(["cp", "-r", "--sparse=always", source, temporary], check=True)
         temporary.rename(target)
-
-
-@contextlib.contextmanager
-def lock(path: Path, *, seconds: float, busy: Callable[[], Exception]) -> Iterator[None]:
-    """Hold the lock file ``path``. Raise ``busy()`` if it is not free within ``seconds``.
-
-    The kernel releases the lock when the process ends.
-    """
-    path.parent.mkdir(parents=True, exist_ok=True)
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        deadline = time.monotonic() + seconds
-        while True:
-            try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                break
-            except BlockingIOError:
-                if time.monotonic() >= deadline:
-                    raise busy() from None
-                time.sleep(0.05)
-        yield
-    finally:
-        os.close(descriptor)
 
 
 @contextlib.contextmanager

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import re
 import shutil
@@ -35,15 +34,6 @@ PATCHES = 2 << 30
 
 # Entries that were used within this time may be in use by a running build; in seconds.
 IN_USE_FOR = 24 * 3600
-
-
-@contextlib.contextmanager
-def locked(file: Path) -> Iterator[None]:
-    """Hold an exclusive lock on ``file``, so that two builds do not create the same entry."""
-    file.parent.mkdir(parents=True, exist_ok=True)
-    with file.open("w") as handle:
-        fcntl.flock(handle, fcntl.LOCK_EX)
-        yield
 
 
 @contextlib.contextmanager

@@ -11,7 +11,7 @@ import tarfile
 from collections.abc import Iterable
 from pathlib import Path
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import cache, digest
 from proa.wire.errors import UserError
 
@@ -20,7 +20,17 @@ RECIPE = _SOURCE / "recipe.toml"
 
 # The code that a release contains, and the code that builds it.
 _RELEASE_CODE = ("__init__.py", "factory", "machine", "wire")
-SERVER_CODE = ("paths.py", "progress.py", "cli", "client", "factory", "fleet", "release", "server")
+SERVER_CODE = (
+    "file_locks.py",
+    "paths.py",
+    "progress.py",
+    "cli",
+    "client",
+    "factory",
+    "fleet",
+    "release",
+    "server",
+)
 """What a release with the update server also contains."""
 
 
@@ -30,7 +40,7 @@ def directory() -> Path:
         return _SOURCE
     archive = _SOURCE / "files.tar"
     unpacked = paths.cache_dir() / "os" / digest.of_file(archive)[:16]
-    with cache.locked(unpacked.with_name("lock")):
+    with file_locks.held(unpacked.with_name("lock")):
         if not unpacked.exists():
             with cache.scratch(paths.cache_dir()) as work:
                 _unpack(archive, work)

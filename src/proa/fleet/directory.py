@@ -6,7 +6,6 @@ Each person also has a private directory for the fleet, with the keys, a login a
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import ipaddress
 import json
 import os
@@ -17,8 +16,8 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from proa import paths
-from proa.factory import atomic, cache
+from proa import file_locks, paths
+from proa.factory import atomic
 from proa.progress import Report
 from proa.ssh.machines import Address
 from proa.wire.apps import check_name
@@ -136,7 +135,7 @@ class Fleet:
     def changing(self) -> Iterator[None]:
         """Read the file again, and save it afterwards. Other commands wait meanwhile."""
         self.private.mkdir(mode=0o700, parents=True, exist_ok=True)
-        with cache.locked(self.private / "lock"):
+        with file_locks.held(self.private / "lock"):
             vars(self).update(vars(_parse(self.directory / paths.FLEET_FILE)))
             yield
             self.save()
@@ -185,14 +184,12 @@ def load_or_start() -> Fleet:
 def installing(say: Report, *, replaces_first: bool) -> Iterator[Fleet]:
     """Yield the fleet for an installation. While a first machine is installed, others wait."""
     fleet = load_or_start()
-    mode = fcntl.LOCK_EX if replaces_first or fleet.server is None else fcntl.LOCK_SH
+    shared = not replaces_first and fleet.server is not None
     descriptor = os.open(fleet.directory, os.O_RDONLY)
     try:
-        try:
-            fcntl.flock(descriptor, mode | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if not file_locks.lock(descriptor, shared=shared, timeout=0):
             say("Waiting for another `proa install` in this directory …")
-            fcntl.flock(descriptor, mode)
+            file_locks.lock(descriptor, shared=shared)
         yield load_or_start()
     finally:
         os.close(descriptor)

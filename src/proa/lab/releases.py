@@ -15,6 +15,7 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
+from proa import file_locks
 from proa.factory import cache
 from proa.factory.debian import snapshot
 from proa.factory.recipe import DEFAULT
@@ -28,7 +29,7 @@ from proa.testbed.site import Site
 def make_keys(site: Site, *, secure_boot: bool = False) -> None:
     """Copy the cache's signing keys to ``site``. Create them if they are missing."""
     cached = Site(site.cache / ("lab-secure-boot" if secure_boot else "lab"), site.cache)
-    with cache.locked(site.cache / "lab.lock"):
+    with file_locks.held(site.cache / "lab.lock"):
         if not cached.root.exists():
             shutil.rmtree(cached.keys, ignore_errors=True)
             keys.init(cached.keys, datetime.now(UTC))
@@ -61,7 +62,7 @@ def _ensure(
     key = hashlib.sha256("\0".join(inputs).encode()).hexdigest()[:16]
     cached = site.cache / "releases" / key
     report(f"preparing {version}")
-    with cache.locked(site.cache / "releases" / f".{key}.lock"):
+    with file_locks.held(site.cache / "releases" / f".{key}.lock"):
         if not cached.exists():
             file = DEFAULT
             if recipe:

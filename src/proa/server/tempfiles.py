@@ -7,7 +7,6 @@ one that is created beside it deletes those that are not locked.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import shutil
 import stat
@@ -15,7 +14,7 @@ import tempfile
 from collections.abc import Iterator
 from pathlib import Path
 
-from proa import paths
+from proa import file_locks, paths
 
 _PREFIX = ".proa-temporary-"
 _DIRECTORY = ".d"
@@ -45,12 +44,12 @@ def directory() -> Iterator[Path]:
 def remove_abandoned(parent: Path) -> None:
     """Delete the temporary files of this user's processes that have ended."""
     for path in parent.glob(f"{_PREFIX}*"):
-        with contextlib.suppress(OSError):  # it is in use, or another process was faster
+        with contextlib.suppress(OSError):  # another process was faster
             info = path.lstat()
             if stat.S_ISREG(info.st_mode) and info.st_uid == os.geteuid():
                 with path.open("r+b") as lock:
-                    fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-                    _remove(path)
+                    if file_locks.lock(lock.fileno(), timeout=0):
+                        _remove(path)
 
 
 def sync_directory(path: Path) -> None:
@@ -66,7 +65,7 @@ def _create_locked(parent: Path) -> tuple[int, Path]:
     while True:
         descriptor, name = tempfile.mkstemp(dir=parent, prefix=_PREFIX)
         with contextlib.suppress(OSError):  # where locks do not work, nothing is deleted either
-            fcntl.flock(descriptor, fcntl.LOCK_EX)
+            file_locks.lock(descriptor)
         if paths.exists(Path(name)):
             return descriptor, Path(name)
         os.close(descriptor)  # another process has deleted it before it was locked

@@ -4,18 +4,18 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
-import fcntl
 import hashlib
 import importlib
 import os
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import system
 from proa.factory.estimates import estimate
 from proa.factory.publish import listed
@@ -444,19 +444,13 @@ def _last_console_line(guest: Machine) -> str:
     return "starting the firmware"
 
 
-@contextlib.contextmanager
-def locked(machines: Path, name: str) -> Iterator[None]:
+def locked(machines: Path, name: str) -> AbstractContextManager[None]:
     """Let only one command at a time create, update or remove the machine ``name``."""
-    machines.mkdir(parents=True, exist_ok=True)
-    with (machines / f".{name}.lock").open("w") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            raise UserError(
-                f"another `proa` command is creating, updating or removing machine {name!r}",
-                hint="wait until it has finished, or choose another machine with --name",
-            ) from None
-        yield
+    busy = UserError(
+        f"another `proa` command is creating, updating or removing machine {name!r}",
+        hint="wait until it has finished, or choose another machine with --name",
+    )
+    return file_locks.held(machines / f".{name}.lock", busy=busy)
 
 
 def uptime(guest: Machine) -> float | None:

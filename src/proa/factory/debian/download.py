@@ -11,6 +11,7 @@ from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from proa import file_locks
 from proa.factory import cache
 from proa.factory.debian import apt, archive, deb, snapshot, store
 from proa.factory.debian.index import Index
@@ -48,7 +49,7 @@ def fill(
     downloads = caches / "downloads/apt"
     downloads.mkdir(parents=True, exist_ok=True)
     directory.mkdir(parents=True, exist_ok=True)
-    with cache.locked(caches / "downloads.lock"):
+    with file_locks.held(caches / "downloads.lock"):
         needed = _lacking(missing, lambda package: downloads / deb.file_name(package))
         for package in {*missing} - {*needed}:
             deb.place(downloads / deb.file_name(package), store.path(directory, package))

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from proa import file_locks
 from proa.factory import cache, privileges
 from proa.factory.debian import deb, dpkg, snapshot, store
 from proa.factory.debian.extract import extract
@@ -217,7 +218,7 @@ def ensure(caches: Path, packages: Sequence[Locked], kept: Path, report: Report)
     listing = "\n".join(package.sha256 for package in packages)
     key = hashlib.sha256(listing.encode()).hexdigest()[:16]
     tree = caches / "sdk" / key
-    with cache.locked(caches / "sdk.lock"):
+    with file_locks.held(caches / "sdk.lock"):
         if not tree.is_dir():
             with cache.scratch(caches) as work:
                 report("installing the build tools")

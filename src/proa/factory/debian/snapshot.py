@@ -17,6 +17,7 @@ from datetime import UTC
 from email.utils import parsedate_to_datetime
 from pathlib import Path
 
+from proa import file_locks
 from proa.factory import atomic, cache
 from proa.factory.debian import apt, archive
 from proa.wire.architecture import HOST
@@ -124,7 +125,7 @@ def current(
     If the mirrors are unreachable, return the cached snapshot with a warning. Lists that cannot be
     verified raise :class:`UserError`.
     """
-    with cache.locked(caches / "snapshots.lock"):
+    with file_locks.held(caches / "snapshots.lock"):
         known = cached(mirrors, caches)
         age = time.time() - _pointer(mirrors, caches).stat().st_mtime if known else FRESH_FOR
         if known and not refresh and -60 < age < FRESH_FOR:
@@ -171,13 +172,13 @@ def cached(mirrors: archive.Mirrors, caches: Path) -> Snapshot | None:
 
 def fetch(mirrors: archive.Mirrors, caches: Path) -> Snapshot:
     """Return the state of the mirrors now. Other builds do not use it before :func:`adopt`."""
-    with cache.locked(caches / "snapshots.lock"):
+    with file_locks.held(caches / "snapshots.lock"):
         return _fetch(mirrors, caches, archive.KEYRING, _SHORT_TIMEOUTS)
 
 
 def adopt(state: Snapshot, mirrors: archive.Mirrors, caches: Path) -> None:
     """Make ``state`` the current snapshot, unless another process has found a newer one."""
-    with cache.locked(caches / "snapshots.lock"):
+    with file_locks.held(caches / "snapshots.lock"):
         known = cached(mirrors, caches)
         if not known or not went_back(known, state):
             _adopt(state, mirrors, caches)

@@ -19,7 +19,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import atomic, cache
 from proa.factory.debian import lock
 from proa.factory.debian.lock import Lock, Locked
@@ -55,7 +55,7 @@ def file_path(directory: Path, sha256: str) -> Path:
 @contextlib.contextmanager
 def opened(directory: Path) -> Iterator[None]:
     """Let only this process change the store. All functions below need this."""
-    with cache.locked(directory / ".lock"):
+    with file_locks.held(directory / ".lock"):
         (directory / "locks").mkdir(exist_ok=True)
         yield
 

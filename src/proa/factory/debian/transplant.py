@@ -15,6 +15,7 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from proa import file_locks
 from proa.factory import cache
 from proa.factory.debian import deb, dpkg, store, tree
 from proa.factory.debian.lock import Locked
@@ -66,7 +67,7 @@ def ensure(
     """Return a tar like ``native`` from :func:`tree.ensure`, but with ``packages``."""
     inputs = [_REVISION, native.name, tools.key, *(package.sha256 for package in packages)]
     result = native.with_stem(hashlib.sha256(repr(inputs).encode()).hexdigest()[:16])
-    with cache.locked(caches / "trees.lock"), cache.scratch(caches) as work:
+    with file_locks.held(caches / "trees.lock"), cache.scratch(caches) as work:
         if not result.exists():
             report("replacing the packages")
             root = work / "tree"

@@ -7,6 +7,7 @@ import subprocess
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
+from proa import file_locks
 from proa.factory import cache
 from proa.factory.debian import deb, dpkg, install, sdk, store
 from proa.factory.debian.lock import Locked
@@ -112,7 +113,7 @@ def ensure(
     lower = ensure(first, (), tools, caches, kept, report) if added else None
     # /etc/shadow has this date. That of the lock would make each lock need its own tree.
     epoch = max(deb.built_at(store.path(kept, package)) for package in packages)
-    with cache.locked(caches / "trees.lock"), cache.scratch(caches) as work:
+    with file_locks.held(caches / "trees.lock"), cache.scratch(caches) as work:
         if not target.exists():
             if lower:
                 report("adding packages")

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tuf.api.metadata import Targets
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import atomic, cache, publish
 from proa.factory.image import assemble
 from proa.factory.remote.mirror import Counter, fetch_metadata, matches, prefix
@@ -69,7 +69,7 @@ def fetch(source: Source, version: str, out: Path, cache_dir: Path, report: Repo
     variants = [system, *(_other(source, system, name) for name in system.manifest.variants)]
     # The next attempt continues in this directory. Builds remove it after a day.
     work = cache_dir / f"work-fetch-{hashlib.sha256(system.data).hexdigest()[:16]}"
-    with cache.locked(cache_dir / "fetch.lock"):
+    with file_locks.held(cache_dir / "fetch.lock"):
         for part in (*variants, *extensions):
             directory = variant_directory(publish.part(work, part.extension), part.other)
             _download(source, part, directory, report)

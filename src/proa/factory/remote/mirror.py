@@ -17,7 +17,7 @@ from typing import Protocol, TypeVar
 
 from tuf.api.metadata import Metadata, TargetFile, Targets
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import atomic, cache, publish
 from proa.factory.remote.transfer import Transport
 from proa.factory.signing import builder, keys, sweep
@@ -82,7 +82,7 @@ def opened(server: Server, keys_dir: Path, cache_dir: Path, local: Path) -> Iter
         hint="Retry when it has finished. Nothing was changed.",
         kind=ErrorKind.LOCKED,
     )
-    with atomic.lock(directory.with_suffix(".lock"), seconds=30, busy=lambda: busy):
+    with file_locks.held(directory.with_suffix(".lock"), mode=0o600, busy=busy, timeout=30):
         for stale in (directory / "metadata", *paths.glob(directory, f"{EXTENSIONS}/*/metadata")):
             cache.remove(stale)
         mirror = Mirror(server, keys_dir, directory, local, server.destination())

@@ -37,7 +37,7 @@ from tuf.api.exceptions import RepositoryError as TufError
 from tuf.api.metadata import Metadata, Root, Snapshot, Targets, Timestamp
 from tuf.api.serialization.json import JSONSerializer
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import atomic
 from proa.wire.errors import ErrorKind, UserError
 
@@ -334,7 +334,7 @@ def _locked(directory: Path) -> Iterator[None]:
     )
     with (
         reporting_errors(directory),
-        atomic.lock(directory / ".lock", seconds=5, busy=lambda: busy),
+        file_locks.held(directory / ".lock", mode=0o600, busy=busy, timeout=5),
     ):
         yield
 

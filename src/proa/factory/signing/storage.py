@@ -18,7 +18,7 @@ from tuf.api.metadata import (
     Timestamp,
 )
 
-from proa import paths
+from proa import file_locks, paths
 from proa.factory import atomic
 from proa.factory.signing import keys
 from proa.factory.signing.errors import PublishError, damaged
@@ -49,7 +49,7 @@ def locked(repository: Path, seconds: float = 30, *, must_exist: bool = False) -
         kind=ErrorKind.LOCKED,
     )
     try:
-        with atomic.lock(repository / ".lock", seconds=seconds, busy=lambda: busy):
+        with file_locks.held(repository / ".lock", mode=0o600, busy=busy, timeout=seconds):
             yield
     except OSError as error:
         raise PublishError(

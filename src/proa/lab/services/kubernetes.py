@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from proa import file_locks
 from proa.factory import cache, digest
 from proa.factory.debian import apt, archive
 from proa.factory.debian.extract import extract
@@ -69,7 +70,7 @@ def _cached(caches: Path, name: str) -> Path:
 def _from_conda(caches: Path, name: str, packages: list[str], report: Report) -> Path:
     """Return the directory with the programs of some packages."""
     target = _cached(caches, name)
-    with cache.locked(caches / "kubernetes.lock"):
+    with file_locks.held(caches / "kubernetes.lock"):
         if not target.exists():
             report(f"downloading {name}")
             with cache.scratch(caches) as work:
@@ -89,7 +90,7 @@ def programs(caches: Path, minor: str, report: Report) -> Path:
 def containerd(caches: Path, report: Report) -> Path:
     """Return an archive of containerd, with the name and the layout of upstream's."""
     directory = _cached(caches, "containerd")
-    with cache.locked(caches / "kubernetes.lock"), cache.scratch(caches) as work:
+    with file_locks.held(caches / "kubernetes.lock"), cache.scratch(caches) as work:
         if not directory.exists():
             report("downloading containerd")
             package = _download_from_testing("containerd", work)

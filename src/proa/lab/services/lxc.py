@@ -7,6 +7,7 @@ import io
 import tarfile
 from pathlib import Path
 
+from proa import file_locks
 from proa.factory import cache
 from proa.factory.debian import install, sdk
 from proa.factory.debian.lock import Lock
@@ -36,7 +37,7 @@ def ensure(caches: Path, page: str, report: Report) -> Path:
     locked, tools = sdk.current(caches, report, _PACKAGES)
     inputs = repr((locked.packages, page, _SERVICE, _HOSTS, _METADATA))
     target = caches / "lxc" / hashlib.sha256(inputs.encode()).hexdigest()[:16]
-    with cache.locked(caches / "lxc.lock"):
+    with file_locks.held(caches / "lxc.lock"):
         if not target.exists():
             with cache.scratch(caches) as work:
                 files = {

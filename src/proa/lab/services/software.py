@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from proa import file_locks
 from proa.factory import cache
 from proa.factory.debian import sdk, snapshot, store
 from proa.factory.debian.extract import extract
@@ -73,7 +74,7 @@ def ensure(caches: Path, software: Software, report: Report) -> Root:
     mirrors = snapshot.usual_mirrors(caches)
     inputs = repr((snapshot.current(mirrors, caches).key, software))
     target = caches / "software" / hashlib.sha256(inputs.encode()).hexdigest()[:16]
-    with cache.locked(caches / "software.lock"):
+    with file_locks.held(caches / "software.lock"):
         if not target.exists():
             report(f"unpacking {software.name}")
             kept = sdk.cached_store(caches)

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import re
 from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
 
-from proa import paths
+from proa import file_locks, paths
 from proa.server.backup import archive
 from proa.server.backup.archive import ONLINE, REPOSITORY, Archive
 from proa.server.repository import metadata
@@ -112,18 +112,12 @@ def restore_keys(backup: Archive, directory: Path) -> None:
         archive.write(path, [data], 0o600)
 
 
-@contextlib.contextmanager
-def locked(repository: Path) -> Iterator[None]:
+def locked(repository: Path) -> AbstractContextManager[None]:
     """Hold the lock of the commands that publish."""
-    repository.mkdir(parents=True, exist_ok=True)
-    with (repository / ".lock").open("a") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            message = f"another command is changing {repository}"
-            hint = "Retry when it has finished. Nothing was changed."
-            raise UserError(message, hint=hint, kind=ErrorKind.LOCKED) from None
-        yield
+    message = f"another command is changing {repository}"
+    hint = "Retry when it has finished. Nothing was changed."
+    busy = UserError(message, hint=hint, kind=ErrorKind.LOCKED)
+    return file_locks.held(repository / ".lock", busy=busy)
 
 
 def _part(repository: Path, extension: str) -> Path:

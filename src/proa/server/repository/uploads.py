@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import os
 import shutil
 from datetime import datetime, timedelta
 from pathlib import Path
 
+from proa import file_locks
 from proa.server.repository.metadata import REPAIR, Unreadable
 from proa.wire import publication
 from proa.wire.errors import ErrorKind, UserError
@@ -32,7 +32,7 @@ def append(repository: Path, sha256: str, size: int, offset: int, data: bytes) -
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         with path.open("ab", buffering=0) as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
+            file_locks.lock(file.fileno())
             received = file.seek(0, os.SEEK_END)
             if received < size and size - received + _RESERVE > shutil.disk_usage(path).free:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))

@@ -11,7 +11,6 @@ They are in the repository's directory, which all server nodes share, but they a
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import hashlib
 import os
 import shutil
@@ -22,7 +21,7 @@ from pathlib import Path
 
 import pydantic
 
-from proa import paths
+from proa import file_locks, paths
 from proa.server.model import Rules
 from proa.server.repository import metadata
 from proa.server.repository.metadata import Current, Unreadable
@@ -136,8 +135,7 @@ def locked(repository: Path) -> Iterator[None]:
     """Hold the lock that :func:`missing` and :func:`save` need."""
     try:
         (repository / _FILES).mkdir(parents=True, exist_ok=True)
-        with (repository / _INDEX).with_name("lock").open("a") as file:
-            fcntl.flock(file, fcntl.LOCK_EX)
+        with file_locks.held((repository / _INDEX).with_name("lock")):
             yield
     except OSError as error:
         raise UserError(

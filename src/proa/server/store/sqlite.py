@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import sqlite3
 from collections.abc import Callable
@@ -13,7 +12,7 @@ import sqlalchemy as sa
 from sqlalchemy import Connection
 from sqlalchemy.exc import OperationalError
 
-from proa import paths
+from proa import file_locks, paths
 from proa.server import tempfiles
 from proa.server.store.errors import Damaged, Unavailable
 
@@ -156,11 +155,7 @@ class FirstServer:
 
     def acquire(self) -> bool:
         """Return whether this process has the lock now."""
-        try:
-            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
-        return True
+        return file_locks.lock(self._descriptor, timeout=0)
 
     def close(self) -> None:
         os.close(self._descriptor)

@@ -20,6 +20,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import BinaryIO
 
+from proa import file_locks
 from proa.machine.boot import gpt, grub
 from proa.testbed.machines import machine, network, root_disk
 from proa.testbed.machines.emulator import Emulator
@@ -173,7 +174,7 @@ def _attach_root(path: Path, stack: contextlib.ExitStack) -> Path:
     """Return a loop device for the machine's own root file system."""
     file = stack.enter_context(path.open("r+b", buffering=0))
     # The loop device of the previous start holds this lock until the kernel has detached it.
-    fcntl.flock(file, fcntl.LOCK_EX)
+    file_locks.lock(file.fileno())
     return _loop(file, 0, path.stat().st_size, stack, _DIRECT_IO)
 
 

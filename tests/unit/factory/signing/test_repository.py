@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from tuf.api.exceptions import ExpiredMetadataError, UnsignedMetadataError
 
+from proa import file_locks
 from proa.factory import atomic
 from proa.factory.signing import keys, repository
 from proa.factory.signing.errors import PublishError
@@ -244,7 +245,7 @@ def test_a_concurrent_publish_times_out_and_the_first_succeeds(site: Site) -> No
     site.publish("1.0.0")
     refused = PublishError("unused")
     with (
-        atomic.lock(site.repository / ".lock", seconds=0, busy=lambda: refused),
+        file_locks.held(site.repository / ".lock", mode=0o600, busy=refused, timeout=0),
         pytest.raises(PublishError, match="another command is changing") as caught,
     ):
         site.publish("1.1.0", lock_seconds=0)

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from proa import file_locks
 from proa.factory import cache
 from proa.lab.services import software
 from proa.lab.services.software import Root, Software
@@ -80,7 +81,7 @@ def archive(caches: Path, image: Image, report: Report) -> Path:
     root = software.ensure(caches, with_shell, report)
     variant = hashlib.sha256(repr(image.account).encode()).hexdigest()[:8]
     target = root.path.with_suffix(f".{variant}.tar")
-    with cache.locked(caches / "software.lock"):
+    with file_locks.held(caches / "software.lock"):
         if not target.exists():
             with cache.scratch(caches) as work:
                 _write_skeleton(work / "root", root, image.account)
