@@ -1,7 +1,18 @@
 """What a machine keeps about an application: its state, its revisions and its keys.
 
-docs/reference/apps.md lists the files. A revision is complete on disk before anything switches to
-it, and the one write that makes it :attr:`State.current` commits it.
+A revision is complete on disk before anything switches to it, and the one write that makes it
+:attr:`State.current` commits it. An application's directory has:
+
+    state.json     which revision runs, and which is on trial
+    revisions/     each revision's project, with the values of all variables
+    files/         the deployed files, by their hashes
+    data/          the writable relative mounts
+    snapshots/     the copies of its data
+    keys.json      the secrets that the application's machines share
+    secrets.json   the files that a declaration may name as its ``secrets``
+    backup.json    the repository, and the results of the last backup and drill
+    declared.json  what was done about the declaration
+    updates.json   what was done about new images
 """
 
 from __future__ import annotations
