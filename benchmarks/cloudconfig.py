@@ -184,7 +184,7 @@ def summary(boots: Iterable[Boot], document: effects.Document) -> list[Row]:
         if vacuous := sorted({*effects.leaf_keys(document)} - {*undone}):
             raise UserError(f"the checks of {', '.join(vacuous)} pass on an unconfigured machine")
     groups.pop((NOTHING, "second"), None)
-    return [row(found, document) for found in groups.values()]
+    return [row(samples, document) for samples in groups.values()]
 
 
 def row(boots: Sequence[Boot], document: effects.Document) -> Row:

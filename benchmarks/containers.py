@@ -104,12 +104,12 @@ def hundred(stage: Tour) -> dict[str, tuple[float, float]]:
             for n in names
         ],
     )
-    found = {"declared": measured(stage)}
+    results = {"declared": measured(stage)}
     declare(stage, [])
     run = f"sudo docker run --detach --restart=always --stop-signal=KILL --memory=64M hello {HTTPD}"
     stage.run(f"for _ in $(seq {CONTAINERS}); do {run} || exit; done", 900)
     stage.run("sudo systemctl enable docker")
-    return {**found, "docker run": measured(stage)}
+    return {**results, "docker run": measured(stage)}
 
 
 def measured(stage: Tour) -> tuple[float, float]:

@@ -182,11 +182,11 @@ def rates(lab: Hosting) -> dict[str, list[float]]:
     urls = {"Caddy": f"https://{FAST}:8443/", "Proa": f"https://{FAST}/"}
     for url in urls.values():
         request_rate(lab, url, seconds=1)  # opens connections, and grows the heaps
-    found: dict[str, list[float]] = {name: [] for name in urls}
+    samples: dict[str, list[float]] = {name: [] for name in urls}
     for _ in range(RATE_ROUNDS):
         for name, url in urls.items():
-            found[name].append(request_rate(lab, url, RATE_SECONDS))
-    return found
+            samples[name].append(request_rate(lab, url, RATE_SECONDS))
+    return samples
 
 
 def request_rate(lab: Hosting, url: str, seconds: int) -> float:
@@ -199,11 +199,11 @@ def request_rate(lab: Hosting, url: str, seconds: int) -> float:
     return float(rate[1])
 
 
-def print_rates(found: dict[str, list[float]]) -> None:
+def print_rates(samples: dict[str, list[float]]) -> None:
     print(f"\nrequests per second in each round, with {CONNECTIONS} connections")
-    for name, rounds in found.items():
+    for name, rounds in samples.items():
         print(f"{name:<36}{row(rounds, decimals=0)}")
-    ratio = statistics.median(found["Proa"]) / statistics.median(found["Caddy"])
+    ratio = statistics.median(samples["Proa"]) / statistics.median(samples["Caddy"])
     print(f"request rate, Proa / Caddy with its default settings (medians): {ratio:.2f}")
 
 

@@ -259,8 +259,8 @@ def fetch(url: str) -> bytes:
 def parse_index(text: str) -> Iterable[Offer]:
     """Yield the packages of a Packages file."""
     for block in text.split("\n\n"):
-        found = re.findall(r"^(Package|Version|Source): (\S+)", block, re.MULTILINE)
-        fields: dict[str, str] = dict(found)
+        pairs = re.findall(r"^(Package|Version|Source): (\S+)", block, re.MULTILINE)
+        fields: dict[str, str] = dict(pairs)
         if name := fields.get("Package"):
             yield Offer(name, fields["Version"], fields.get("Source", name))
 

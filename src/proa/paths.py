@@ -37,8 +37,8 @@ def data_dir() -> Path:
 
 def fleet_file() -> Path | None:
     """Return the file of the fleet in ``$PROA_FLEET``, the current directory or a parent."""
-    if (chosen := os.environ.get("PROA_FLEET")) is not None:
-        directories = [Path(chosen).absolute()] if chosen else []
+    if (override := os.environ.get("PROA_FLEET")) is not None:
+        directories = [Path(override).absolute()] if override else []
     else:
         try:
             directories = [Path.cwd(), *Path.cwd().parents]
@@ -47,15 +47,15 @@ def fleet_file() -> Path | None:
     files = (directory / FLEET_FILE for directory in directories)
     # In a parent such as /tmp, another user could leave a file that leads to other machines.
     readable = (file for file in files if os.access(file, os.R_OK))
-    return next((file for file in readable if chosen or file.stat().st_uid == os.getuid()), None)
+    return next((file for file in readable if override or file.stat().st_uid == os.getuid()), None)
 
 
 def fleet_data_dir() -> Path:
     """Return the directory with the keys and logins: each fleet's directory has its own."""
     if (file := fleet_file()) is None:
         return data_dir()
-    if found := re.search(rb'"id"\s*:\s*"([0-9a-f]{12})"', file.read_bytes()):
-        return data_dir() / "fleets" / found[1].decode()
+    if match := re.search(rb'"id"\s*:\s*"([0-9a-f]{12})"', file.read_bytes()):
+        return data_dir() / "fleets" / match[1].decode()
     raise OSError(None, "it is damaged; restore it from git", str(file))
 
 
@@ -97,12 +97,12 @@ def below(directory: Path) -> list[Path]:
 
     Raises OSError for a directory that cannot be read, which pathlib treats as empty.
     """
-    found = []
+    descendants = []
     for path in glob(directory, "*"):
-        found.append(path)
+        descendants.append(path)
         if stat.S_ISDIR(path.lstat().st_mode):
-            found += below(path)
-    return found
+            descendants += below(path)
+    return descendants
 
 
 def _names_in(directory: Path) -> list[str]:

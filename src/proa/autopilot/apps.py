@@ -36,33 +36,33 @@ def check(apps: Sequence[AppSettings]) -> None:
     """Raise :class:`UserError` if an application cannot be read."""
     names = []
     for app in apps:
-        found = _load(app)
-        app_settings.read(options(app, found))
-        if found.name in names:
-            message = f"test.apps has two applications with the name {found.name}"
+        app_project = _load(app)
+        app_settings.read(options(app, app_project))
+        if app_project.name in names:
+            message = f"test.apps has two applications with the name {app_project.name}"
             raise UserError(message, hint="Give one of them a name.", kind=ErrorKind.USAGE)
-        names.append(found.name)
+        names.append(app_project.name)
 
 
-def options(app: AppSettings, found: Project) -> dict[str, Any]:
+def options(app: AppSettings, app_project: Project) -> dict[str, Any]:
     """Return the settings that override ``x-proa`` on the test machine."""
     own = {"domain": app.domain, "check": app.check, "timeout": app.timeout}
-    return harmless_options({key: value for key, value in own.items() if value}, found)
+    return harmless_options({key: value for key, value in own.items() if value}, app_project)
 
 
-def harmless_options(given: Mapping[str, Any], found: Project) -> dict[str, Any]:
-    """Return the ``given`` settings, with everything switched off that would reach production."""
-    known = {field.name for field in dataclasses.fields(Settings)}
+def harmless_options(settings: Mapping[str, Any], app_project: Project) -> dict[str, Any]:
+    """Return these settings, with everything switched off that would reach production."""
+    setting_names = {field.name for field in dataclasses.fields(Settings)}
     # An older release would reject a key that it does not know, so not all are named.
-    present = known.intersection([*found.x_proa, *given, "backup", "auto_update"])
+    present = setting_names.intersection([*app_project.x_proa, *settings, "backup", "auto_update"])
     switched_off = sorted(present.difference(_HARMLESS_KEYS))
-    return {**given, **dict.fromkeys(switched_off, ""), "acme_directory": NO_AUTHORITY}
+    return {**settings, **dict.fromkeys(switched_off, ""), "acme_directory": NO_AUTHORITY}
 
 
 def fingerprint(app: AppSettings) -> str:
     """Return a hash of what the test machine gets, without the data in writable mounts."""
-    found = _load(app)
-    return bundle.fingerprint(bundle.without_data(found), options(app, found))
+    app_project = _load(app)
+    return bundle.fingerprint(bundle.without_data(app_project), options(app, app_project))
 
 
 def isolation(test: MachineSettings) -> Isolation:
@@ -110,9 +110,9 @@ def deploy_all(
 
 
 def _pack(app: AppSettings, directory: Path) -> tuple[Task, Bundle]:
-    found = _load(app)
-    packed = bundle.pack(found, directory / found.name, ignore)
-    return rolling.task_for(found, packed, options(app, found)), packed
+    app_project = _load(app)
+    packed = bundle.pack(app_project, directory / app_project.name, ignore)
+    return rolling.task_for(app_project, packed, options(app, app_project)), packed
 
 
 def _load(app: AppSettings) -> Project:

@@ -72,8 +72,8 @@ def _title(job: Job, sources: blame.Sources) -> str:
     if not job.updates:  # the recipe or Proa has changed
         return f"Building {job.version}"
     names = [update.source for update in job.shipped_updates if update.source in sources]
-    listed = ", ".join(names) if len(names) <= 4 else f"{len(names)} updates"
-    return f"Building {job.version} with {listed or 'no updates'}"
+    names_text = ", ".join(names) if len(names) <= 4 else f"{len(names)} updates"
+    return f"Building {job.version} with {names_text or 'no updates'}"
 
 
 def _lock(

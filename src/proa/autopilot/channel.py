@@ -125,8 +125,8 @@ class ChannelStatus:
 
     def origins(self, before: str) -> list[str]:
         """Return the base, then the versions that machines run, the commonest first."""
-        known = [name for name, _ in self.machines.most_common() if name in self.published]
-        older = [name for name in (self.base, *known) if parse(name) < parse(before)]
+        versions = [name for name, _ in self.machines.most_common() if name in self.published]
+        older = [name for name in (self.base, *versions) if parse(name) < parse(before)]
         return list(dict.fromkeys(older))
 
 

@@ -64,7 +64,7 @@ def run(pilot: Autopilot, state: AutopilotState, *, everything: bool = False) ->
         available = _look(pilot, state, start, progress.report)
     all_holds = (*available.holds, *available.other_holds)
     kinds = set(UpdateKind) if is_weekly else pilot.settings.at_once
-    chosen, waiting = updates.choose(available.updates, all_holds, kinds)
+    selected, waiting = updates.choose(available.updates, all_holds, kinds)
     state = replace(
         state,
         holds=available.holds,
@@ -74,12 +74,12 @@ def run(pilot: Autopilot, state: AutopilotState, *, everything: bool = False) ->
     )
     state = _update_block(pilot, state, channel, start, inputs, can_hold=available.can_hold)
     if channel.halted_rollout or state.block:
-        return replace(state, waiting=(*chosen, *waiting))
+        return replace(state, waiting=(*selected, *waiting))
     new_recipe = _has_new_recipe(pilot, start)
-    if not chosen and not new_recipe:
+    if not selected and not new_recipe:
         return replace(state, weekly=pilot.now() if is_weekly else last_weekly)
     if not available.can_hold:
-        chosen, _ = updates.choose(available.updates, all_holds, set(UpdateKind))
+        selected, _ = updates.choose(available.updates, all_holds, set(UpdateKind))
         state = replace(state, waiting=())
     shutil.rmtree(pilot.job_directory, ignore_errors=True)
     job = Job(
@@ -87,7 +87,7 @@ def run(pilot: Autopilot, state: AutopilotState, *, everything: bool = False) ->
         base=channel.base,
         start=start.version,
         inputs=inputs,
-        updates=chosen,
+        updates=selected,
         extensions=start.extensions,
         flavours=start.flavours,
         architectures=start.architectures,
@@ -124,8 +124,8 @@ def choose_variants(pilot: Autopilot, start: Manifest) -> tuple[tuple[str, ...],
     """Return the architectures and the flavours to build: the recipe's, and those of machines."""
     plan = recipe.load(pilot.settings.recipe)
     running = channels.variants(pilot.server, pilot.settings.channel)
-    listed = plan.architectures or (start.architecture,)
-    architectures = {*listed, *map(variant.architecture, running)}
+    listed_architectures = plan.architectures or (start.architecture,)
+    architectures = {*listed_architectures, *map(variant.architecture, running)}
     flavours = {plan.kernel, *plan.flavours, *map(variant.flavour, running)}
     return tuple(sorted(architectures)), tuple(sorted(flavours))
 
@@ -156,8 +156,8 @@ def _look(pilot: Autopilot, state: AutopilotState, start: _Start, report: Report
     )
     newest = resolve(pilot.directory / "newest.lock")
     other_holds = packages.recipe_holds(pilot, newest, report)
-    found, _ = packages.compare(pilot, start.directory, newest.lock, report)
-    holds = updates.still_held(state.holds, found)
+    available, _ = packages.compare(pilot, start.directory, newest.lock, report)
+    holds = updates.still_held(state.holds, available)
     held_versions = {hold.update.source: hold.update.old for hold in holds}
     can_hold = (start.directory / lock.FILE).exists()
     scratch = pilot.directory / "kept.lock"
@@ -165,18 +165,20 @@ def _look(pilot: Autopilot, state: AutopilotState, start: _Start, report: Report
         if can_hold:  # this also downloads the old packages before Debian drops them
             resolve(scratch, only=())
         if can_hold and holds:
-            free = [update.source for update in found if update.source not in held_versions]
+            free = [update.source for update in available if update.source not in held_versions]
             kept_back = resolve(scratch, only=free, holds=held_versions).kept_back
             other_holds += [
                 Hold(update, "it needs a held update")
-                for update in found
+                for update in available
                 if update.source in kept_back and update.source in free
             ]
     except StepError as error:
         if error.cause.kind is not ErrorKind.HOLD:
             raise
         can_hold = False
-    return _Available(updates=found, holds=holds, other_holds=tuple(other_holds), can_hold=can_hold)
+    return _Available(
+        updates=available, holds=holds, other_holds=tuple(other_holds), can_hold=can_hold
+    )
 
 
 def _has_new_recipe(pilot: Autopilot, start: _Start) -> bool:
@@ -191,8 +193,8 @@ def _has_new_recipe(pilot: Autopilot, start: _Start) -> bool:
 
 def lacks(release: Manifest, architectures: Sequence[str], flavours: Sequence[str]) -> bool:
     """Return whether a release was built without some of these variants."""
-    wanted = {f"{name}-{flavour}" for name in architectures for flavour in flavours}
-    return not wanted <= {release.variant, *release.variants}
+    variant_names = {f"{name}-{flavour}" for name in architectures for flavour in flavours}
+    return not variant_names <= {release.variant, *release.variants}
 
 
 def _next_version(pilot: Autopilot, channel: ChannelStatus, state: AutopilotState) -> str:

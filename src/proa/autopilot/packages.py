@@ -107,17 +107,17 @@ def compare(pilot: Autopilot, release: Path, new: Lock, report: Report) -> tuple
         if package.source in sources
     }
     # Unlike a lock, a control file lists the libraries that are compiled in.
-    found = fixes.between(
+    comparison = fixes.between(
         [package for package in installed if package.source in sources],
         map(dpkg.control, deb.stanzas(debs)),
         _tracker(pilot, report),
         changelogs.read(debs.values(), pilot.site.cache),
     )
-    return updates.between(old, new, _important(found)), found.note
+    return updates.between(old, new, _important(comparison)), comparison.note
 
 
-def _important(found: Fixes) -> list[Fix]:
-    return [fix for fix in found.found if fix.urgency is not Urgency.UNIMPORTANT]
+def _important(comparison: Fixes) -> list[Fix]:
+    return [fix for fix in comparison.found if fix.urgency is not Urgency.UNIMPORTANT]
 
 
 def _tracker(pilot: Autopilot, report: Report) -> tracker.Tracker | None:

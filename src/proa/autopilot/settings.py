@@ -64,8 +64,8 @@ class Weekly:
         """Return the first such time after ``moment``."""
         monday = moment.replace(hour=0, minute=0, second=0, microsecond=0)
         monday -= timedelta(days=moment.weekday())
-        found = monday + timedelta(days=self.day, minutes=self.minute)
-        return found if found > moment else found + timedelta(weeks=1)
+        start = monday + timedelta(days=self.day, minutes=self.minute)
+        return start if start > moment else start + timedelta(weeks=1)
 
 
 def _weekly(text: object) -> Weekly:
@@ -90,13 +90,13 @@ def _channel(name: str) -> str:
 
 
 def _existing(path: Path, info: ValidationInfo) -> Path:
-    found: Path = (info.context or Path()) / path
-    if info.field_name == "file" and found.is_dir():  # a Compose project
-        return found
+    resolved: Path = (info.context or Path()) / path
+    if info.field_name == "file" and resolved.is_dir():  # a Compose project
+        return resolved
     is_directory = info.field_name == "files"
-    if not (found.is_dir() if is_directory else found.is_file()):
-        raise ValueError(f"{found} is not a {'directory' if is_directory else 'file'}")
-    return found
+    if not (resolved.is_dir() if is_directory else resolved.is_file()):
+        raise ValueError(f"{resolved} is not a {'directory' if is_directory else 'file'}")
+    return resolved
 
 
 def _tracker(source: str, info: ValidationInfo) -> str:

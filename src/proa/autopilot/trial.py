@@ -138,7 +138,7 @@ def _try_on(
     test = pilot.settings.test
     has_own_test = test.apps or test.config
     copies = [] if has_own_test else deployed.deploy_all(machine, pilot.site.home)
-    listed = apps.deploy_all(machine, test, case.origin, is_base=case.origin == job.base)
+    from_files = apps.deploy_all(machine, test, case.origin, is_base=case.origin == job.base)
     baseline = observe(machine)
     if baseline.problems and case.origin == job.base and not copies:
         problem = baseline.problems[0]
@@ -154,7 +154,7 @@ def _try_on(
     _offer(site, job.version)
     result = try_update(machine, up.CHANNEL, job.version, return_to=baseline)
     if result.outcome is Outcome.PASSED:
-        notes = [_describe_test(case, machine, baseline), *copies, *listed]
+        notes = [_describe_test(case, machine, baseline), *copies, *from_files]
         return replace(result, reason="; ".join(notes))
     return result
 

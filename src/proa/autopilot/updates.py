@@ -29,7 +29,7 @@ def between(old: Iterable[Package | Locked], new: Lock, fixes: Iterable[Fix] = (
     fixed = defaultdict[str, list[str]](list)
     for fix in fixes:
         fixed[fix.source].append(fix.id)
-    found = []
+    updates = []
     for source in sorted(before.keys() & after.keys()):
         changed = [
             (before[source][name], package)
@@ -48,15 +48,15 @@ def between(old: Iterable[Package | Locked], new: Lock, fixes: Iterable[Fix] = (
             fixes=tuple(dict.fromkeys(fixed[source])),
             is_tool=is_tool,
         )
-        found.append(update)
-    return found
+        updates.append(update)
+    return updates
 
 
 def _by_source(packages: Iterable[Package | Locked]) -> dict[str, dict[str, Package | Locked]]:
-    found = defaultdict[str, dict[str, Package | Locked]](dict)
+    by_source = defaultdict[str, dict[str, Package | Locked]](dict)
     for package in packages:
-        found[package.source][f"{package.name}:{package.architecture}"] = package
-    return found
+        by_source[package.source][f"{package.name}:{package.architecture}"] = package
+    return by_source
 
 
 def _kind(
@@ -92,8 +92,8 @@ def choose(
     """
     excluded = {hold.update.source for hold in held}
     free = [update for update in available if update.source not in excluded]
-    chosen = [update for update in free if update.kind in kinds]
-    if all(update.is_tool for update in chosen):
-        chosen = []
-    waiting = [update for update in free if update not in chosen and not update.is_tool]
-    return tuple(chosen), tuple(waiting)
+    selected = [update for update in free if update.kind in kinds]
+    if all(update.is_tool for update in selected):
+        selected = []
+    waiting = [update for update in free if update not in selected and not update.is_tool]
+    return tuple(selected), tuple(waiting)

@@ -202,11 +202,11 @@ def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
         prog="proa",
         help="one of the commands above; `proa COMMAND --help` explains it",
     )
-    chosen = next((word for word in arguments if not word.startswith("-")), None)
+    command_name = next((word for word in arguments if not word.startswith("-")), None)
     # Each parser takes time to build, and the others only serve errors and the completion.
-    needs_all = chosen not in COMMANDS or "_ARGCOMPLETE" in os.environ
+    needs_all = command_name not in COMMANDS or "_ARGCOMPLETE" in os.environ
     for name, summary in COMMANDS.items():
-        if name != chosen and not needs_all:
+        if name != command_name and not needs_all:
             continue
         # Only the completion needs the summary: the help has it in the description.
         summaries: dict[str, Any] = {"help": summary} if "_ARGCOMPLETE" in os.environ else {}
@@ -214,7 +214,7 @@ def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
             name, formatter_class=argparse.RawDescriptionHelpFormatter, **summaries
         )
         # Importing a module also imports what its command needs, so import no others.
-        if name == chosen:
+        if name == command_name:
             command = importlib.import_module(f"proa.cli.{_PACKAGES[name]}.{name}")
             subparser.description = command.__doc__
             subparser.epilog = f"{command.EPILOG}\n{exits.table(getattr(command, 'EXITS', {}))}"

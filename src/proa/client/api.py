@@ -34,8 +34,8 @@ def connect(url: str | None = None, token: str | None = None) -> Iterator[Update
     ``"local"``, the database on this host is used. The default ``token`` is ``$PROA_TOKEN`` or the
     saved one.
     """
-    if chosen := logins.choose_server(url):
-        client = http.log_in(chosen) if token is None else http.Client(chosen, token)
+    if server := logins.choose_server(url):
+        client = http.log_in(server) if token is None else http.Client(server, token)
         with contextlib.closing(client):
             yield UpdateServer(client)
         return

@@ -58,11 +58,11 @@ class Client:
     ) -> R:
         """Return the result of an operation, or raise its :class:`UserError`."""
         route = operations.ROUTES[operation]
-        _context, *given = (
+        _context, *arguments = (
             inspect.signature(operation).bind(None, *args, **kwargs).arguments.items()
         )
         try:
-            values = pydantic_core.to_jsonable_python(dict(given))
+            values = pydantic_core.to_jsonable_python(dict(arguments))
             in_path = [name for name in values if f"{{{name}}}" in route.path]
             path = route.path.format(**{name: _segment(values.pop(name)) for name in in_path})
             query = {name: value for name, value in values.items() if value is not None}

@@ -70,12 +70,12 @@ def base_url(text: str) -> str:
     return text.rstrip("/").removesuffix("/v1/update").removesuffix("/api/v1")
 
 
-def choose_server(named: str | None = None) -> str:
-    """Return the server ``named``, ``$PROA_SERVER``, or that of the last login.
+def choose_server(argument: str | None = None) -> str:
+    """Return the server in ``argument``, ``$PROA_SERVER``, or that of the last login.
 
     An empty result means the database on this host.
     """
-    url = named or os.environ.get("PROA_SERVER") or read_logins().current
+    url = argument or os.environ.get("PROA_SERVER") or read_logins().current
     if not url and (file := paths.fleet_file()):
         message = f"you are not logged in to the fleet in {file.parent}"
         raise UserError(message, hint="Run `proa login`.", kind=ErrorKind.DENIED)
@@ -86,8 +86,8 @@ def find_token(url: str) -> str:
     """Return ``$PROA_TOKEN``, or else the saved token for a server."""
     # With PROA_SERVER, PROA_TOKEN belongs to that server, and no other may see it.
     is_for_server = base_url(os.environ.get("PROA_SERVER") or url) == url
-    given = os.environ.get("PROA_TOKEN", "").strip() if is_for_server else ""
-    if token := given or read_logins().tokens.get(url):
+    from_environment = os.environ.get("PROA_TOKEN", "").strip() if is_for_server else ""
+    if token := from_environment or read_logins().tokens.get(url):
         return token
     hint = f"Run `proa login {url}`, or set PROA_SERVER and PROA_TOKEN."
     raise UserError(f"you are not logged in to {url}", hint=hint, kind=ErrorKind.DENIED)

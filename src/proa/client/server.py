@@ -46,7 +46,7 @@ class LocalServer:
         return operation(context, *args, **kwargs)
 
 
-def choose_database(named: str | Path | None = None) -> Location:
-    """Return the database ``named``, ``$PROA_DB``, or the default one."""
-    chosen = named or os.environ.get("PROA_DB")
-    return parse_location(str(chosen)) if chosen else paths.data_dir() / "server.db"
+def choose_database(argument: str | Path | None = None) -> Location:
+    """Return the database in ``argument``, ``$PROA_DB``, or the default one."""
+    location = argument or os.environ.get("PROA_DB")
+    return parse_location(str(location)) if location else paths.data_dir() / "server.db"

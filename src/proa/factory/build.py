@@ -147,8 +147,10 @@ def build(options: BuildOptions, report: Report) -> Path:
         target: Architecture, flavour: str, out: Path, report: Report, variants: Sequence[Path]
     ) -> Path:
         part = locked.parts[target.name]
-        chosen = options.extensions if flavour == plan.kernel else ()
-        own = dataclasses.replace(options, out=out, extensions=chosen, architectures=(target.name,))
+        flavour_extensions = options.extensions if flavour == plan.kernel else ()
+        own = dataclasses.replace(
+            options, out=out, extensions=flavour_extensions, architectures=(target.name,)
+        )
 
         def install(select: Selection) -> Path:
             return _install(locked, select, target, tools, caches, source, report)
@@ -156,7 +158,7 @@ def build(options: BuildOptions, report: Report) -> Path:
         packages = install(lambda lock: (lock.system(flavour), lock.added))
         debs = {package.name: store.path(kept, package) for package in part.shipped}
         more = Additions(
-            everything=install(_with_extensions) if chosen else None,
+            everything=install(_with_extensions) if flavour_extensions else None,
             debs=[store.path(kept, package) for package in locked.shipped],
             firmware=[debs[name] for name in plan.translated(target).firmware([flavour])],
             variants=variants,
@@ -338,7 +340,7 @@ def build_from(
             hashing = {path.name: pool.submit(_described, path) for path in out.iterdir()}
 
             report("reading the changelogs")
-            named = changelogs.read(more.debs, options.cache)
+            logs = changelogs.read(more.debs, options.cache)
 
             report("writing the manifest")
             serial = images.stable_uuid(f"sbom {usr.root_hash}")
@@ -346,7 +348,7 @@ def build_from(
             sbom = inventory.sbom(installed, plan.name, options.version, epoch, serial, taken)
             inventory.write(out, root, owners, sbom)
             (out / lock.FILE).write_bytes(lock.dump(locked))
-            (out / manifest.CHANGELOGS).write_bytes(changelogs_file.dump(named))
+            (out / manifest.CHANGELOGS).write_bytes(changelogs_file.dump(logs))
             deleted = inventory.deleted(root, owners)
             root_filesystems = root_filesystem.supported(root)
             shutil.rmtree(root)
@@ -409,16 +411,16 @@ def _described(path: Path) -> manifest.File:
 
 def _adopt(variants: Sequence[Path], out: Path) -> Mapping[str, manifest.File]:
     """Move other variants into the release ``out``, and return their manifests by name."""
-    found = {}
+    files = {}
     for directory in variants:
         data = (directory / manifest.MANIFEST).read_bytes()
         name = manifest.load(data).variant
-        found[name] = manifest.File(len(data), hashlib.sha256(data).hexdigest())
+        files[name] = manifest.File(len(data), hashlib.sha256(data).hexdigest())
         if (own_extensions := directory / manifest.EXTENSIONS).exists():
             own_extensions.rename(out / manifest.EXTENSIONS)
         (out / manifest.VARIANTS).mkdir(exist_ok=True)
         directory.rename(out / manifest.VARIANTS / name)
-    return found
+    return files
 
 
 def own_inputs(plan: recipe.Recipe) -> dict[str, str]:

@@ -47,7 +47,7 @@ def _tools(target: Architecture) -> tuple[str, ...]:
 def _request(plan: Recipe, extensions: Sequence[str], flavours: Sequence[str]) -> Request:
     target = plan.architecture
     others = plan.other_flavours(flavours)
-    chosen = {name: plan.extensions[name] for name in sorted(extensions)}
+    selected = {name: plan.extensions[name] for name in sorted(extensions)}
     default = recipe.load(recipe.DEFAULT).translated(target)
     own = dataclasses.replace(default, kernel=plan.kernel).packages
     return Request(
@@ -57,7 +57,8 @@ def _request(plan: Recipe, extensions: Sequence[str], flavours: Sequence[str]) -
         # Without one of Proa's packages, apt would pick a substitute before it sees the owner's.
         base=own if {*own} <= {*plan.packages} else (),
         extensions={
-            name: (*extension.packages, *extension.recommends) for name, extension in chosen.items()
+            name: (*extension.packages, *extension.recommends)
+            for name, extension in selected.items()
         },
         holds=dict(sorted(plan.hold.items())),
         flavours={name: recipe.kernel_package(name, target) for name in others},
@@ -102,8 +103,8 @@ def check(
 ) -> None:
     """Raise :class:`UserError` unless a lock fits this recipe, these extensions and variants."""
     plan = adapt(plan, lock)
-    chosen = sorted({*extensions, *(plan.extensions.keys() & lock.requested_extensions.keys())})
-    more = f" --extensions {' '.join(chosen)}" if chosen else ""
+    selected = sorted({*extensions, *(plan.extensions.keys() & lock.requested_extensions.keys())})
+    more = f" --extensions {' '.join(selected)}" if selected else ""
     more += f" --flavours {' '.join(flavours)}" if flavours else ""
     more += f" --architectures {' '.join(architectures)}" if architectures else ""
     command = f"{paths.command()} lock --recipe RECIPE{more} --from LOCK --only --out LOCK"
@@ -150,8 +151,8 @@ def _differences(lock: Lock, plan: Recipe, extensions: Sequence[str]) -> Iterato
             yield f"it was made without the extension {name}"
             continue
         locked = {*lock.requested_extensions[name]}
-        wanted = plan.extensions[name]
-        if not {*wanted.packages} <= locked <= {*wanted.packages, *wanted.recommends}:
+        extension = plan.extensions[name]
+        if not {*extension.packages} <= locked <= {*extension.packages, *extension.recommends}:
             yield f"the extension {name} had other packages"
     if tools := {*_tools(plan.architecture)} - {package.name for package in lock.tools}:
         yield f"it lacks the build tools {_names(tools)}, which this version of Proa needs"
@@ -177,8 +178,8 @@ def _other_suites(
 
 
 def _names(names: Collection[str]) -> str:
-    listed = ", ".join(sorted(names)[:5])
-    return f"{listed} and {len(names) - 5} more" if len(names) > 5 else listed
+    examples = ", ".join(sorted(names)[:5])
+    return f"{examples} and {len(names) - 5} more" if len(names) > 5 else examples
 
 
 def describe_holds(lock: Lock, holds: Mapping[str, str], newer: Mapping[str, Locked]) -> list[str]:

@@ -11,8 +11,8 @@ _CGROUPS = Path("/sys/fs/cgroup")
 
 def limit() -> int:
     """Return the bytes of ``$PROA_MEMORY_MIB``, of a control group's limit, or of this host."""
-    if (given := os.environ.get("PROA_MEMORY_MIB", "")).isdecimal():
-        return int(given) << 20
+    if (override := os.environ.get("PROA_MEMORY_MIB", "")).isdecimal():
+        return int(override) << 20
     limits = [os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")]
     with contextlib.suppress(OSError):
         group = Path(Path("/proc/self/cgroup").read_text().rpartition("0::/")[2].strip())

@@ -46,7 +46,7 @@ def listed(repo: Path) -> list[Listed]:
 
 
 def without_lost_files(
-    listed: Sequence[Listed], lost: Collection[str], version: str
+    published: Sequence[Listed], lost: Collection[str], version: str
 ) -> list[Listed]:
     """Remove the payloads in ``lost``, and the other releases than ``version`` that lack a file."""
     damaged = {path.partition("/")[0] for path in lost if variant.file_of(path) in PAYLOAD_FILES}
@@ -55,14 +55,14 @@ def without_lost_files(
             entry,
             payloads=tuple(p for p in entry.payloads if f"{entry.version}/{p.name}" not in lost),
         )
-        for entry in listed
+        for entry in published
         if entry.version == version or entry.version not in damaged
     ]
 
 
 def missing(
     version: Version,
-    listed: Sequence[Listed],
+    published: Sequence[Listed],
     deltas: int,
     full: bool,
     also: Collection[str] = (),
@@ -72,19 +72,19 @@ def missing(
     These are the ``deltas`` latest older versions and those in ``also``.
     With ``full``, :data:`FULL` is included if there is no full payload.
     """
-    known = sorted((v.version for v in listed if not v.withdrawn), key=parse, reverse=True)
-    older = [name for name in known if parse(name) < version]
-    wanted = {*older[:deltas], *also} - {str(version)}
-    payloads = [p for entry in listed if entry.version == str(version) for p in entry.payloads]
-    wanted -= {payload.origin for payload in payloads if payload.source}
-    new_origins = [name for name in known if name in wanted]
+    versions = sorted((v.version for v in published if not v.withdrawn), key=parse, reverse=True)
+    older = [name for name in versions if parse(name) < version]
+    origins = {*older[:deltas], *also} - {str(version)}
+    payloads = [p for entry in published if entry.version == str(version) for p in entry.payloads]
+    origins -= {payload.origin for payload in payloads if payload.source}
+    new_origins = [name for name in versions if name in origins]
     return new_origins if not full or any(not p.source for p in payloads) else [FULL, *new_origins]
 
 
 def routes(
     release: Path,
     repo: Path,
-    listed: Sequence[Listed],
+    published: Sequence[Listed],
     deltas: int,
     full: bool,
     also: Collection[str] = (),
@@ -92,12 +92,12 @@ def routes(
     """Yield the payloads that are :func:`missing` for each variant of a release."""
     contents = load((release / MANIFEST).read_bytes())
     new = [contents.variant, *contents.variants]
-    versions = [entry.version for entry in listed if not entry.withdrawn]
+    versions = [entry.version for entry in published if not entry.withdrawn]
     old = repository.variants(repo, versions) if versions else {}
     for name in new:
         target = "" if name == new[0] else name
         sources = {version: variant.predecessor(name, old[version], new) for version in old}
-        usable = [_of_variant(entry, target) for entry in listed if sources.get(entry.version)]
+        usable = [_of_variant(entry, target) for entry in published if sources.get(entry.version)]
         for origin in missing(contents.version, usable, deltas, full, also):
             is_default = origin == FULL or sources[origin] == old[origin][0]
             yield Route(origin, "" if is_default else sources[origin], target)
@@ -134,14 +134,14 @@ def is_usable(path: Path, route: Route, release: Path, repo: Path) -> bool:
     """Return whether a file is an intact payload for a route to ``release``."""
     source = repository.root_hash(repo, route.origin, route.source) if route.origin else ""
     try:
-        found = file.open_payload(path)
+        opened = file.open_payload(path)
         file.compare(
-            found, load((variant_directory(release, route.target) / MANIFEST).read_bytes())
+            opened, load((variant_directory(release, route.target) / MANIFEST).read_bytes())
         )
-        file.check_blobs(found)
+        file.check_blobs(opened)
     except UserError:
         return False
-    return found.source == source
+    return opened.source == source
 
 
 def make_for(

@@ -182,8 +182,8 @@ class Recipe:
         """
         names = {*self.built_extensions, *more}
         if unknown := sorted(names - {ALL, *self.extensions}):
-            known = ", ".join(sorted(self.extensions)) or "none"
-            message = f"the recipe has no extension {unknown[0]!r}; known: {known}"
+            extension_names = ", ".join(sorted(self.extensions)) or "none"
+            message = f"the recipe has no extension {unknown[0]!r}; known: {extension_names}"
             raise UserError(message, kind=ErrorKind.USAGE)
         return tuple(sorted(self.extensions if ALL in names else names))
 
@@ -305,8 +305,8 @@ def _merge(base: Recipe, document: Mapping[str, Any], source: _Source) -> Recipe
         if rules is None:
             if homes := _homes(table):
                 raise source.error("", table, f"belongs below {homes}")
-            known = [*_KEYS, "extensions", "files"]
-            raise source.error(table, "", toml.unknown("table", table, known))
+            valid_keys = [*_KEYS, "extensions", "files"]
+            raise source.error(table, "", toml.unknown("table", table, valid_keys))
         if not isinstance(content, dict):
             raise source.error("", table, "must be a table")
         for key, value in content.items():
@@ -375,7 +375,7 @@ def _files(content: Any, table: str, source: _Source) -> tuple[File, ...]:
 def _extensions(content: Any, source: _Source) -> dict[str, Extension]:
     if not isinstance(content, dict):
         raise source.error("", "extensions", "a list of extensions belongs below [os]")
-    found = {}
+    extensions = {}
     for name, values in content.items():
         table = f"extensions.{name}"
         if not SHORT_NAME.fullmatch(name):
@@ -398,8 +398,10 @@ def _extensions(content: Any, source: _Source) -> dict[str, Extension]:
         files = _files(values.get("files", []), f"{table}.files", source)
         if not values.get("packages") and not files:
             raise source.error(table, "", "needs packages or files")
-        found[name] = Extension(files=files, **{key: tuple(words) for key, words in lists.items()})
-    return found
+        extensions[name] = Extension(
+            files=files, **{key: tuple(words) for key, words in lists.items()}
+        )
+    return extensions
 
 
 def _check(recipe: Recipe, source: _Source) -> None:

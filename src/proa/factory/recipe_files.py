@@ -116,15 +116,15 @@ def _mode(item: Mapping[str, Any], path: str, error: Error) -> int:
 
 
 def _given_hashes(item: Mapping[str, Any], error: Error) -> dict[str, str]:
-    given = item.get("sha256")
+    sha256 = item.get("sha256")
     example = 'sha256 = { amd64 = "…", arm64 = "…" }'
-    if given is None:
+    if sha256 is None:
         raise error("source", "needs a sha256; use the one that the file's authors publish")
-    if not isinstance(given, dict):
-        given = dict.fromkeys(ARCHITECTURES, given)
-    if not given or not given.keys() <= ARCHITECTURES.keys():
+    if not isinstance(sha256, dict):
+        sha256 = dict.fromkeys(ARCHITECTURES, sha256)
+    if not sha256 or not sha256.keys() <= ARCHITECTURES.keys():
         raise error("sha256", f"must be a hash, or one for each architecture: {example}")
-    hashes = {name: str(value).lower() for name, value in sorted(given.items())}
+    hashes = {name: str(value).lower() for name, value in sorted(sha256.items())}
     if not all(map(_SHA256.fullmatch, hashes.values())):
         raise error("sha256", "must have 64 hex digits")
     return hashes

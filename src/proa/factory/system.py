@@ -74,5 +74,7 @@ def fingerprint(*, with_server: bool = False) -> str:
 def code_files(names: Iterable[str]) -> list[Path]:
     """Return the files of these modules and packages of Proa, without caches and hidden files."""
     tops = [paths.PACKAGE / name for name in names]
-    found = [*tops, *(path for top in tops for path in top.rglob("[!.]*"))]
-    return sorted(path for path in found if path.is_file() and path.parent.name != "__pycache__")
+    candidates = [*tops, *(path for top in tops for path in top.rglob("[!.]*"))]
+    return sorted(
+        path for path in candidates if path.is_file() and path.parent.name != "__pycache__"
+    )

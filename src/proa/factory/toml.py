@@ -56,8 +56,10 @@ def line_of(text: str, table: str, key: str) -> int:
     return table_line
 
 
-def unknown(kind: str, name: str, known: Sequence[str]) -> str:
+def unknown(kind: str, name: str, valid_keys: Sequence[str]) -> str:
     """Say that there is no key or table with this name, and which one was probably meant."""
-    close = get_close_matches(name.lower(), known, 1)
-    meant = f"; did you mean {close[0]!r}?" if close else f"; known are {', '.join(known)}"
-    return f"no such {kind}{meant}"
+    close = get_close_matches(name.lower(), valid_keys, 1)
+    suggestion = (
+        f"; did you mean {close[0]!r}?" if close else f"; known are {', '.join(valid_keys)}"
+    )
+    return f"no such {kind}{suggestion}"

@@ -34,8 +34,8 @@ def check_origins(part: Part, options: PayloadOptions) -> None:
     """Raise :class:`UserError` unless all ``options.origins`` are published."""
     if not options.origins:
         return
-    listed = publish.listed(part.workspace.directory)
-    available = {release.version for release in listed if not release.withdrawn}
+    published = publish.listed(part.workspace.directory)
+    available = {release.version for release in published if not release.withdrawn}
     for origin in options.origins:
         if origin not in available:
             message = f"--from: {origin} is not published, or withdrawn"
@@ -48,9 +48,9 @@ def missing_routes(part: Part, version: str, options: PayloadOptions) -> list[Ro
     if not options.enabled:
         return []
     lost = part.workspace.lost(part.extension)
-    listed = publish.without_lost_files(publish.listed(part.destination), lost, version)
+    published = publish.without_lost_files(publish.listed(part.destination), lost, version)
     routes = publish.routes(
-        part.source, part.destination, listed, options.deltas, options.full, options.origins
+        part.source, part.destination, published, options.deltas, options.full, options.origins
     )
     return list(routes)
 

@@ -109,8 +109,10 @@ class _Publication:
         checked = self.check(part)
         version = checked.version
         if part.extension == SYSTEM:
-            found = warnings.about_release(part.release, version, self.repository, part.workspace)
-            for warning in found:
+            messages = warnings.about_release(
+                part.release, version, self.repository, part.workspace
+            )
+            for warning in messages:
                 self.progress.warn(warning)
         routes = payloads.missing_routes(part, version, self.options.payloads)
         if self.options.dry_run:

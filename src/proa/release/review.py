@@ -115,9 +115,9 @@ def _signed_manifests(mirror: Mirror, parts: Sequence[str], version: str) -> dic
 
 def _signed_variants(mirror: Mirror, default: Manifest) -> Iterator[Manifest]:
     version = str(default.version)
-    for name, listed in default.variants.items():
+    for name, entry in default.variants.items():
         file = variant.file_name(name, MANIFEST)
-        if data := fetch.read(mirror.server.link, SYSTEM, version, listed.sha256, file):
+        if data := fetch.read(mirror.server.link, SYSTEM, version, entry.sha256, file):
             yield manifest.load(data)
 
 

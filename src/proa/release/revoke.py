@@ -141,7 +141,7 @@ class _Revocation:
 
     def review(self) -> list[SignedChange]:
         """Return what the key has changed, the oldest first."""
-        found = []
+        changes = []
         for extension in (SYSTEM, *self.editor.workspace.extensions()):
             if (state := self.editor.state(extension)) is None:
                 continue
@@ -149,8 +149,8 @@ class _Revocation:
             for change in filter(self._is_recent, self._changes(extension, state)):
                 if phrases := tuple(drafts.changes(change.old, change.new)):
                     exact = change.new.version == 1 or change.old.targets != {}
-                    found.append(SignedChange(change.written, extension, phrases, exact))
-        return sorted(found, key=lambda change: change.time)
+                    changes.append(SignedChange(change.written, extension, phrases, exact))
+        return sorted(changes, key=lambda change: change.time)
 
     @property
     def has_repository(self) -> bool:

@@ -128,11 +128,11 @@ def reject(
 
 
 def _choose(server: Server, version: str | None) -> Waiting | NothingWaits:
-    listed = server.call(publications.list_waiting)
+    entries = server.call(publications.list_waiting)
     if version:
-        matches = [waiting for waiting in listed if waiting.version == version]
+        matches = [waiting for waiting in entries if waiting.version == version]
     else:
-        matches = [waiting for waiting in listed if not waiting.rejected]
+        matches = [waiting for waiting in entries if not waiting.rejected]
     if len(matches) > 1:
         names = ", ".join(f"{waiting.version} for {waiting.channel}" for waiting in matches)
         message = printable(f"several releases wait: {names}")

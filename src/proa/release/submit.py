@@ -121,14 +121,14 @@ def _check(
         return candidates.check(part.source, part.destination, keys.directory)
 
 
-def _choose_channel(server: Server, wanted: str | None, manifest: Manifest) -> str:
+def _choose_channel(server: Server, requested: str | None, manifest: Manifest) -> str:
     """Return the channel for the rollout. Report a wrong one before payloads are made."""
     built_for = manifest.channels
     default = "stable" if "stable" in built_for or not built_for else built_for[0]
-    channel = wanted or default
+    channel = requested or default
     server.call(publications.list_waiting)  # an old server lacks this API
-    known = [existing.name for existing in server.call(channels.list_channels)]
-    publications.check_channel(channel, known, str(manifest.version), built_for)
+    channel_names = [existing.name for existing in server.call(channels.list_channels)]
+    publications.check_channel(channel, channel_names, str(manifest.version), built_for)
     return channel
 
 

@@ -102,15 +102,15 @@ def published(context: RequestContext, name: str, action: str, channel: str = ""
 
     If a ``channel`` is given, the release must be built for it.
     """
-    known = catalogue.load(context.repository)
-    if name not in known.releases:
-        state = known.absence(name)
-        where = "" if name in known.versions else f" in {context.repository}"
-        versions = ", ".join(sorted(known.releases, key=version.parse))
+    releases = catalogue.load(context.repository)
+    if name not in releases.releases:
+        state = releases.absence(name)
+        where = "" if name in releases.versions else f" in {context.repository}"
+        versions = ", ".join(sorted(releases.releases, key=version.parse))
         hint = f"Published versions: {versions}." if versions else "Publish it with `proa publish`."
         message = printable(f"cannot {action}: version {name} {state}{where}")
         raise UserError(message, hint=hint, kind=ErrorKind.NOT_FOUND)
-    release = known.releases[name]
+    release = releases.releases[name]
     if channel and release.channels and channel not in release.channels:
         raise UserError(
             f"cannot {action}: {name} was built for {', '.join(release.channels)}",
@@ -125,25 +125,25 @@ def find_machines(db: Connection, name: str, *, prefer_approved: bool = True) ->
 
     Anybody can invent a machine with the name of another, so approved ones hide pending ones.
     """
-    if found := machines.named(db, name):
-        approved = [machine for machine in found if machine.trust is not Trust.PENDING]
-        return approved if approved and prefer_approved else found
+    if matching := machines.named(db, name):
+        approved = [machine for machine in matching if machine.trust is not Trust.PENDING]
+        return approved if approved and prefer_approved else matching
     message = f"there is no machine {printable(name)}"
     raise UserError(message, hint="`proa machines` lists them.", kind=ErrorKind.NOT_FOUND)
 
 
 def find_machine(db: Connection, name: str, *, prefer_approved: bool = True) -> Machine:
     """Return the only machine with an ID or an alias."""
-    found = find_machines(db, name, prefer_approved=prefer_approved)
-    if len(found) > 1:
+    matching = find_machines(db, name, prefer_approved=prefer_approved)
+    if len(matching) > 1:
         ids = ", ".join(
-            f"{machine.machine_id} (last seen {machine.last_seen})" for machine in found
+            f"{machine.machine_id} (last seen {machine.last_seen})" for machine in matching
         )
-        message = f"{len(found)} machines have the name {printable(name)}"
+        message = f"{len(matching)} machines have the name {printable(name)}"
         raise UserError(
             message, hint=printable(f"Use one of their IDs: {ids}."), kind=ErrorKind.USAGE
         )
-    return found[0]
+    return matching[0]
 
 
 def check_name(what: str, name: str) -> None:

@@ -161,10 +161,10 @@ def _following(
 def _urls(site: Site, settings: ServerSettings, listener: socket.socket) -> dict[str, str]:
     """Return where people reach this server, and machines if that is known."""
     host = socket.gethostname() if settings.host in _ANY else settings.host
-    given = site.public_url or (settings.proxy_url or "").rstrip("/")
-    url = given or _url(host, listener)
+    configured_url = site.public_url or (settings.proxy_url or "").rstrip("/")
+    url = configured_url or _url(host, listener)
     urls = {stored.DASHBOARD_URL: (settings.dashboard_url or url).rstrip("/")}
-    if given or settings.host not in _ANY:
+    if configured_url or settings.host not in _ANY:
         urls[stored.URL] = url
     return urls
 

@@ -189,10 +189,10 @@ class _Workspace:
 
     def erase_secrets(self) -> None:
         """Empty the files that a build context may contain, and that may have secrets."""
-        named = (f"{self.directory}/{name}" for name in self.task.named_files)
+        named_files = (f"{self.directory}/{name}" for name in self.task.named_files)
         compose_files = (f"{_FILES}/{name}" for name in self.task.compose_files)
         script = f"""\
-{shlex.join(["truncate", "--no-create", "--size=0", *named, *compose_files])}
+{shlex.join(["truncate", "--no-create", "--size=0", *named_files, *compose_files])}
 find {_FILES} -type f '(' -name '.env*' -o -name '*.env' ')' -exec truncate --size=0 {{}} +
 """
         self.run(script, "cannot erase the secrets")

@@ -297,8 +297,8 @@ def _read_verdict(remote: Shell, version: str) -> MachineVerdict | None:
         state = json.loads(text[text.index("{") :])
     except ValueError:  # the machine is shutting down
         return None
-    if found := verdict_in(state, version):
-        verdict, reason = found
+    if outcome := verdict_in(state, version):
+        verdict, reason = outcome
         return MachineVerdict(verdict, printable(reason), running)
     if running != version and not state["candidate"]:
         hint = f"`{paths.command()} ssh proactl status` shows why"

@@ -178,10 +178,10 @@ def _reported_verdict(
 ) -> MachineVerdict | None:
     """Return the verdict on a version that the machine of a group has sent to its server."""
     with home.fleet() as fleet:
-        known = inventory.list_machines(fleet, group=group).machines
-    if not known:
+        machines = inventory.list_machines(fleet, group=group).machines
+    if not machines:
         return None
-    machine = max(known, key=lambda candidate: candidate.last_seen)
+    machine = max(machines, key=lambda candidate: candidate.last_seen)
     if (sent := machine.verdict) and sent.version == version:
         reason = sent.sentence or _NOTHING_WORSE
         return MachineVerdict(Verdict(sent.verdict), reason, machine.version)

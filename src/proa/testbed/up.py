@@ -82,8 +82,8 @@ def forecast(home: Site, options: MachineOptions) -> str:
     architecture = guest.record.architecture if guest else options.architecture.name
     if architecture != HOST.name:
         return f"This computer must emulate {architecture}, so this takes several minutes."
-    known = guest.record.accelerator if guest else accelerator.expected(home.cache)
-    is_native = known is not Accelerator.TCG or (guest is None and _may_use_nspawn(options))
+    expected = guest.record.accelerator if guest else accelerator.expected(home.cache)
+    is_native = expected is not Accelerator.TCG or (guest is None and _may_use_nspawn(options))
     seconds = _BOOT_SECONDS / (4 if is_native else 1)
     if guest is not None:
         return f"Starting machine {options.name!r}: {estimate(seconds)}."

@@ -111,15 +111,15 @@ def from_environment(
     ``read`` returns the content of a file that a variable names.
     """
     pattern = _VARIABLES.get(repository.partition(":")[0], "")
-    found = {
+    variables = {
         name: value
         for name, value in environment.items()
         if value and (name == PASSWORD or re.fullmatch(pattern, name))
     }
     if repository.startswith("gs:") and (file := environment.get(GOOGLE_KEY_FILE)):
-        found.pop("GOOGLE_ACCESS_TOKEN", None)
-        found[GOOGLE_KEY] = read(file)
-    return found
+        variables.pop("GOOGLE_ACCESS_TOKEN", None)
+        variables[GOOGLE_KEY] = read(file)
+    return variables
 
 
 def temporary_login(credentials: Credentials) -> str:

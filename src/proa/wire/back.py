@@ -32,11 +32,11 @@ class WayBack:
 
 def load(fields: Mapping[str, Any]) -> dict[str, WayBack]:
     """Return the permissions in the fields of the targets metadata. Invalid ones are ignored."""
-    found = {}
+    ways = {}
     entries = fields.get(FIELD)
     for version, entry in entries.items() if isinstance(entries, dict) else ():
         with contextlib.suppress(KeyError, TypeError, ValueError):
             until = datetime.fromisoformat(entry["until"])
             if isinstance(entry["to"], list) and until.tzinfo:
-                found[version] = WayBack(tuple(map(str, entry["to"])), until)
-    return found
+                ways[version] = WayBack(tuple(map(str, entry["to"])), until)
+    return ways

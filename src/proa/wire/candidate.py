@@ -154,11 +154,11 @@ def manifests(candidate: Candidate, documents: Mapping[str, str]) -> dict[str, M
     the payloads. Machines check the result of a payload against the manifest.
     """
     check(candidate)
-    found = {"": _manifest(candidate.version, candidate.of_variant(""), documents)}
+    by_part = {"": _manifest(candidate.version, candidate.of_variant(""), documents)}
     for extension in candidate.extensions:
-        found[extension] = _manifest(candidate.version, candidate.part(extension), documents)
-    variant_manifests(candidate, found[""], documents)
-    return found
+        by_part[extension] = _manifest(candidate.version, candidate.part(extension), documents)
+    variant_manifests(candidate, by_part[""], documents)
+    return by_part
 
 
 def variant_manifests(
@@ -167,13 +167,15 @@ def variant_manifests(
     """Return the manifests of the other variants, which must be those that ``default`` lists."""
     if candidate.variants != sorted(default.variants):
         raise ValueError("it has other variants than its manifest lists")
-    found = {}
-    for name, listed in default.variants.items():
+    by_variant = {}
+    for name, entry in default.variants.items():
         files = candidate.of_variant(name)
-        found[name] = _manifest(candidate.version, files, documents)
-        if files[MANIFEST].sha256 != listed.sha256 or not default.has_variant(name, found[name]):
+        by_variant[name] = _manifest(candidate.version, files, documents)
+        if files[MANIFEST].sha256 != entry.sha256 or not default.has_variant(
+            name, by_variant[name]
+        ):
             raise ValueError(f"the variant {name} is from another build")
-    return found
+    return by_variant
 
 
 def _manifest(

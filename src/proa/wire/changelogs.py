@@ -48,10 +48,10 @@ def merge(parts: Iterable[Changelogs]) -> Changelogs:
     sources: dict[str, dict[str, tuple[str, ...]]] = {}
     for part in parts:
         for source, entries in part.sources.items():
-            known = sources.setdefault(source, {})
+            merged = sources.setdefault(source, {})
             for version, ids in entries.items():
-                if known.get(version) != ids:
-                    known[version] = tuple(sorted({*known.get(version, ()), *ids}))
+                if merged.get(version) != ids:
+                    merged[version] = tuple(sorted({*merged.get(version, ()), *ids}))
     return Changelogs(sources)
 
 

@@ -69,19 +69,19 @@ def judge(
     Without ``before``, every problem of the system counts, and none of the workload. ``returned``
     is the condition after the change was undone.
     """
-    found = worse(before, after, change)
+    regressions = worse(before, after, change)
     already = {
         part: describe(part, now)
         for part, now in follow(before or {}, after).items()
-        if part not in found and _is_problem(now) and _was_broken(before, part)
+        if part not in regressions and _is_problem(now) and _was_broken(before, part)
     }
-    if not found:
+    if not regressions:
         return Judgement(Verdict.GOOD, {}, already)
     remaining = worse(before, returned, change) if returned is not None else {}
-    if caused := {part: now for part, now in found.items() if part not in remaining}:
+    if caused := {part: now for part, now in regressions.items() if part not in remaining}:
         return Judgement(Verdict.BAD, sentences(caused), already)
-    missing = tuple(part for part in found if not remaining[part].is_down)
-    return Judgement(Verdict.INCONCLUSIVE, sentences(found), already, missing)
+    missing = tuple(part for part in regressions if not remaining[part].is_down)
+    return Judgement(Verdict.INCONCLUSIVE, sentences(regressions), already, missing)
 
 
 def _was_broken(before: Condition | None, part: str) -> bool:
@@ -126,7 +126,7 @@ def worse(before: Condition | None, after: Condition, change: Change) -> Conditi
     if before is None:
         return {part: now for part, now in after.items() if now.is_down and now.role is Role.SYSTEM}
     after = follow(before, after)
-    found = {}
+    regressions = {}
     for part in sorted({*before, *after}):
         if change is not Change.CONFIGURATION and is_owners_doing(part, before, after):
             continue
@@ -137,8 +137,10 @@ def worse(before: Condition | None, after: Condition, change: Change) -> Conditi
         elif not _is_worse(Kind.of(part), was, now, change):
             continue
         if now is not None:
-            found[part] = replace(now, cause=Cause.EXITED) if now.state is State.FINISHED else now
-    return found
+            regressions[part] = (
+                replace(now, cause=Cause.EXITED) if now.state is State.FINISHED else now
+            )
+    return regressions
 
 
 def is_owners_doing(part: str, before: Condition, after: Condition) -> bool:
@@ -271,9 +273,9 @@ def sentences(condition: Condition) -> dict[str, str]:
     return {part: describe(part, finding) for part, finding in condition.items()}
 
 
-def listed(found: Mapping[str, str]) -> str:
+def listed(by_part: Mapping[str, str]) -> str:
     """Return the first problems as text."""
-    texts = list(found.values())
+    texts = list(by_part.values())
     return "; ".join(texts[:3]) + (f"; and {len(texts) - 3} more" if texts[3:] else "")
 
 

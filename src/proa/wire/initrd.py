@@ -98,7 +98,7 @@ def read(image: Path) -> Initrd:
 
 def _texts(pieces: Iterator[bytes], names: Sequence[str]) -> Mapping[str, str]:
     """Return some files of a cpio archive (newc). Only one file is in memory at a time."""
-    found = {}
+    texts = {}
     data = bytearray()
     for piece in pieces:
         data += piece
@@ -110,9 +110,9 @@ def _texts(pieces: Iterator[bytes], names: Sequence[str]) -> Mapping[str, str]:
             if len(data) < end:
                 break
             if (name := data[_CPIO_HEADER : name_end - 1].decode()) in names:
-                found[name] = data[start : start + size].decode()
+                texts[name] = data[start : start + size].decode()
             del data[:end]
-    return found
+    return texts
 
 
 def module_name(module: str) -> str:

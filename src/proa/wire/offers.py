@@ -49,15 +49,18 @@ def load(fields: Mapping[str, Any]) -> Channels:
     """Return the channels in the fields of the targets metadata. Invalid ones are ignored."""
     channels = {}
     entries = fields.get(FIELD)
-    for name, listed in entries.items() if isinstance(entries, dict) else ():
+    for name, channel_offers in entries.items() if isinstance(entries, dict) else ():
         with contextlib.suppress(KeyError, TypeError, ValueError, OverflowError, VersionError):
-            channels[name] = [_offer(entry) for entry in listed]
+            channels[name] = [_offer(entry) for entry in channel_offers]
     return channels
 
 
 def dump(channels: Channels) -> dict[str, list[dict[str, str]]]:
     """Return the value of the field."""
-    return {name: [offer.dump() for offer in listed] for name, listed in channels.items()}
+    return {
+        name: [offer.dump() for offer in channel_offers]
+        for name, channel_offers in channels.items()
+    }
 
 
 def with_offer(earlier: Sequence[SignedOffer], new: SignedOffer) -> list[SignedOffer]:

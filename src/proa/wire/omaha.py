@@ -147,10 +147,10 @@ def describe(code: int) -> str:
     if 2100 <= code <= 2599:
         return f"the server returned HTTP status {code - 2000}"
     try:
-        known = ErrorCode(code)
+        error_code = ErrorCode(code)
     except ValueError:
         return f"error {code}"
-    return known.description or known.name.lower().replace("_", " ")
+    return error_code.description or error_code.name.lower().replace("_", " ")
 
 
 class OmahaError(ValueError):

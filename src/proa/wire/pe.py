@@ -88,13 +88,13 @@ def read_text(path: Path, name: str, limit: int = 64 << 10) -> str:
 
 def kernel(path: Path) -> Kernel:
     """Return the kernel of an image. Raise ``KeyError`` if a section is missing."""
-    found = sections(path)
+    extents = sections(path)
     options = read_text(path, ".cmdline").split()
     return Kernel(
-        _digest(path, found[".linux"]),
-        _digest(path, found[".initrd"]),
+        _digest(path, extents[".linux"]),
+        _digest(path, extents[".initrd"]),
         tuple(option for option in options if not option.startswith("usrhash=")),
-        _digest(path, found[".ucode"]) if ".ucode" in found else "",
+        _digest(path, extents[".ucode"]) if ".ucode" in extents else "",
     )
 
 

@@ -66,20 +66,20 @@ def dataclass(cls: Any = None, /, *, frozen: bool = False, slots: bool = False) 
 
 
 def _convert(cls: type, frozen: bool, slots: bool) -> type:
-    known: dict[str, Field] = {}
+    all_fields: dict[str, Field] = {}
     for base in reversed(cls.__mro__[1:]):
-        known.update(getattr(base, "__record__", {}))
+        all_fields.update(getattr(base, "__record__", {}))
     annotations = cls.__dict__.get("__annotations__", {})  # noqa: RUF063 (inspect.get_annotations would import inspect)
     for name, kind in annotations.items():
         if not str(kind).startswith(("ClassVar", "typing.ClassVar", "KW_ONLY")):
-            known[name] = _field(cls, name)
-    compared = [name for name, item in known.items() if item.compare]
+            all_fields[name] = _field(cls, name)
+    compared = [name for name, item in all_fields.items() if item.compare]
     methods: dict[str, Any] = {
-        "__record__": known,
+        "__record__": all_fields,
         "__compared__": staticmethod(attrgetter(*compared) if compared else lambda _: ()),
         "__dataclass_fields__": _StandardFields(),
         "__dataclass_params__": SimpleNamespace(repr=True, frozen=frozen),  # pprint reads it
-        "__match_args__": tuple(known),
+        "__match_args__": tuple(all_fields),
         "__init__": _init,
         "__repr__": _repr,
         "__eq__": _eq,
@@ -91,7 +91,7 @@ def _convert(cls: type, frozen: bool, slots: bool) -> type:
     methods = {name: method for name, method in methods.items() if name not in defined
                or (name == "__hash__" and defined[name] is None)}  # fmt: skip
     if slots:
-        rest = {n: v for n, v in defined.items() if n not in known and n not in _NOT_COPIED}
+        rest = {n: v for n, v in defined.items() if n not in all_fields and n not in _NOT_COPIED}
         return type(cls)(
             cls.__name__, cls.__bases__, {**rest, **methods, "__slots__": (*annotations,)}
         )
@@ -140,14 +140,14 @@ class _StandardFields:
 
 
 def _init(self: Any, *values: Any, **named: Any) -> None:
-    known: Mapping[str, Field] = self.__record__
-    if len(values) > len(known):
+    record_fields: Mapping[str, Field] = self.__record__
+    if len(values) > len(record_fields):
         raise TypeError(
-            f"{type(self).__name__} has {len(known)} fields, but got {len(values)} values"
+            f"{type(self).__name__} has {len(record_fields)} fields, but got {len(values)} values"
         )
     set_field = object.__setattr__
     positional = iter(values)
-    for name, item in known.items():
+    for name, item in record_fields.items():
         value = next(positional, MISSING)
         if value is MISSING:
             value = named.pop(name, MISSING)

@@ -96,5 +96,5 @@ def predecessor(name: str, old: Collection[str], new: Collection[str]) -> str:
 def others(targets: Iterable[str], version: str) -> list[str]:
     """Return the variants of a version besides the default one, from the paths of all targets."""
     start = f"{version}/"
-    found = (split(path.removeprefix(start)) for path in targets if path.startswith(start))
-    return sorted({name for name, _ in found if name})
+    pairs = (split(path.removeprefix(start)) for path in targets if path.startswith(start))
+    return sorted({name for name, _ in pairs if name})

@@ -57,21 +57,23 @@ def run(args: argparse.Namespace) -> int:
             "cannot compare a version with a directory", hint=hint, kind=ErrorKind.USAGE
         )
     if is_built:
-        found = changes.compare_directories(Path(args.old), Path(args.new), tracker.load_data(args))
+        comparison = changes.compare_directories(
+            Path(args.old), Path(args.new), tracker.load_data(args)
+        )
     else:
         with publishing.connect(args) as server:
             if server:
                 tracker.reject_for_server(args)
-                found = server.call(release_list.compare_releases, args.old, args.new)
+                comparison = server.call(release_list.compare_releases, args.old, args.new)
             else:
-                found = changes.compare(
+                comparison = changes.compare(
                     publishing.directory(args), args.old, args.new, tracker.load_data(args)
                 )
     if args.json:
-        print(json.dumps(dataclasses.asdict(found), indent=1))
+        print(json.dumps(dataclasses.asdict(comparison), indent=1))
     else:
         limit = None if args.all else change_text.PER_PACKAGE
-        print(change_text.describe(found, limit, is_built=is_built, on_server=bool(server)))
+        print(change_text.describe(comparison, limit, is_built=is_built, on_server=bool(server)))
     return 0
 
 

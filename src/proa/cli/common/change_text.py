@@ -28,35 +28,35 @@ PER_PACKAGE = 5
 
 
 def describe(
-    found: Changes,
+    comparison: Changes,
     limit: int | None = PER_PACKAGE,
     *,
     is_built: bool = False,
     on_server: bool = False,
 ) -> str:
     """Return the changes as text, with at most ``limit`` vulnerabilities of a source package."""
-    download = describe_download(found.download, found.old)
-    download = download or f"none, {found.new} is withdrawn or removed"
-    result = found.fixes
+    download = describe_download(comparison.download, comparison.old)
+    download = download or f"none, {comparison.new} is withdrawn or removed"
+    result = comparison.fixes
     facts = {
-        "Packages:": count_packages(found.packages),
-        "Files:": count_packages(found.sources.files) if found.sources.files else "",
-        "Recipe:": _recipe(found.sources),
-        "Proa:": "its own files change" if found.sources.proa else "",
-        "/usr:": _sizes(found.usr),
+        "Packages:": count_packages(comparison.packages),
+        "Files:": count_packages(comparison.sources.files) if comparison.sources.files else "",
+        "Recipe:": _recipe(comparison.sources),
+        "Proa:": "its own files change" if comparison.sources.proa else "",
+        "/usr:": _sizes(comparison.usr),
         "Download:": "" if is_built else download,
-        "Start:": describe_start(found.start),
+        "Start:": describe_start(comparison.start),
         "Fixes:": count_fixes(result.found) or ("none known" if result.note else "none"),
         "Reopens:": count_fixes(result.undone),
         "Note:": result.note,
         "Tracker:": tracker.describe(result.tracker_time, on_server=on_server),
     }
     lines = [f"{label:10}{options.wrapped(text, 10)}" for label, text in facts.items() if text]
-    lines += [*_table(found.packages), *_file_table(found.sources.files)]
-    for variant in found.variants:
-        lines += ["", *_variant(variant, found)]
-    for extension in found.extensions:
-        lines += ["", *_extension(extension, found, is_built)]
+    lines += [*_table(comparison.packages), *_file_table(comparison.sources.files)]
+    for variant in comparison.variants:
+        lines += ["", *_variant(variant, comparison)]
+    for extension in comparison.extensions:
+        lines += ["", *_extension(extension, comparison, is_built)]
     lines += [*fix_table("REOPENS", result.undone, limit), *fix_table("FIXES", result.found, limit)]
     return "\n".join(lines)
 
@@ -73,15 +73,15 @@ def _file_table(files: FileChanges | None) -> list[str]:
     return ["", options.table(("CHANGE", "FILE"), rows)] if rows else []
 
 
-def _variant(variant: VariantChanges, found: Changes) -> list[str]:
+def _variant(variant: VariantChanges, comparison: Changes) -> list[str]:
     """Describe a variant, without the packages that change in the default variant, too."""
     heading = f"Variant {printable(variant.name)}"
     if variant.usr.new is None:
-        return [f"{heading}: not in {found.new}"]
-    size = describe_download(variant.download, found.old) or _sizes(variant.usr)
+        return [f"{heading}: not in {comparison.new}"]
+    size = describe_download(variant.download, comparison.old) or _sizes(variant.usr)
     if variant.start is None:
-        return [f"{heading}: {size}; not in {found.old}"]
-    own = variant.packages.without(found.packages)
+        return [f"{heading}: {size}; not in {comparison.old}"]
+    own = variant.packages.without(comparison.packages)
     return [f"{heading}: {size}; {describe_start(variant.start)}", *_table(own)]
 
 
@@ -90,11 +90,11 @@ def describe_start(start: Start) -> str:
     return f"{_STARTS.get(start.kind, start.kind)}: {start.reason}"
 
 
-def _extension(extension: ExtensionChanges, found: Changes, is_built: bool) -> list[str]:
+def _extension(extension: ExtensionChanges, comparison: Changes, is_built: bool) -> list[str]:
     heading = f"Extension {printable(extension.name)}"
     if not (extension.usr.new is not None if is_built else extension.download):
-        return [f"{heading}: not in {found.new}"]
-    size = describe_download(extension.download, found.old) or _sizes(extension.usr)
+        return [f"{heading}: not in {comparison.new}"]
+    size = describe_download(extension.download, comparison.old) or _sizes(extension.usr)
     summary = f"{heading}: {size}; packages: {count_packages(extension.packages)}"
     return [summary, *_table(extension.packages)]
 
@@ -107,18 +107,18 @@ def _sizes(sizes: Sizes) -> str:
     return f"{options.size(sizes.old)} → {options.size(sizes.new)} ({change})"
 
 
-def count_fixes(found: Sequence[Fix]) -> str:
+def count_fixes(all_fixes: Sequence[Fix]) -> str:
     """Return a text like "3 vulnerabilities (1 high, 2 unrated)"."""
-    urgencies = Counter({fix.id: fix.urgency for fix in found}.values())
+    urgencies = Counter({fix.id: fix.urgency for fix in all_fixes}.values())
     total = urgencies.total()
     ratings = ", ".join(f"{number:,} {urgency}" for urgency, number in urgencies.items())
     return f"{total:,} vulnerabilit{'y' if total == 1 else 'ies'} ({ratings})" if total else ""
 
 
-def fix_table(heading: str, found: Sequence[Fix], limit: int | None) -> list[str]:
+def fix_table(heading: str, all_fixes: Sequence[Fix], limit: int | None) -> list[str]:
     """Return a table of vulnerabilities after an empty line, if there are any."""
     rows: list[tuple[str, ...]] = []
-    for group in fixes.grouped(found):
+    for group in fixes.grouped(all_fixes):
         shown = group.fixes[:limit]
         name = printable(group.name)
         for fix in shown:
@@ -131,7 +131,7 @@ def fix_table(heading: str, found: Sequence[Fix], limit: int | None) -> list[str
 
 def count_packages(packages: Packages | FileChanges) -> str:
     """Return a text like "2 added, 1 removed"."""
-    counts = [f"{len(found)} {kind}" for kind, found in vars(packages).items() if found]
+    counts = [f"{len(of_kind)} {kind}" for kind, of_kind in vars(packages).items() if of_kind]
     return ", ".join(counts) or "no changes"
 
 
@@ -146,7 +146,7 @@ def describe_download(download: Download | None, old: str) -> str:
 def _table(packages: Packages) -> list[str]:
     rows = [
         (kind, *map(printable, (package.name, package.old or "-", package.new or "-")))
-        for kind, found in vars(packages).items()
-        for package in found
+        for kind, of_kind in vars(packages).items()
+        for package in of_kind
     ]
     return ["", options.table(("CHANGE", "PACKAGE", "OLD", "NEW"), rows)] if rows else []

@@ -32,16 +32,16 @@ def loader(args: argparse.Namespace) -> TrackerLoader | None:
 
 def load(args: argparse.Namespace) -> Feed:
     """Return the tracker's data. If its URL fails, that is the cached copy, or else an error."""
-    if (chosen := loader(args)) is None:
+    if (load_tracker := loader(args)) is None:
         return Feed()
     try:
         with _announced("Reading the security tracker"):
-            return Feed(chosen.load())
+            return Feed(load_tracker.load())
     except UserError as error:
         # A file that is gone or damaged is a mistake, and not an outage.
-        if chosen.last is None or not tracker.is_url(chosen.source):
+        if load_tracker.last is None or not tracker.is_url(load_tracker.source):
             raise
-        return Feed(chosen.last, error.message)
+        return Feed(load_tracker.last, error.message)
 
 
 def load_data(args: argparse.Namespace) -> Tracker | None:

@@ -82,9 +82,11 @@ def check(args: argparse.Namespace) -> None:
     platforms = _platforms(args)
     for name in platforms:
         if name not in PLATFORMS:
-            known = ", ".join(PLATFORMS)
+            platform_names = ", ".join(PLATFORMS)
             raise UserError(
-                f"unknown platform {name!r}", hint=f"known: {known}, all", kind=ErrorKind.USAGE
+                f"unknown platform {name!r}",
+                hint=f"known: {platform_names}, all",
+                kind=ErrorKind.USAGE,
             )
     fixed = [name for name in platforms if not PLATFORMS[name].configurable]
     if args.config and fixed:
@@ -141,7 +143,7 @@ def run(args: argparse.Namespace) -> int:
     for name, file in index["files"].items():
         print(f"{options.size(file['size']):>9}  {args.out / name}")
     for name in platforms:
-        described = index["platforms"][name]
-        print(f"\n{described['title']}: the cloud-config comes from {described['configuration']}")
-        print("\n".join(f"  {command}" for command in described["start"]))
+        platform = index["platforms"][name]
+        print(f"\n{platform['title']}: the cloud-config comes from {platform['configuration']}")
+        print("\n".join(f"  {command}" for command in platform["start"]))
     return 0

@@ -74,8 +74,8 @@ def run(args: argparse.Namespace) -> int:
             backup = stack.enter_context(archive.opened(args.file))
         with progress.step("Restoring"):
             restored = restore.restore(backup, places, now, force=args.force, renew=renew)
-    found = listing.read(args.repo)
-    incomplete = [release.version for release in found.versions if release.incomplete]
+    contents = listing.read(args.repo)
+    incomplete = [release.version for release in contents.versions if release.incomplete]
     if args.json:
         document = {
             "created": restored.created.isoformat(),
@@ -86,7 +86,7 @@ def run(args: argparse.Namespace) -> int:
         }
         print(json.dumps(document, indent=1), flush=True)
     else:
-        print(*_describe(restored, args.online_keys, bool(found.expires)), sep="\n", flush=True)
+        print(*_describe(restored, args.online_keys, bool(contents.expires)), sep="\n", flush=True)
     for problem in problems:
         progress.warn(f"warning: the signatures were not renewed: {problem}\n  {_AFTER_RESTORE}")
     if incomplete:

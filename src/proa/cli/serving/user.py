@@ -104,11 +104,13 @@ def _remove(server: Target, name: str) -> None:
 
 
 def _list(server: Target) -> None:
-    found = server.call(users.list_users)
+    accounts = server.call(users.list_users)
     if server.as_json:
-        options.show_json(found)
-    elif found:
-        print(options.table(("USER", "ROLE", "LOGIN", "SESSIONS", "LAST LOGIN"), map(_row, found)))
+        options.show_json(accounts)
+    elif accounts:
+        print(
+            options.table(("USER", "ROLE", "LOGIN", "SESSIONS", "LAST LOGIN"), map(_row, accounts))
+        )
     else:
         print("There are no users. Add one with `proa user add NAME --role administer`.")
 

@@ -73,11 +73,11 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _show(listed: list[ListedChannel], *, as_json: bool) -> None:
+def _show(listed_channels: list[ListedChannel], *, as_json: bool) -> None:
     if as_json:
-        options.show_json(listed)
+        options.show_json(listed_channels)
     else:
-        has_rollouts = any(map(_rollout, listed))
+        has_rollouts = any(map(_rollout, listed_channels))
         headings = ("CHANNEL", "VERSION", "DOWNGRADES", "ROLLOUT" if has_rollouts else "")
         rows = [
             (
@@ -86,10 +86,10 @@ def _show(listed: list[ListedChannel], *, as_json: bool) -> None:
                 "allowed" if channel.allow_downgrade else "-",
                 _rollout(channel),
             )
-            for channel in listed
+            for channel in listed_channels
         ]
         print(options.table(headings, rows), flush=True)
-    for channel in listed:
+    for channel in listed_channels:
         if channel.withdrawn:
             progress.warn(
                 f"warning: {channel.version} was withdrawn, so {channel.name} offers no update\n"

@@ -56,8 +56,8 @@ def run(args: argparse.Namespace) -> int:
         elif args.json:
             options.show_json(server.call(reboots.list_reboots))
         else:
-            found = server.call(reboots.list_reboots)
-            rows = [(printable(lock.name), lock.group, lock.since) for lock in found]
+            locks = server.call(reboots.list_reboots)
+            rows = [(printable(lock.name), lock.group, lock.since) for lock in locks]
             table = options.table(("MACHINE", "GROUP", "SINCE"), rows)
             print(table if rows else "No machines are rebooting.")
     return 0

@@ -175,12 +175,12 @@ def _channel(server: target.Target, args: argparse.Namespace) -> str:
     return names[0]
 
 
-def _show_all(found: list[Overview], *, as_json: bool) -> None:
+def _show_all(overviews: list[Overview], *, as_json: bool) -> None:
     if as_json:
-        options.show_json(found)
+        options.show_json(overviews)
     else:
         none = "There is no rollout. Start one with `proa rollout start CHANNEL VERSION`."
-        print("\n\n".join(map(_text, found)) or none)
+        print("\n\n".join(map(_text, overviews)) or none)
 
 
 def _text(rollout: Overview) -> str:

@@ -150,7 +150,7 @@ def _pilot(args: argparse.Namespace) -> Iterator[Autopilot]:
     from proa.testbed.site import Site
 
     loaded = settings.load(args.config)
-    chosen = recipe.load(loaded.recipe).chosen_extensions(loaded.extensions)
+    extensions = recipe.load(loaded.recipe).chosen_extensions(loaded.extensions)
     machine.check(loaded.test)
     if not (args.keys / "roots").is_dir():
         hint = "Run `proa keys builder --out DIR` on your computer, and copy DIR to this path."
@@ -164,7 +164,7 @@ def _pilot(args: argparse.Namespace) -> Iterator[Autopilot]:
         if server.client:
             repository = ServerRepository(server.client)
         yield Autopilot(
-            settings=loaded.model_copy(update={"extensions": chosen}),
+            settings=loaded.model_copy(update={"extensions": extensions}),
             site=Site(paths.data_dir(), paths.cache_dir()),
             server=server,
             repository=repository,

@@ -49,9 +49,9 @@ def _positive(text: str) -> int:
 
 
 def run(args: argparse.Namespace) -> int:
-    chosen = PruneOptions(keep=args.keep, dry_run=args.dry_run)
+    prune_options = PruneOptions(keep=args.keep, dry_run=args.dry_run)
     with publishing.open_repository(args) as repository:
-        result = prune(repository, publishing.keys(args), chosen, progress.TERMINAL)
+        result = prune(repository, publishing.keys(args), prune_options, progress.TERMINAL)
     if args.json:
         options.show_json(vars(result) | {"dry_run": args.dry_run, "server": repository.url})
         return 0

@@ -115,10 +115,12 @@ def run(args: argparse.Namespace) -> int:
     )
     if args.to_sign:
         return submit.run(args, payloads)
-    chosen = PublishOptions(payloads=payloads, allow_back=args.allow_back, dry_run=args.dry_run)
+    publish_options = PublishOptions(
+        payloads=payloads, allow_back=args.allow_back, dry_run=args.dry_run
+    )
     keys = publishing.keys(args)
     with publishing.open_repository(args) as repository:
-        result = publish(args.release, repository, keys, chosen, progress.TERMINAL)
+        result = publish(args.release, repository, keys, publish_options, progress.TERMINAL)
     if args.json:
         options.show_json(_document(result, args.dry_run) | {"server": repository.url})
     elif not args.dry_run:

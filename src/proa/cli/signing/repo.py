@@ -134,15 +134,15 @@ def run(args: argparse.Namespace) -> int:
     with publishing.open_repository(args) as repository:
         if args.action != "list":
             _change(args, repository)
-        found = repository.verified_listing()
+        listing = repository.verified_listing()
     if args.json:
-        options.show_json(_document(found) | {"server": repository.url})
+        options.show_json(_document(listing) | {"server": repository.url})
     elif args.action == "list":
-        _print_list(found)
-        for waiting in found.waiting:
+        _print_list(listing)
+        for waiting in listing.waiting:
             print(options.wrapped(waiting.sentence()))
     else:
-        print(f"{_outcome(args, found)}.\n{_expiries(found)}", flush=True)
+        print(f"{_outcome(args, listing)}.\n{_expiries(listing)}", flush=True)
         progress.warn(publishing.describe_change(repository))
     return 0
 
@@ -169,16 +169,16 @@ def _change(args: argparse.Namespace, repository: Repository) -> None:
         resign.allow_back(args.version, repository, keys, shown, to=args.to, lifetime=args.valid)
 
 
-def _outcome(args: argparse.Namespace, found: Listing) -> str:
+def _outcome(args: argparse.Namespace, listing: Listing) -> str:
     match args.action:
         case "refresh":
             return "Renewed the snapshot and timestamp signatures"
         case "withdraw":
             return f"Withdrew {args.version}"
         case "offer":
-            return _describe_offer(args.channel, found.offers[args.channel][0])
+            return _describe_offer(args.channel, listing.offers[args.channel][0])
         case "allow-back":
-            return publishing.describe_back(found.back.get(args.version), args.version)
+            return publishing.describe_back(listing.back.get(args.version), args.version)
     return "Renewed all signatures"
 
 
@@ -188,50 +188,50 @@ def _describe_offer(channel: str, offer: offers.SignedOffer) -> str:
     return f"Without a server, all machines on {printable(channel)} get {offer.version}{when}"
 
 
-def _document(found: Listing) -> dict[str, object]:
+def _document(listing: Listing) -> dict[str, object]:
     return {
-        "versions": [dataclasses.asdict(release) for release in found.versions],
+        "versions": [dataclasses.asdict(release) for release in listing.versions],
         "waiting": [
-            vars(waiting) | {"since": waiting.since.isoformat()} for waiting in found.waiting
+            vars(waiting) | {"since": waiting.since.isoformat()} for waiting in listing.waiting
         ],
-        "back": {version: way.dump() for version, way in found.back.items()},
-        "offers": offers.dump(found.offers),
-        "removed": found.removed,
-        "expires": {role: moment.isoformat() for role, moment in found.expires.items()},
+        "back": {version: way.dump() for version, way in listing.back.items()},
+        "offers": offers.dump(listing.offers),
+        "removed": listing.removed,
+        "expires": {role: moment.isoformat() for role, moment in listing.expires.items()},
     }
 
 
-def _print_list(found: Listing) -> None:
-    if not found.expires:
+def _print_list(listing: Listing) -> None:
+    if not listing.expires:
         print("Nothing is published yet. Publish a release with `proa publish`.")
         return
     rows = [
         _row(release, other)
-        for release in found.versions
+        for release in listing.versions
         for other in ("", *release.other_variants)
     ]
     print(options.table(("VERSION", "RELEASE", "FULL", "DELTAS"), rows))
-    for release in found.versions:
-        if way := found.back.get(release.version):
+    for release in listing.versions:
+        if way := listing.back.get(release.version):
             print(f"{publishing.describe_back(way, release.version)}.")
-    for channel, listed in found.offers.items():
-        if listed:
-            print(f"{_describe_offer(channel, listed[0])}.")
-    if found.removed:
-        count = words.count(len(found.removed), "old release")
-        print(f"Removed to free disk space: {count}, up to {found.removed[-1]}.")
-    print(_expiries(found), flush=True)
-    if lost := [release.version for release in found.versions if release.incomplete]:
+    for channel, channel_offers in listing.offers.items():
+        if channel_offers:
+            print(f"{_describe_offer(channel, channel_offers[0])}.")
+    if listing.removed:
+        count = words.count(len(listing.removed), "old release")
+        print(f"Removed to free disk space: {count}, up to {listing.removed[-1]}.")
+    print(_expiries(listing), flush=True)
+    if lost := [release.version for release in listing.versions if release.incomplete]:
         progress.warn(warnings.about_lost_files(lost))
 
 
-def _row(listed: PublishedRelease, other: str) -> tuple[str, str, str, str]:
+def _row(release: PublishedRelease, other: str) -> tuple[str, str, str, str]:
     """Return the row of a release, whose size includes all variants, or of an ``other`` one."""
-    if listed.withdrawn:
-        return listed.version, "withdrawn", "", ""
+    if release.withdrawn:
+        return release.version, "withdrawn", "", ""
     full = []
     deltas = []
-    for payload in listed.payloads:
+    for payload in release.payloads:
         if variant.split(payload.name)[0] != other:
             continue
         size = options.size(payload.size)
@@ -242,11 +242,11 @@ def _row(listed: PublishedRelease, other: str) -> tuple[str, str, str, str]:
     payloads = ("".join(full) or "-", ", ".join(deltas) or "-")
     if other:
         return (f"  {other}", "", *payloads)
-    return (listed.version, options.size(listed.size), *payloads)
+    return (release.version, options.size(release.size), *payloads)
 
 
-def _expiries(found: Listing) -> str:
-    expires = found.expires
+def _expiries(listing: Listing) -> str:
+    expires = listing.expires
     return (
         f"Signatures expire: timestamp {expires['timestamp']:%Y-%m-%d %H:%M} UTC, "
         f"snapshot {expires['snapshot']:%Y-%m-%d}, targets {expires['targets']:%Y-%m-%d}, "

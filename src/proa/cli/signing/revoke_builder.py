@@ -66,10 +66,12 @@ def _moment(text: str) -> datetime:
 def run(args: argparse.Namespace) -> int:
     args.keys = args.dir
     keys = publishing.keys(args)
-    chosen = RevokeOptions(since=args.since, root_lifetime=args.expires_root, dry_run=args.dry_run)
+    revoke_options = RevokeOptions(
+        since=args.since, root_lifetime=args.expires_root, dry_run=args.dry_run
+    )
     should_undo = functools.partial(_should_undo, args)
     with publishing.open_repository(args) as repository:
-        result = revoke_builder(repository, keys, should_undo, chosen, progress.TERMINAL)
+        result = revoke_builder(repository, keys, should_undo, revoke_options, progress.TERMINAL)
     if args.json:
         options.show_json(_document(result) | {"dry_run": args.dry_run, "server": repository.url})
     elif not args.dry_run:

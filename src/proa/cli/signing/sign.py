@@ -97,7 +97,7 @@ def _reject(args: argparse.Namespace, repository: Repository) -> None:
 
 
 def _sign(args: argparse.Namespace, repository: Repository) -> None:
-    chosen = SignOptions(
+    sign_options = SignOptions(
         version=args.version,
         fingerprint=args.fingerprint,
         allow_back=args.allow_back,
@@ -107,7 +107,7 @@ def _sign(args: argparse.Namespace, repository: Repository) -> None:
         load_tracker=functools.partial(tracker.load_data, args),
     )
     owner = _Owner(args, repository)
-    result = sign(repository, publishing.keys(args), owner, chosen, progress.TERMINAL)
+    result = sign(repository, publishing.keys(args), owner, sign_options, progress.TERMINAL)
     if isinstance(result, NothingWaits):
         _print_nothing(args, repository, result)
         return

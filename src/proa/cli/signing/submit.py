@@ -49,7 +49,7 @@ def check(args: argparse.Namespace) -> None:
 
 
 def run(args: argparse.Namespace, payloads: PayloadOptions) -> int:
-    chosen = SubmitOptions(
+    submit_options = SubmitOptions(
         channel=args.channel,
         notes=_read_notes(args.notes),
         rules=_read_rules(args.rules),
@@ -58,7 +58,7 @@ def run(args: argparse.Namespace, payloads: PayloadOptions) -> int:
     )
     keys = publishing.keys(args)
     with publishing.open_repository(args) as repository:
-        result = submit(args.release, repository, keys, chosen, progress.TERMINAL)
+        result = submit(args.release, repository, keys, submit_options, progress.TERMINAL)
     if args.json:
         options.show_json(_document(result) | {"dry_run": args.dry_run, "server": repository.url})
     elif result.outcome is SubmitOutcome.PUBLISHED:

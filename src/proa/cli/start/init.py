@@ -107,10 +107,10 @@ def _files(server: str | None, keys: Sequence[str], is_hosted: bool) -> dict[str
     example = '# server = "https://updates.example.org/v1/update/"'
     setting = f'server = "{server}"' if server else example
     setting = _HOSTED if is_hosted else f"{_OWN_SERVER}\n{setting}"
-    listed = "".join(f"\n  - {json.dumps(key, ensure_ascii=False)}" for key in keys)
+    key_lines = "".join(f"\n  - {json.dumps(key, ensure_ascii=False)}" for key in keys)
     return {
         "recipe.toml": _template("recipe.toml.in").format(server=setting),
-        "cloud-config.yaml": _template("cloud-config.yaml.in").format(keys=listed or " []"),
+        "cloud-config.yaml": _template("cloud-config.yaml.in").format(keys=key_lines or " []"),
         settings.FILE: settings.EXAMPLE,
         "README.md": _template("README.fleet.md" if is_hosted else "README.md"),
         ".gitignore": _template("gitignore"),
@@ -189,14 +189,14 @@ def _show_next(directory: Path, is_hosted: bool) -> None:
 def _show_github(directory: Path, source: str | None) -> None:
     proa = paths.command()
     file = directory / _REQUIREMENTS
-    named = re.findall(r"(?m)^ *([^#\s].*)", file.read_text("utf-8", errors="replace"))
+    lines = re.findall(r"(?m)^ *([^#\s].*)", file.read_text("utf-8", errors="replace"))
     print("\nFor the autopilot on GitHub:")
     print(f"  {proa} keys builder --out .github/proa/keys    # commit this directory")
     print(f"  {proa} token create github --scope publish")
     print(
         "Save the token as the secret PROA_TOKEN, and the server's URL as PROA_SERVER.", flush=True
     )
-    if not named or (source and source not in named):
+    if not lines or (source and source not in lines):
         wanted = source or "where to install Proa from"
         progress.warn(f"warning: write {wanted} into {file}\n  Proa is not on PyPI.")
     path = directory.resolve()

@@ -71,28 +71,28 @@ def run(args: argparse.Namespace) -> int:
             server = dataclasses.replace(server, fleet=fleet)
         else:
             tracker.reject_for_server(args)
-        found = server.call(audit.audit_fleet, args.name, args.release, args.all, limit)
+        result = server.call(audit.audit_fleet, args.name, args.release, args.all, limit)
     if args.json:
-        options.show_json(found)
+        options.show_json(result)
     else:
-        print("\n\n".join(_sections(found, args, on_server=bool(server.client))))
+        print("\n\n".join(_sections(result, args, on_server=bool(server.client))))
     return 0
 
 
-def _sections(found: Audit, args: argparse.Namespace, *, on_server: bool) -> Iterator[str]:
-    yield options.wrapped(found.sentence)
-    age = tracker.describe(found.tracker_time, on_server=on_server)
-    yield options.facts([("Tracker:", age), *(("Note:", note) for note in found.notes)])
-    if not found.sources and not found.unimportant:
+def _sections(result: Audit, args: argparse.Namespace, *, on_server: bool) -> Iterator[str]:
+    yield options.wrapped(result.sentence)
+    age = tracker.describe(result.tracker_time, on_server=on_server)
+    yield options.facts([("Tracker:", age), *(("Note:", note) for note in result.notes)])
+    if not result.sources and not result.unimportant:
         return
-    rows = map(_version, found.versions)
+    rows = map(_version, result.versions)
     yield options.table(("VERSION", "MACHINES", "OPEN", "FIXED IN A RELEASE"), rows)
-    sources = found.sources if args.all else found.sources[:_SOURCES]
+    sources = result.sources if args.all else result.sources[:_SOURCES]
     yield from (_source(source, has_descriptions=bool(args.name or args.all)) for source in sources)
-    more = len(found.sources) - len(sources)
+    more = len(result.sources) - len(sources)
     hidden = [words.count(more, "more source package")] if more else []
-    if found.unimportant:
-        hidden.append(f"{found.unimportant:,} rated as unimportant")
+    if result.unimportant:
+        hidden.append(f"{result.unimportant:,} rated as unimportant")
     if hidden or any(len(source.vulnerabilities) < source.open for source in sources):
         left_out = f"Not shown: {', '.join(hidden)}. " if hidden else ""
         details = "" if args.name else " `proa audit PACKAGE` has the details of one package."

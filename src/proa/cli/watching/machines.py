@@ -166,9 +166,9 @@ def run(args: argparse.Namespace) -> int:
         if args.action:
             _change(server, args)
         elif args.log:
-            found = server.call(inventory.failure_log, args.log)
-            lines = map(printable, [_failed(found), "", *found.log.splitlines()])
-            print(json.dumps(vars(found)) if args.json else "\n".join(lines))
+            failure = server.call(inventory.failure_log, args.log)
+            lines = map(printable, [_failed(failure), "", *failure.log.splitlines()])
+            print(json.dumps(vars(failure)) if args.json else "\n".join(lines))
         else:
             _list(server, args)
     return 0
@@ -191,22 +191,23 @@ def _change(server: target.Target, args: argparse.Namespace) -> None:
         approved = server.call(machines.approve_all, args.group)
         server.changed(approved, f"Approved {count(approved.approved)}.")
     elif args.action == "approve":
-        found = server.call(machines.approve_machines, args.machines)
+        affected = server.call(machines.approve_machines, args.machines)
         keys = (
             f"with the key {machine.public_key}" if machine.public_key else "without a key"
-            for machine in found
+            for machine in affected
         )
         lines = (
-            f"Approved {_name(machine)}, {key}." for machine, key in zip(found, keys, strict=True)
+            f"Approved {_name(machine)}, {key}."
+            for machine, key in zip(affected, keys, strict=True)
         )
-        server.changed(found, "\n".join(map(printable, lines)))
+        server.changed(affected, "\n".join(map(printable, lines)))
     elif args.action == "revoke":
         text = f"The reports of {names} no longer count."
         server.changed(server.call(machines.revoke_machines, args.machines), text)
     elif args.action == "pin":
-        found = server.call(machines.pin_machines, args.machines, args.version)
-        lines = (printable(f"{_name(machine)} is pinned to {machine.pin}.") for machine in found)
-        server.changed(found, "\n".join(lines))
+        affected = server.call(machines.pin_machines, args.machines, args.version)
+        lines = (printable(f"{_name(machine)} is pinned to {machine.pin}.") for machine in affected)
+        server.changed(affected, "\n".join(lines))
     elif args.action == "unpin":
         server.changed(server.call(machines.unpin_machines, args.machines), f"Unpinned {names}.")
     else:
@@ -300,14 +301,14 @@ def _pages(
         left = left - len(page.machines)
 
 
-def _show(listed: Sequence[ListedMachine], *, headings: bool) -> None:
+def _show(rows: Sequence[ListedMachine], *, headings: bool) -> None:
     columns = ("MACHINE", "VERSION", "GROUP", "STATUS", "LAST SEEN", "TRUST", "VARIANT")
-    table = options.table(columns, [_row(machine) for machine in listed])
+    table = options.table(columns, [_row(machine) for machine in rows])
     print(table if headings else table.partition("\n")[2])
-    for machine in listed:
+    for machine in rows:
         for note in filter(None, (machine.health_problem, machine.disk_problem, _note(machine))):
             print(printable(f"{_name(machine)}: {note}"))
-    waiting = (machine for machine in listed if machine.status is Status.OFFERED)
+    waiting = (machine for machine in rows if machine.status is Status.OFFERED)
     blocked = (
         machine
         for machine in waiting

@@ -29,22 +29,22 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     with target.connect(args, create=False, reading=True) as server:
-        found = server.call(why.explain, args.machine)
+        explanation = server.call(why.explain, args.machine)
     if args.json:
-        options.show_json(found)
+        options.show_json(explanation)
         return 0
-    machine = found.machine
+    machine = explanation.machine
     headline = f"{machine.alias or machine.id} runs {machine.version}"
     if machine.variant:
         headline += f" ({machine.variant})"
     facts = [
         ("Now", f"{headline}. It was last seen {options.relative(machine.last_seen)}."),
-        *(("" if number else "Why", line) for number, line in enumerate(found.why)),
-        ("Next", found.next),
+        *(("" if number else "Why", line) for number, line in enumerate(explanation.why)),
+        ("Next", explanation.next),
     ]
-    if found.next_at:
-        facts.append(("When", options.estimate(found.next_at)))
-    facts += [("Note", note) for note in found.notes]
+    if explanation.next_at:
+        facts.append(("When", options.estimate(explanation.next_at)))
+    facts += [("Note", note) for note in explanation.notes]
     if machine.verdict and machine.verdict.verdict is not Verdict.GOOD:
         facts.append(("Log", f"proa machines --log {args.machine}"))
     print(options.facts(facts))

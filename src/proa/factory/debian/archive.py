@@ -69,8 +69,8 @@ def find_mirrors(environ: Mapping[str, str] = os.environ) -> Mirrors:
             replace(source, origin="") if source.origin != "Debian" else source
             for source in sources
         ]
-    chosen = choose_mirrors(sources)
-    return Mirrors(chosen.archive, security or chosen.security)
+    mirrors = choose_mirrors(sources)
+    return Mirrors(mirrors.archive, security or mirrors.security)
 
 
 def own_keyring(environ: Mapping[str, str] = os.environ) -> bytes:

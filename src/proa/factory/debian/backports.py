@@ -46,15 +46,15 @@ def select(names: Iterable[str], backported: Sequence[str], stable: Sequence[str
 
     ``backported``, ``stable`` and the result are stanzas of package indices.
     """
-    wanted = set(names)
-    chosen = [stanza for stanza in backported if _field(stanza, "Package") in wanted]
-    for stanza in chosen:  # this also visits those that the loop appends
+    requested = set(names)
+    stanzas = [stanza for stanza in backported if _field(stanza, "Package") in requested]
+    for stanza in stanzas:  # this also visits those that the loop appends
         for alternatives in _dependencies(stanza):
-            if _satisfying(alternatives, chosen) or _satisfying(alternatives, stable):
+            if _satisfying(alternatives, stanzas) or _satisfying(alternatives, stable):
                 continue
             if dependency := _satisfying(alternatives, backported):
-                chosen.append(dependency)
-    return chosen
+                stanzas.append(dependency)
+    return stanzas
 
 
 def _satisfying(alternatives: Sequence[_Relation], stanzas: Sequence[str]) -> str | None:

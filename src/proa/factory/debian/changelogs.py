@@ -48,11 +48,11 @@ def read(debs: Iterable[Path], cache: Path | None = None, copies: Path | None = 
         by_source.setdefault(_source(deb), []).append(deb)
     pool = ThreadPoolExecutor(min(os.cpu_count() or 1, 4))
     try:
-        found = list(pool.map(lambda key: _first(key, by_source[key], folder, copies), by_source))
+        logs = list(pool.map(lambda key: _first(key, by_source[key], folder, copies), by_source))
     finally:
         pool.shutdown(cancel_futures=True)
     _prune(folder)
-    return changelogs.merge(found)
+    return changelogs.merge(logs)
 
 
 def parse(text: str, version: str) -> dict[str, tuple[str, ...]] | None:
@@ -82,29 +82,29 @@ def _first(source: _Source, debs: Sequence[Path], folder: Path, copies: Path | N
     for deb in sorted(debs, key=lambda deb: (deb.stat().st_size, deb.name)):
         entry = folder / f"{digest.of_file(deb)}.json"
         try:
-            found = changelogs.load(entry.read_bytes())
+            logs = changelogs.load(entry.read_bytes())
             os.utime(entry)
         except (OSError, ChangelogsError):
-            found = _extract(copies / deb.name if copies else deb, source)
-            entry.write_bytes(changelogs.dump(found))  # an incomplete entry is made again
-        if found.sources:
-            return found
+            logs = _extract(copies / deb.name if copies else deb, source)
+            entry.write_bytes(changelogs.dump(logs))  # an incomplete entry is made again
+        if logs.sources:
+            return logs
     return Changelogs()
 
 
 def _extract(deb: Path, source: _Source) -> Changelogs:
     name, version = source
-    found = None
+    newest_entries = None
     with _opened(deb, b"data.tar") as tar:
         for member in tar:
             match = _FILE.fullmatch(member.name)
             if match and member.isfile() and (file := tar.extractfile(member)):
                 # changelog.gz is upstream's, unless Debian itself is the upstream.
                 entries = parse(_unzip(file.read()), version)
-                found = found if entries is None else entries
+                newest_entries = newest_entries if entries is None else entries
                 if match[1] and entries is not None:
                     break
-    return Changelogs({} if found is None else {name: found})
+    return Changelogs({} if newest_entries is None else {name: newest_entries})
 
 
 def _unzip(data: bytes) -> str:

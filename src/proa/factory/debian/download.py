@@ -60,7 +60,7 @@ def fill(
 def _lacking(packages: Sequence[Locked], file: Callable[[Locked], Path]) -> list[Locked]:
     with ThreadPoolExecutor(4) as pool:
         intact = list(pool.map(deb.is_intact, map(file, packages), packages))
-    return [package for package, found in zip(packages, intact, strict=True) if not found]
+    return [package for package, is_intact in zip(packages, intact, strict=True) if not is_intact]
 
 
 def _download(

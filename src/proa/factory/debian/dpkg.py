@@ -74,13 +74,13 @@ def closure(tree: Path, names: Collection[str]) -> set[str]:
     for name, fields in installed.items():
         for virtual in _names(fields.get("Provides", "")):
             providers.setdefault(virtual[0], []).append(name)
-    found: set[str] = set()
+    visited: set[str] = set()
     waiting = [*names]
     while waiting:
         name = waiting.pop()
-        if name in found:
+        if name in visited:
             continue
-        found.add(name)
+        visited.add(name)
         for field in ("Depends", "Pre-Depends"):
             for alternatives in _names(installed[name].get(field, "")):
                 candidates = (
@@ -88,7 +88,7 @@ def closure(tree: Path, names: Collection[str]) -> set[str]:
                     for alternative in alternatives
                 )
                 waiting += next(filter(None, candidates), [])
-    return found
+    return visited
 
 
 def users(tree: Path, name: str) -> set[str]:

@@ -45,12 +45,12 @@ def sources(architecture: str) -> list[Source]:
     only = ["Identifier: Packages", "Component: main", f"Architecture: {architecture}"]
     lines = _lines("apt-get", "indextargets", *unread, "--format", fields, *only)
     lists = Path(_paths("Dir::State::lists").get("Dir::State::lists", "/nonexistent"))
-    found = []
+    result = []
     for url, suite, entry, index in (line.split("\t") for line in lines if line.count("\t") == 3):
         prefix = lists / Path(index).name.rpartition("main_binary-")[0]
         file = Path(entry.rpartition(":")[0]).name
-        found.append(Source(url.rstrip("/"), suite, file, _origin(prefix)))
-    return found
+        result.append(Source(url.rstrip("/"), suite, file, _origin(prefix)))
+    return result
 
 
 def _origin(prefix: Path) -> str:

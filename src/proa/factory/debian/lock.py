@@ -246,7 +246,7 @@ def _lock(document: Any) -> Lock:
     if not isinstance(document, dict) or document.get("format") != FORMAT:
         raise ValueError(f"its format is not {FORMAT}")
     packages, extensions, tools = (_packages(document.get(name), name) for name in _LISTS)
-    chosen = _table(document, "requested_extensions", _WORD)
+    requested_extensions = _table(document, "requested_extensions", _WORD)
     optional = {name: _packages(document.get(name, []), name) for name in _OPTIONAL_LISTS}
     flavours = _table(document, "flavours", _WORD) if "flavours" in document else {}
     foreign = _table(document, "foreign", _WORD) if "foreign" in document else {}
@@ -258,7 +258,9 @@ def _lock(document: Any) -> Lock:
         indices=_texts(document, "indices", _WORD, _SHA256),
         holds=_texts(document, "holds", NAME, VERSION),
         requested=_names(document.get("requested"), "requested"),
-        requested_extensions={name: _names(chosen[name], name) for name in chosen},
+        requested_extensions={
+            name: _names(requested_extensions[name], name) for name in requested_extensions
+        },
         added=_names(document.get("added"), "added"),
         replaced=_names(document.get("replaced"), "replaced"),
         kernels=optional["kernels"],
@@ -274,27 +276,27 @@ def _lock(document: Any) -> Lock:
 def _packages(value: Any, where: str) -> tuple[Locked, ...]:
     if not isinstance(value, list) or not all(isinstance(entry, dict) for entry in value):
         raise ValueError(f"{where} is not a list of packages")
-    found: dict[str, Locked] = {}
+    packages: dict[str, Locked] = {}
     for number, entry in enumerate(value):
         at = f"{where}[{number}]"
         texts = {key: _text(entry.get(key), form, f"{at}.{key}") for key, form in _FIELDS.items()}
-        if texts["name"] in found:
+        if texts["name"] in packages:
             raise ValueError(f"{where} lists {texts['name']} twice")
-        found[texts["name"]] = Locked(size=_number(entry.get("size"), f"{at}.size"), **texts)
-    return tuple(found.values())
+        packages[texts["name"]] = Locked(size=_number(entry.get("size"), f"{at}.size"), **texts)
+    return tuple(packages.values())
 
 
 def _files(value: Any) -> tuple[LockedFile, ...]:
     if not isinstance(value, list) or not all(isinstance(entry, dict) for entry in value):
         raise ValueError("files is not a list of files")
-    found = []
+    files = []
     for number, entry in enumerate(value):
         at = f"files[{number}]"
         texts = {
             key: _text(entry.get(key), form, f"{at}.{key}") for key, form in _FILE_FIELDS.items()
         }
-        found.append(LockedFile(size=_number(entry.get("size"), f"{at}.size"), **texts))
-    return tuple(found)
+        files.append(LockedFile(size=_number(entry.get("size"), f"{at}.size"), **texts))
+    return tuple(files)
 
 
 def _table(document: Mapping[str, Any], name: str, keys: re.Pattern[str]) -> dict[str, Any]:

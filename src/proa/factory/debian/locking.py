@@ -75,11 +75,11 @@ class Locker:
 
     def newer(self, content: Lock, holds: Mapping[str, str]) -> dict[str, Locked]:
         """Return a package of the newest version of each held source that the last lists exceed."""
-        found: dict[str, Locked] = {}
+        upgrades: dict[str, Locked] = {}
         if holds:
             for part in content.parts.values():
-                found |= self._for(part).newer(holds)
-        return found
+                upgrades |= self._for(part).newer(holds)
+        return upgrades
 
     def _for(self, part: Request | Lock) -> _ArchitectureLocker:
         return _ArchitectureLocker(
@@ -141,9 +141,9 @@ class _ArchitectureLocker:
     def make_newest(self, request: Request) -> Result:
         mirrors = self._mirrors()
         self.report("reading the package lists")
-        known = snapshot.cached(mirrors, self.caches)
+        cached_state = snapshot.cached(mirrors, self.caches)
         state = snapshot.fetch(mirrors, self.caches)
-        problem = snapshot.went_back(known, state) if known else ""
+        problem = snapshot.went_back(cached_state, state) if cached_state else ""
         if request.old and state.date < request.old.date:
             problem = "the mirror's package lists are older than those of the old lock"
         if problem:
@@ -163,14 +163,14 @@ class _ArchitectureLocker:
             state = None
         if state is None:
             return {}
-        found = {}
+        upgrades = {}
         for source, held in holds.items():
             offered = self._index(state.directory).built_from(source)
             higher = [package for package in offered if order(package.source_version) > order(held)]
             higher.sort(key=lambda package: (order(package.source_version), package.suite))
             if higher:
-                found[source] = higher[-1]
-        return found
+                upgrades[source] = higher[-1]
+        return upgrades
 
     def _mirrors(self) -> archive.Mirrors:
         return dataclasses.replace(
@@ -222,8 +222,8 @@ class _ArchitectureLocker:
             index = self._index(state.directory)
             solver = Solver(work, state, [*stanzas, *index.backported])
             resolver = resolve.Resolver(request, index, kept, solver)
-            chosen, kept_back = resolver.resolve()
-        result = Result(_dated(chosen, request.old, state), tuple(kept_back))
+            selected, kept_back = resolver.resolve()
+        result = Result(_dated(selected, request.old, state), tuple(kept_back))
         if not kept_back:
             cached.parent.mkdir(exist_ok=True)
             atomic.write(cached, lock.dump(result.lock))
@@ -231,8 +231,8 @@ class _ArchitectureLocker:
 
     def fill(self, packages: Iterable[Locked], state: Snapshot | None) -> None:
         def index() -> Index:
-            found = state or snapshot.current(self._mirrors(), self.caches, refresh=True)
-            return self._index(found.directory)
+            archive_state = state or snapshot.current(self._mirrors(), self.caches, refresh=True)
+            return self._index(archive_state.directory)
 
         download.fill(packages, self.store, self.caches, index, self.report)
 

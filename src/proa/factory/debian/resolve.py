@@ -265,12 +265,14 @@ class Resolver:
             raise UserError(f"{archive.BACKPORTS} has no package {name}", hint=hint)
 
     def _check_hold(self, source: str, version: str) -> None:
-        known = sorted({package.source_version for package in self._built_from(source)}, key=order)
-        if version in known:
+        versions = sorted(
+            {package.source_version for package in self._built_from(source)}, key=order
+        )
+        if version in versions:
             return
         problem = "neither the Debian mirror nor the kept packages have this version"
-        hint = _version_hint(known)
-        if not known:
+        hint = _version_hint(versions)
+        if not versions:
             problem = "there is no such source package"
             hint = _source_hint(self._named(source))
         raise UserError(
@@ -292,12 +294,12 @@ class Resolver:
         names = " and ".join(f"{source} at {holds[source]}" for source in blamed)
         # Debian keeps old kernels for a while, but not the package that recipes name.
         if missing := re.search(r"Package '(\S+)' has no installation candidate", conflict.reason):
-            found = sorted(
+            versions = sorted(
                 {package.source_version for package in self._named(missing[1])}, key=order
             )
             problem = f"neither the mirror nor the kept packages have {missing[1]} in this version"
             return UserError(
-                f"cannot hold {names}: {problem}", hint=_version_hint(found), kind=ErrorKind.HOLD
+                f"cannot hold {names}: {problem}", hint=_version_hint(versions), kind=ErrorKind.HOLD
             )
         return UserError(
             f"cannot hold {names}: the other packages do not fit this version:\n{conflict.reason}",
@@ -321,8 +323,8 @@ def approach(start: Frozen, goal: Frozen, works: Callable[[Frozen], bool]) -> Fr
     return start
 
 
-def _version_hint(known: Sequence[str]) -> str:
-    return f"hold one of these source versions, or remove the hold: {', '.join(known[-8:])}"
+def _version_hint(versions: Sequence[str]) -> str:
+    return f"hold one of these source versions, or remove the hold: {', '.join(versions[-8:])}"
 
 
 def _source_hint(binaries: Sequence[Locked]) -> str:

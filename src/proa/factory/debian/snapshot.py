@@ -126,20 +126,22 @@ def current(
     verified raise :class:`UserError`.
     """
     with file_locks.held(caches / "snapshots.lock"):
-        known = cached(mirrors, caches)
-        age = time.time() - _pointer(mirrors, caches).stat().st_mtime if known else FRESH_FOR
-        if known and not refresh and -60 < age < FRESH_FOR:
-            return known
+        cached_state = cached(mirrors, caches)
+        age = time.time() - _pointer(mirrors, caches).stat().st_mtime if cached_state else FRESH_FOR
+        if cached_state and not refresh and -60 < age < FRESH_FOR:
+            return cached_state
         try:
             fetched = _fetch(mirrors, caches, keyring, {})
         except Unreachable as error:
-            if not known or refresh:
+            if not cached_state or refresh:
                 raise
             is_partial = isinstance(error, NoBackports)
             problem = f"lacks {archive.BACKPORTS}" if is_partial else "is unreachable"
-            warning = f"the Debian mirror {problem}; using the package lists of {day(known.date)}"
-            return replace(known, warning=warning)
-        if known and (problem := went_back(known, fetched)):
+            warning = (
+                f"the Debian mirror {problem}; using the package lists of {day(cached_state.date)}"
+            )
+            return replace(cached_state, warning=warning)
+        if cached_state and (problem := went_back(cached_state, fetched)):
             return replace(fetched, warning=problem)
         _adopt(fetched, mirrors, caches)
         return fetched
@@ -179,8 +181,8 @@ def fetch(mirrors: archive.Mirrors, caches: Path) -> Snapshot:
 def adopt(state: Snapshot, mirrors: archive.Mirrors, caches: Path) -> None:
     """Make ``state`` the current snapshot, unless another process has found a newer one."""
     with file_locks.held(caches / "snapshots.lock"):
-        known = cached(mirrors, caches)
-        if not known or not went_back(known, state):
+        cached_state = cached(mirrors, caches)
+        if not cached_state or not went_back(cached_state, state):
             _adopt(state, mirrors, caches)
 
 
@@ -237,8 +239,8 @@ def load(directory: Path) -> Snapshot:
     dates: dict[str, int] = {}
     warning = ""
     sources = (directory / "sources.list").read_text()
-    named = re.search(r"^deb \[arch=(\w+)\]", sources)
-    architecture = named[1] if named else HOST.name
+    match = re.search(r"^deb \[arch=(\w+)\]", sources)
+    architecture = match[1] if match else HOST.name
     has_firmware = f" {archive.FIRMWARE}\n" in sources
     has_backports = f" {archive.BACKPORTS} " in sources
     for suite in (*archive.SUITES, archive.BACKPORTS) if has_backports else archive.SUITES:
@@ -373,13 +375,13 @@ def _failure(output: str) -> MirrorError:
 
 def prune_downloads(caches: Path) -> None:
     """Remove downloaded packages that are in no cached snapshot."""
-    listed: set[str] = set()
+    indexed: set[str] = set()
     for index in (caches / "snapshots").glob("*/lists/*_Packages"):
         with index.open(encoding="utf-8", errors="replace") as file:
-            listed.update(Path(line.strip()).name for line in file if line.startswith("Filename:"))
+            indexed.update(Path(line.strip()).name for line in file if line.startswith("Filename:"))
     for package in (caches / "downloads/apt").glob("*.deb"):
         # apt adds the epoch of the version, which the archive leaves out: x_1%3a2.0_all.deb
-        if re.sub(r"_\d+%3a", "_", package.name) not in listed:
+        if re.sub(r"_\d+%3a", "_", package.name) not in indexed:
             package.unlink(missing_ok=True)
 
 

@@ -70,16 +70,16 @@ def keep(directory: Path, content: Lock, users: Sequence[Path] = ()) -> None:
     else:
         atomic.write(file, data)
     if users:
-        known = _users(directory) | {os.path.realpath(user): sha256 for user in users}
-        present = {name: known[name] for name in sorted(known) if _may_exist(name)}
+        lock_by_user = _users(directory) | {os.path.realpath(user): sha256 for user in users}
+        present = {name: lock_by_user[name] for name in sorted(lock_by_user) if _may_exist(name)}
         atomic.write(directory / "users.json", json.dumps(present, indent=1).encode())
 
 
 def kept(directory: Path, sources: Collection[str]) -> list[Locked]:
     """Return the packages in the store that were built from these source packages."""
     entries = _entries(directory) if sources else []
-    found = {package.sha256: package for entry in entries for package in entry.lock.everything}
-    packages = (found[sha256] for sha256 in sorted(found))
+    by_hash = {package.sha256: package for entry in entries for package in entry.lock.everything}
+    packages = (by_hash[sha256] for sha256 in sorted(by_hash))
     return [
         package
         for package in packages
@@ -147,9 +147,9 @@ def _is_recent(used: float, now: float) -> bool:
 
 def _in_use(directory: Path) -> set[str]:
     """Return the locks of the users that exist, and of the releases in the repository."""
-    found = paths.glob(directory.parent, f"repository/targets/*/*.{lock.FILE}")
+    lock_files = paths.glob(directory.parent, f"repository/targets/*/*.{lock.FILE}")
     # A removed release keeps its lock file, but not its image.
-    published = (file for file in found if paths.glob(file.parent, f"*.{USR}"))
+    published = (file for file in lock_files if paths.glob(file.parent, f"*.{USR}"))
     users = (sha256 for name, sha256 in _users(directory).items() if _may_exist(name))
     return {*users, *(file.name.partition(".")[0] for file in published)}
 

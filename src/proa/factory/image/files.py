@@ -30,8 +30,8 @@ class Sources:
 
     def entries(self, files: Iterable[File]) -> list[LockedFile]:
         """Return the entries of the lock that some files come from."""
-        found = (self._entry(file) for file in files if isinstance(file, SourceFile))
-        return list(dict.fromkeys(found))
+        file_entries = (self._entry(file) for file in files if isinstance(file, SourceFile))
+        return list(dict.fromkeys(file_entries))
 
     def write(self, files: Iterable[File], tree: Path) -> None:
         for file in files:
@@ -71,8 +71,8 @@ def _extract(archive: Path, pattern: str, path: Path) -> None:
         members = {member.name.removeprefix("./"): member for member in tar if member.isfile()}
         names = fnmatch.filter(members, pattern)
         if len(names) != 1:
-            listed = ", ".join(map(repr, list(names or members)[:5]))
-            raise ValueError(f"{len(names)} files match {pattern!r}; it has {listed}")
+            examples = ", ".join(map(repr, list(names or members)[:5]))
+            raise ValueError(f"{len(names)} files match {pattern!r}; it has {examples}")
         if members[names[0]].size > fetch.MAX_FILE_BYTES:
             raise ValueError(f"{pattern!r} has more than {fetch.MAX_FILE_BYTES >> 20} MiB")
         with cast(IO[bytes], tar.extractfile(members[names[0]])) as member, path.open("wb") as out:

@@ -94,11 +94,11 @@ def licences(copyright_file: str, files: Iterable[str]) -> tuple[str, ...]:
         patterns = re.search(r"^Files:(.*(?:\n .*)*)", stanza, re.MULTILINE)
         if patterns and (licence := re.search(r"^License: *(.+)", stanza, re.MULTILINE)):
             stanzas.append((patterns[1].split(), licence[1]))
-    found = set()
+    result = set()
     for file in files:
         names = [name for globs, name in stanzas if any(fnmatchcase(file, g) for g in globs)]
-        found.update(names[-1:])  # the last stanza that matches applies
-    return tuple(sorted(found))
+        result.update(names[-1:])  # the last stanza that matches applies
+    return tuple(sorted(result))
 
 
 def unpack(deb: Path, directory: Path) -> Details:

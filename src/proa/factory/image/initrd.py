@@ -112,16 +112,16 @@ def load_list(
     always: list[str] = []
     for name in map(module_name, required):
         if name in modules.paths:
-            always += [each for each in _with_needs(modules, name) if each not in always]
+            always += [module for module in _with_needs(modules, name) if module not in always]
         elif name not in modules.builtin:
             raise UserError(
                 f"the kernel has no module {name!r} (see initrd.required in the recipe)"
             )
     lines = [(REQUIRED, always)]
-    wanted = [module_name(driver) for driver in drivers]
+    modules_to_load = [module_name(driver) for driver in drivers]
     for pattern, name in modules.aliases:
         # The alias of a device starts with its bus and a colon.
-        if ":" in pattern and any(fnmatchcase(name, driver) for driver in wanted):
+        if ":" in pattern and any(fnmatchcase(name, driver) for driver in modules_to_load):
             lines.append((pattern, [*_with_needs(modules, name)]))
     return lines
 

@@ -34,7 +34,7 @@ def write(out: Path, tree: Path, owners: Mapping[str, str], bill: str) -> None:
     (out / "sbom.cdx.json").write_text(bill)
     images = {path.name: path.stat().st_size for path in sorted(out.iterdir())}
     by_package = files(tree, owners)
-    sizes = {package: sum(listed.values()) for package, listed in by_package.items()}
+    sizes = {package: sum(file_sizes.values()) for package, file_sizes in by_package.items()}
     largest_first = sorted(sizes, key=lambda package: (-sizes[package], package))
     document = {
         "images": images,
@@ -52,7 +52,7 @@ def write(out: Path, tree: Path, owners: Mapping[str, str], bill: str) -> None:
         for package in largest_first
     ]
     (out / "sizes.txt").write_text("\n".join(lines) + "\n")
-    names = {package: sorted(listed) for package, listed in sorted(by_package.items())}
+    names = {package: sorted(file_sizes) for package, file_sizes in sorted(by_package.items())}
     (out / FILES).write_text(json.dumps(names) + "\n")
 
 

@@ -56,19 +56,21 @@ def _creates_dead_link(tree: Path, line: str) -> bool:
 
 def _is_missing(tree: Path, path: str) -> bool:
     """Return whether a path leads to nothing in /usr. Anywhere else, a machine may create it."""
-    found = tree
+    resolved = tree
     rest = path.split("/")
     for _ in range(_MAX_STEPS):
         if not rest:
             break
         part = rest.pop(0)
         if part == "..":
-            found = found.parent if found != tree else tree
-        elif (found / part).is_symlink():
-            target = (found / part).readlink()
-            found = tree if target.is_absolute() else found
+            resolved = resolved.parent if resolved != tree else tree
+        elif (resolved / part).is_symlink():
+            target = (resolved / part).readlink()
+            resolved = tree if target.is_absolute() else resolved
             rest = [*str(target).split("/"), *rest]
         else:
-            found /= part
-    read_only = found.is_relative_to(tree / "usr") and not found.is_relative_to(tree / "usr/local")
-    return read_only and not found.exists()
+            resolved /= part
+    read_only = resolved.is_relative_to(tree / "usr") and not resolved.is_relative_to(
+        tree / "usr/local"
+    )
+    return read_only and not resolved.exists()

@@ -167,8 +167,10 @@ def make(
     (tree / variant.FILE[1:]).write_text(f"{variant.of(recipe.architecture.name, kernel)}\n")
     settings = f"GROUP={recipe.group}\nSERVER={recipe.server}\n"
     (share / "update.conf").write_text(settings)
-    known = {name: extension.packages for name, extension in sorted(recipe.extensions.items())}
-    (share / "extensions.json").write_text(json.dumps(known))
+    extension_packages = {
+        name: extension.packages for name, extension in sorted(recipe.extensions.items())
+    }
+    (share / "extensions.json").write_text(json.dumps(extension_packages))
     built_in = (
         name
         for name, extension in sorted(recipe.extensions.items())

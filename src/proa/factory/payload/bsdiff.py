@@ -56,7 +56,7 @@ def matches(old: bytes, new: bytes) -> Iterator[Match]:
             list(_compare(_without_padding(old[at : at + _WINDOW]), piece, at, new_start))
             for at in starts
         )
-        yield from min(choices, key=lambda found: sum(match.extra + _MATCH for match in found))
+        yield from min(choices, key=lambda choice: sum(match.extra + _MATCH for match in choice))
 
 
 def _without_padding(data: bytes) -> bytes:

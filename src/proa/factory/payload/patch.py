@@ -375,9 +375,9 @@ def _fields(data: bytes, layout: wire.Layout) -> _Fields:
 
 def _write(shadow: Bytes, fields: _Fields, labels: Ints) -> None:
     for form, width in enumerate(wire.WIDTHS):
-        chosen = fields.form == form
-        at = fields.at[chosen]
-        value = labels[chosen].astype(np.uint64)
+        mask = fields.form == form
+        at = fields.at[mask]
+        value = labels[mask].astype(np.uint64)
         for byte in range(width):
             shadow[at + byte] = (
                 (value >> np.uint64(8 * byte)).astype(np.uint8) if byte < 4 else np.uint8(0)
@@ -394,8 +394,8 @@ def _content_labels(
     blank = np.concatenate([np.zeros(16, np.uint8), shadow, np.zeros(32, np.uint8)])
     offsets = _offsets(fields.target, layout.segments, len(data))
     # Symbols and section headers are identified by their name, which is the first field.
-    chosen = fields.form == wire.WORD
-    names = offsets[chosen]
+    is_word = fields.form == wire.WORD
+    names = offsets[is_word]
     indirect = np.isin(fields.form, (wire.INDEX, wire.SECTION)) & (offsets >= 0)
     if btf is not None:
         number = fields.target - wire.BTF_TYPES - btf.kernel_types - 1
@@ -403,8 +403,8 @@ def _content_labels(
         records = np.array(btf.btf.records, np.int64) + btf.offset
         offsets[own] = records[number[own]]
         indirect |= own
-    named = np.where(indirect, _look_up(offsets, fields.at[chosen], names), -1)
-    offsets = np.where(named >= 0, named, offsets)
+    target_names = np.where(indirect, _look_up(offsets, fields.at[is_word], names), -1)
+    offsets = np.where(target_names >= 0, target_names, offsets)
     hashes = np.zeros(len(offsets), np.uint64)
     for byte in range(-8, 12):
         hashes = hashes * np.uint64(0x9E3779B97F4A7C15) + blank[offsets + 16 + byte] + np.uint64(1)
@@ -417,13 +417,13 @@ def _content_labels(
     return shadow.tobytes()
 
 
-def _look_up(wanted: Ints, keys: Ints, values: Ints) -> Ints:
+def _look_up(queries: Ints, keys: Ints, values: Ints) -> Ints:
     """Return the last value of each wanted key, or -1."""
     if not len(keys):
-        return np.full(len(wanted), -1, np.int64)
+        return np.full(len(queries), -1, np.int64)
     order = np.argsort(keys, kind="stable")
-    found = order[np.searchsorted(keys[order], wanted, side="right") - 1]
-    return np.where(keys[found] == wanted, values[found], -1)
+    positions = order[np.searchsorted(keys[order], queries, side="right") - 1]
+    return np.where(keys[positions] == queries, values[positions], -1)
 
 
 def _relocations(fields: _Fields) -> tuple[Ints, Ints]:
@@ -434,14 +434,14 @@ def _relocations(fields: _Fields) -> tuple[Ints, Ints]:
     """
     places = np.flatnonzero(fields.form == wire.QUAD)
     known = fields.at[places]
-    found: dict[int, int] = {}
+    relocations: dict[int, int] = {}
     for form, distance in ((wire.INDEX, 12), (wire.QUAD, 16)):
         values = np.flatnonzero(fields.form == form)
         index = np.minimum(np.searchsorted(known, fields.at[values] - distance), len(known) - 1)
         if len(known):
             hit = known[index] == fields.at[values] - distance
-            found.update(zip(places[index[hit]].tolist(), values[hit].tolist(), strict=True))
-    return np.array(list(found), np.int64), np.array(list(found.values()), np.int64)
+            relocations.update(zip(places[index[hit]].tolist(), values[hit].tolist(), strict=True))
+    return np.array(list(relocations), np.int64), np.array(list(relocations.values()), np.int64)
 
 
 def _relocated_labels(fields: _Fields, labels: Ints) -> Ints:
@@ -455,8 +455,8 @@ def _relocated_labels(fields: _Fields, labels: Ints) -> Ints:
     order = np.argsort(fields.target[place], kind="stable")
     word = fields.target[place][order]
     meant = labels[value][order]
-    found = np.minimum(np.searchsorted(word, fields.target), len(word) - 1)
-    return np.where(word[found] == fields.target, meant[found] ^ 0x5BD1E995, labels)
+    positions = np.minimum(np.searchsorted(word, fields.target), len(word) - 1)
+    return np.where(word[positions] == fields.target, meant[positions] ^ 0x5BD1E995, labels)
 
 
 def _write_words(shadow: Bytes, layout: wire.Layout, fields: _Fields, labels: Ints) -> None:

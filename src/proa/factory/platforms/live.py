@@ -118,10 +118,10 @@ def _section(release: Path, name: str) -> bytes:
     """Return a part of the release's boot image, such as its kernel, ``.linux``."""
     path = release / manifest.UKI
     image = path.read_bytes()
-    found = section(image, name.encode())
-    if found is None:
+    extent = section(image, name.encode())
+    if extent is None:
         raise UserError(f"{path} has no section {name}", hint="build it again")
-    start, size = found
+    start, size = extent
     return image[start : start + size]
 
 

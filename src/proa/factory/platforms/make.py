@@ -120,28 +120,33 @@ def make(
     """
     if out.exists() and (not out.is_dir() or any(out.iterdir())):
         raise UserError(f"{out} exists and is not empty", hint="choose another directory")
-    chosen = {each: choose(release, PLATFORMS[each], flavour, architecture) for each in platforms}
-    names = {name: chosen[each] for each in platforms for name in PLATFORMS[each].files}
+    directories = {
+        platform: choose(release, PLATFORMS[platform], flavour, architecture)
+        for platform in platforms
+    }
+    names = {
+        name: directories[platform] for platform in platforms for name in PLATFORMS[platform].files
+    }
     with cache.scratch(caches) as work:
         report("checking the release")
         sources = {}
-        for number, directory in enumerate(dict.fromkeys(chosen.values())):
+        for number, directory in enumerate(dict.fromkeys(directories.values())):
             (own := work / str(number)).mkdir()
             source = dataclasses.replace(_open(directory, own, tools), secure_boot=secure_boot)
             sources[directory] = source.configured(config, own / "configured") if config else source
-        done = work / "images"
-        done.mkdir()
+        output = work / "images"
+        output.mkdir()
         for name, directory in names.items():
-            target = done / name.replace("VERSION", sources[directory].version)
+            target = output / name.replace("VERSION", sources[directory].version)
             report(f"making {target.name}")
             _MAKERS[name](sources[directory], target)
         report("writing the index")
-        index = _index({each: sources[chosen[each]] for each in platforms}, done)
+        index = _index({platform: sources[directories[platform]] for platform in platforms}, output)
         text = json.dumps(index, indent=1) + "\n"
-        (done / INDEX).write_text(text)
-        (done / f"{INDEX}.sig").write_text(ssh.sign(text.encode(), key, "proa-images"))
-        (done / "allowed_signers").write_text(ssh.allowed_signer(key, "proa", "proa-images"))
-        atomic.move_directory(done, out)
+        (output / INDEX).write_text(text)
+        (output / f"{INDEX}.sig").write_text(ssh.sign(text.encode(), key, "proa-images"))
+        (output / "allowed_signers").write_text(ssh.allowed_signer(key, "proa", "proa-images"))
+        atomic.move_directory(output, out)
     return index
 
 
@@ -157,15 +162,15 @@ def architecture_of(release: Path, chosen: str) -> Architecture:
 def choose(release: Path, platform: Platform, flavour: str = "", architecture: str = "") -> Path:
     """Return the directory of the variant with ``flavour``, or of the best for a platform."""
     default = _manifest(release)
-    found = {name: variant_directory(release, name) for name in default.variants}
-    found[default.variant] = release
+    directories = {name: variant_directory(release, name) for name in default.variants}
+    directories[default.variant] = release
     prefix = architecture_of(release, architecture).name
-    if flavour and f"{prefix}-{flavour}" not in found:
+    if flavour and f"{prefix}-{flavour}" not in directories:
         hint = f"build a new version with `proa build --flavours {flavour}`"
         raise UserError(f"{default.version} has no {flavour} kernel", hint=hint)
     usual = variant.flavour(default.variant)
     best = flavour or (variant.GENERIC if platform.generic else usual)
-    return found.get(f"{prefix}-{best}") or found[f"{prefix}-{usual}"]
+    return directories.get(f"{prefix}-{best}") or directories[f"{prefix}-{usual}"]
 
 
 def _manifest(release: Path) -> Manifest:
@@ -200,10 +205,10 @@ def _index(platforms: Mapping[str, Source], directory: Path) -> Mapping[str, Any
     }
     first = next(iter(platforms.values()))
     version = first.version
-    described = {}
+    entries = {}
     for key, source in platforms.items():
         platform = table.platforms_for(source.architecture)[key]
-        described[key] = {
+        entries[key] = {
             "title": platform.title,
             "files": [name.replace("VERSION", version) for name in platform.files],
             "variant": source.manifest.variant,
@@ -215,7 +220,7 @@ def _index(platforms: Mapping[str, Source], directory: Path) -> Mapping[str, Any
         "version": str(first.manifest.version),
         "kernel": first.manifest.kernel,
         "files": {name: vars(file) for name, file in sorted(files.items())},
-        "platforms": described,
+        "platforms": entries,
     }
 
 

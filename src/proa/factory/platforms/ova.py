@@ -90,8 +90,8 @@ def describe(name: str, disk: Path, capacity: int, hypervisor: Hypervisor) -> st
 
 def _item(number: int, kind: int, name: str, **values: object) -> str:
     """Return a device. The schema requires its elements in alphabetical order."""
-    known = {"ElementName": name, "InstanceID": number, "ResourceType": kind, **values}
-    elements = "".join(f"<rasd:{key}>{known[key]}</rasd:{key}>" for key in sorted(known))
+    fields = {"ElementName": name, "InstanceID": number, "ResourceType": kind, **values}
+    elements = "".join(f"<rasd:{key}>{fields[key]}</rasd:{key}>" for key in sorted(fields))
     return f"<Item>{elements}</Item>\n"
 
 

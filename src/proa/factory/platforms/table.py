@@ -224,6 +224,8 @@ def platforms_for(architecture: Architecture) -> Mapping[str, Platform]:
     """Return the platforms that have images for an architecture, with the commands for it."""
     if architecture == AMD64:
         return PLATFORMS
-    found = {name: replace(PLATFORMS[name], start=start) for name, start in _START_ON_ARM64.items()}
+    platforms = {
+        name: replace(PLATFORMS[name], start=start) for name, start in _START_ON_ARM64.items()
+    }
     # Its firmware and its kernel keep more copies of the image.
-    return found | {"pxe": replace(found["pxe"], memory=1536)}
+    return platforms | {"pxe": replace(platforms["pxe"], memory=1536)}

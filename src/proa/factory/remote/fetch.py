@@ -64,8 +64,8 @@ def fetch(source: Source, version: str, out: Path, cache_dir: Path, report: Repo
         raise PublishError(
             message, hint="`proa repo list` shows the versions.", kind=ErrorKind.NOT_FOUND
         )
-    found = (_find(source, name, version, cache_dir) for name in source.extensions)
-    extensions = [part for part in found if part]
+    parts = (_find(source, name, version, cache_dir) for name in source.extensions)
+    extensions = [part for part in parts if part]
     variants = [system, *(_other(source, system, name) for name in system.manifest.variants)]
     # The next attempt continues in this directory. Builds remove it after a day.
     work = cache_dir / f"work-fetch-{hashlib.sha256(system.data).hexdigest()[:16]}"

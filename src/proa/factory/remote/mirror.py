@@ -181,13 +181,15 @@ class Mirror:
     def provide_manifests(self, extension: str) -> None:
         """Download the manifests of all published releases."""
         published = self.targets(extension).targets
-        wanted = [path for path in published if variant.file_of(path) == MANIFEST]
-        self._provide(extension, wanted, lambda _: None)
+        manifests = [path for path in published if variant.file_of(path) == MANIFEST]
+        self._provide(extension, manifests, lambda _: None)
 
     def provide_release(self, extension: str, name: str, report: Report, other: str = "") -> None:
         """Download what a delta needs of a published release, or of its ``other`` variant."""
-        wanted = {variant.path(name, other, file) for file in (MANIFEST, *PAYLOAD_FILES)}
-        self._provide(extension, sorted(wanted & self.targets(extension).targets.keys()), report)
+        target_paths = {variant.path(name, other, file) for file in (MANIFEST, *PAYLOAD_FILES)}
+        self._provide(
+            extension, sorted(target_paths & self.targets(extension).targets.keys()), report
+        )
 
     def payload_file(self, release: Path, origin: str) -> Path:
         """Return where a payload is kept until it is published, so that its upload can resume."""
@@ -209,9 +211,9 @@ class Mirror:
         state = self._states[extension]
         return state.targets if state else Targets()
 
-    def _provide(self, extension: str, wanted: Iterable[str], report: Report) -> None:
+    def _provide(self, extension: str, target_paths: Iterable[str], report: Report) -> None:
         part = publish.part(self.directory, extension)
-        for target in (self.targets(extension).targets[path] for path in wanted):
+        for target in (self.targets(extension).targets[path] for path in target_paths):
             file = target_path(part, target)
             sha256 = target.hashes["sha256"]
             local = target_path(publish.part(self.local, extension), target)
@@ -365,7 +367,7 @@ def _prune(part: Path, targets: Targets) -> None:
         if variant.file_of(path) == MANIFEST
         or (variant.file_of(path) in PAYLOAD_FILES and version_of(path) in names[-_KEPT_RELEASES:])
     )
-    wanted = {target_path(part, targets.targets[path]) for path in kept}
-    for file in set(part.glob("targets/*/*")) - wanted:
+    needed_paths = {target_path(part, targets.targets[path]) for path in kept}
+    for file in set(part.glob("targets/*/*")) - needed_paths:
         cache.remove(file)
     sweep.remove_empty(part / "targets")

@@ -162,9 +162,9 @@ def _check_manifest(part: Path, name: str, targets: Targets) -> None:
     """Reject a release whose manifest would make the repository unreadable for the server."""
     try:
         with target_path(part, targets.targets[f"{name}/{MANIFEST}"]).open("rb") as file:
-            found = manifest.load(file.read(manifest.MAX_BYTES + 1)).version
-        if str(found) != name:
-            raise ManifestError(f"it is the manifest of {found}")
+            version = manifest.load(file.read(manifest.MAX_BYTES + 1)).version
+        if str(version) != name:
+            raise ManifestError(f"it is the manifest of {version}")
     except (ManifestError, FileNotFoundError) as error:
         raise PublishError(
             f"invalid manifest of {name}: {error}", kind=ErrorKind.INVALID_RELEASE

@@ -41,9 +41,9 @@ def describe(
     name = str(contents.version)
     targets = next_metadata(Targets, load_state(repository, None))
     verified = verify_payloads(payloads, name, files, report)
-    found = {file_in(release, file): target for file, target in files.items()}
-    found |= unpublished_payloads(verified, name, targets.targets, repository)
-    return {_file(extension, target): path for path, target in found.items()}
+    target_by_path = {file_in(release, file): target for file, target in files.items()}
+    target_by_path |= unpublished_payloads(verified, name, targets.targets, repository)
+    return {_file(extension, target): path for path, target in target_by_path.items()}
 
 
 def sign(

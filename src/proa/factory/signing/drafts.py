@@ -92,8 +92,8 @@ def _check_content(targets: Targets) -> None:
     for path, target in targets.targets.items():
         _check_target(path, target)
     paths = (path.partition("/") for path in targets.targets)
-    found = {(name, variant.split(file)[0]) for name, _, file in paths}
-    for name, other in found | {(name, "") for name, _ in found}:
+    variants = {(name, variant.split(file)[0]) for name, _, file in paths}
+    for name, other in variants | {(name, "") for name, _ in variants}:
         for base_name in (MANIFEST, *PAYLOAD_FILES):
             file = variant.file_name(other, base_name)
             if f"{name}/{file}" not in targets.targets:
@@ -193,8 +193,8 @@ def _changed_files(old: Targets, new: Targets, names: Collection[str]) -> Iterat
         ("replaced {} of {}", {path for path in has.keys() & had.keys() if has[path] != had[path]}),
         ("dropped {} of {}", had.keys() - has.keys()),
     ):
-        found = {(version_of(path), path.endswith(".payload")) for path in paths}
-        for name, is_payload in sorted(entry for entry in found if entry[0] in names):
+        changed = {(version_of(path), path.endswith(".payload")) for path in paths}
+        for name, is_payload in sorted(entry for entry in changed if entry[0] in names):
             yield phrase.format("payloads" if is_payload else "files", name)
 
 
@@ -210,5 +210,5 @@ def _changed_offers(old: Targets, new: Targets) -> Iterator[str]:
     before = offers.load(old.unrecognized_fields)
     after = offers.load(new.unrecognized_fields)
     for name in sorted(before.keys() | after.keys()):
-        if before.get(name) != (listed := after.get(name)):
-            yield f"offered {listed[0].version if listed else 'nothing'} to {name}"
+        if before.get(name) != (channel_offers := after.get(name)):
+            yield f"offered {channel_offers[0].version if channel_offers else 'nothing'} to {name}"

@@ -178,15 +178,15 @@ def roots(directory: Path) -> list[Metadata[Root]]:
             f"there are no keys in {directory}",
             hint="Create them with `proa keys init`, or set the directory with --keys.",
         )
-    found: list[Metadata[Root]] = []
-    while paths.exists(path := _root_file(directory, len(found) + 1)):
-        found.append(load_root(path, found[-1].signed if found else None))
-    if not found:
+    chain: list[Metadata[Root]] = []
+    while paths.exists(path := _root_file(directory, len(chain) + 1)):
+        chain.append(load_root(path, chain[-1].signed if chain else None))
+    if not chain:
         raise KeysError(
             f"cannot use the keys in {directory}: {_root_file(directory, 1)} is missing",
             hint="Restore the key directory from a backup.",
         )
-    return found
+    return chain
 
 
 def load_root(path: Path, before: Root | None) -> Metadata[Root]:
@@ -212,7 +212,7 @@ def describe(directory: Path) -> list[KeyInfo]:
     root = roots(directory)[-1].signed
     builder = builder_id(root)
     own = directory / BUILDER_FILE
-    found = [
+    infos = [
         KeyInfo(role, key_id, file if paths.exists(file) else None)
         for role in ROLES
         for key_id in root.roles[role].keyids
@@ -221,8 +221,8 @@ def describe(directory: Path) -> list[KeyInfo]:
     ]
     if builder:
         is_here = paths.exists(own) and _id_of(own) == builder
-        found.append(KeyInfo("targets", builder, own if is_here else None, builder=True))
-    return found
+        infos.append(KeyInfo("targets", builder, own if is_here else None, builder=True))
+    return infos
 
 
 def signers(

@@ -218,7 +218,7 @@ def resign(
         metadata = sign_all(targets, state, roots, keys_dir, now, lifetimes, passphrase, draft)
         write_metadata(repository, metadata)
     for extension in _extensions(repository):
-        published = {listed.version for listed in list_versions(extension)}
+        published = {release.version for release in list_versions(extension)}
         resign(
             extension,
             keys_dir,
@@ -283,7 +283,7 @@ def list_versions(repository: Path) -> list[Listed]:
             payloads[version_of(path)].append(payload_of(target))
         else:
             sizes[version_of(path)] += target.length
-    listed = [Listed(name, 0, withdrawn=True) for name in withdrawn_versions(targets)]
+    versions = [Listed(name, 0, withdrawn=True) for name in withdrawn_versions(targets)]
     for name, size in sizes.items():
         # The full payload, then the deltas, from the newest source to the oldest.
         ordered = sorted(
@@ -291,8 +291,8 @@ def list_versions(repository: Path) -> list[Listed]:
             key=lambda payload: (not payload.source, version.parse(payload.origin or "0.0.0")),
             reverse=True,
         )
-        listed.append(Listed(name, size, withdrawn=False, payloads=tuple(ordered)))
-    return sorted(listed, key=lambda each: version.parse(each.version))
+        versions.append(Listed(name, size, withdrawn=False, payloads=tuple(ordered)))
+    return sorted(versions, key=lambda release: version.parse(release.version))
 
 
 def ways_back(repository: Path) -> dict[str, back.WayBack]:

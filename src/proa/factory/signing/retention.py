@@ -64,8 +64,8 @@ def reasons_to_keep(
     ways = back.load(targets.unrecognized_fields).items()
     for name in {version for left, way in ways if way.until > now for version in (left, *way.to)}:
         reasons[name].append("permission to go back")
-    for channel, listed in offers.load(targets.unrecognized_fields).items():
-        for offer in listed:
+    for channel, channel_offers in offers.load(targets.unrecognized_fields).items():
+        for offer in channel_offers:
             reasons[offer.version].append(f"offered to {channel}")
     for name in names[-newest:]:
         reasons[name].append(f"one of the newest {newest}" if newest > 1 else "the newest")

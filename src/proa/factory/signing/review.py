@@ -79,17 +79,17 @@ def undo(targets: Targets, changes: Sequence[Change], withdraw: Collection[str] 
 
 def drop_unknown(targets: Targets) -> None:
     """Remove everything that Proa does not write itself, because no review shows it."""
-    known = (back.FIELD, offers.FIELD, removed.FIELD, removed.FORGOTTEN)
+    known_fields = (back.FIELD, offers.FIELD, removed.FIELD, removed.FORGOTTEN)
     withdrawn = withdrawn_versions(targets)
     fields = targets.unrecognized_fields
-    targets.unrecognized_fields = {name: fields[name] for name in known if name in fields}
+    targets.unrecognized_fields = {name: fields[name] for name in known_fields if name in fields}
     set_withdrawn(targets, withdrawn)
     targets.delegations = None
 
 
 def _withdraw(targets: Targets, names: Collection[str]) -> None:
-    known = retention.known(targets)
-    digests = {name: known[name] for name in names if name in known}
+    versions = retention.known(targets)
+    digests = {name: versions[name] for name in names if name in versions}
     set_withdrawn(targets, withdrawn_versions(targets) | digests)
     retention.drop_files(targets, digests)
     for name in digests:

@@ -146,10 +146,10 @@ def with_roots(
 ) -> list[tuple[str, bytes]]:
     """Return metadata files and the roots that are not published, in the order to write them."""
     new = roots[state.root.version if state else 0 :]
-    named = [(f"{root.signed.version}.root.json", keys.dump(root)) for root in new]
+    root_files = [(f"{root.signed.version}.root.json", keys.dump(root)) for root in new]
     # A root that replaces no key comes first: a key that it adds may be the only one that signs.
     early = len(list(takewhile(lambda root: not state or _keeps(state.root, root.signed), new)))
-    return [*named[:early], *files, *named[early:]]
+    return [*root_files[:early], *files, *root_files[early:]]
 
 
 def _keeps(old: Root, new: Root) -> bool:

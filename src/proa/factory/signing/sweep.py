@@ -26,8 +26,8 @@ _TARGET = re.compile(r"[0-9a-f]{64}\.(.+)")
 
 def extensions(repository: Path) -> list[str]:
     """Return the names of the extensions in a repository."""
-    found = find(repository, f"{EXTENSIONS}/*/metadata/timestamp.json")
-    return sorted(path.parents[1].name for path in found)
+    timestamps = find(repository, f"{EXTENSIONS}/*/metadata/timestamp.json")
+    return sorted(path.parents[1].name for path in timestamps)
 
 
 def revisions(repository: Path) -> list[Revision]:
@@ -71,12 +71,12 @@ def _parts(repository: Path) -> Iterator[tuple[str, Path]]:
 
 def _numbered(part: Path, role: str) -> list[tuple[int, datetime]]:
     """Return the versions of a role's files in order, with the times when they were written."""
-    found = []
+    numbered = []
     for file in find(part, f"metadata/*.{role}.json"):
         with contextlib.suppress(ValueError, FileNotFoundError):
             written = datetime.fromtimestamp(file.stat().st_mtime, UTC)
-            found.append((int(file.name.partition(".")[0]), written))
-    return sorted(found)
+            numbered.append((int(file.name.partition(".")[0]), written))
+    return sorted(numbered)
 
 
 def _replaced(part: Path, state: State, role: str) -> Iterator[tuple[Path, datetime]]:
@@ -92,7 +92,7 @@ def _outdated(part: Path, state: State, now: datetime) -> Iterator[Path]:
 
 
 def _unlisted(part: Path, state: State, in_use: Collection[str], now: datetime) -> Iterator[Path]:
-    listed = {target_path(part, target) for target in state.targets.targets.values()}
+    target_paths = {target_path(part, target) for target in state.targets.targets.values()}
     published = retention.published(state.targets)
     retired = retention.retired(state.targets)
     unwanted = removed.load(state.targets.unrecognized_fields)
@@ -100,7 +100,7 @@ def _unlisted(part: Path, state: State, in_use: Collection[str], now: datetime) 
     for file in part.glob("targets/*/*"):
         name = file.parent.name
         match = _TARGET.fullmatch(file.name)
-        if match is None or file in listed:
+        if match is None or file in target_paths:
             continue
         is_record = name in retired and not _is_large(match[1])
         is_needed = name in in_use and name not in published

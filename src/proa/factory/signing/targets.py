@@ -74,10 +74,10 @@ def file_in(release: Path, name: str) -> Path:
 def verify_release(release: Path) -> tuple[Manifest, dict[str, TargetFile]]:
     """Check a release directory against its manifests. Return the targets by published name."""
     contents, targets = _verify_variant(release, "")
-    for name, listed in contents.variants.items():
+    for name, entry in contents.variants.items():
         other, more = _verify_variant(variant_directory(release, name), name)
         sha256 = more[variant.file_name(name, MANIFEST)].hashes["sha256"]
-        if sha256 != listed.sha256 or not contents.has_variant(name, other):
+        if sha256 != entry.sha256 or not contents.has_variant(name, other):
             raise PublishError(
                 f"{variant_directory(release, name)} does not belong to {release}",
                 hint="Build all variants with one command: `proa build --flavours`.",
@@ -145,22 +145,22 @@ def set_withdrawn(targets: Targets, withdrawn: Mapping[str, str]) -> None:
 def allow_back(targets: Targets, name: str, until: datetime, to: Sequence[str] = ()) -> None:
     """Let machines that run the version ``name`` go back ``to`` older ones, by default the last."""
     published = {version_of(path) for path in targets.targets}
-    listed = "`proa repo list` shows the published versions."
+    hint = "`proa repo list` shows the published versions."
     if name not in published and name not in withdrawn_versions(targets):
-        raise PublishError(f"{name} is not published", hint=listed, kind=ErrorKind.NOT_FOUND)
+        raise PublishError(f"{name} is not published", hint=hint, kind=ErrorKind.NOT_FOUND)
     ordered = sorted(published, key=version.parse, reverse=True)
     older = [other for other in ordered if version.parse(other) < version.parse(name)]
     for other in to:
         if other not in older:
             why = "not older" if other in published else "not published, or withdrawn"
             message = f"cannot allow downgrades from {name} to {other}: it is {why}"
-            raise PublishError(message, hint=listed, kind=ErrorKind.NOT_FOUND)
+            raise PublishError(message, hint=hint, kind=ErrorKind.NOT_FOUND)
     if not older:
         message = f"cannot allow downgrades from {name}: no older version is published"
-        raise PublishError(message, hint=listed, kind=ErrorKind.NOT_FOUND)
-    chosen = [other for other in older if other in to] or older[:_WAYS_BACK]
+        raise PublishError(message, hint=hint, kind=ErrorKind.NOT_FOUND)
+    destinations = [other for other in older if other in to] or older[:_WAYS_BACK]
     ways = targets.unrecognized_fields.setdefault(back.FIELD, {})
-    ways[name] = back.WayBack(tuple(chosen), until).dump()
+    ways[name] = back.WayBack(tuple(destinations), until).dump()
 
 
 def offer(targets: Targets, channel: str, new: offers.SignedOffer) -> None:
@@ -169,8 +169,8 @@ def offer(targets: Targets, channel: str, new: offers.SignedOffer) -> None:
         hint = "`proa repo list` shows the published versions."
         raise PublishError(f"{new.version} is not published", hint=hint, kind=ErrorKind.NOT_FOUND)
     channels = offers.load(targets.unrecognized_fields)
-    listed = channels.get(channel, ())
-    earlier = [old for old in listed if f"{old.version}/{MANIFEST}" in targets.targets]
+    channel_offers = channels.get(channel, ())
+    earlier = [old for old in channel_offers if f"{old.version}/{MANIFEST}" in targets.targets]
     channels[channel] = offers.with_offer(earlier, new)
     targets.unrecognized_fields[offers.FIELD] = offers.dump(channels)
 

@@ -115,15 +115,17 @@ def newest(series: Series, url: str, texts: Texts) -> str:
 
 def _highest_with_checksum(series: Series, url: str, texts: Texts) -> str:
     """Try one patch number after another. The site has no list, and its API has a rate limit."""
-    found = ""
+    highest = ""
     missing = 0
     for patch in range(200):
         version = f"{series.minor}.{patch}"
         if series.project.checksum(url.replace("{version}", version), texts):
-            found = version
+            highest = version
             missing = 0
-        elif found:
+        elif highest:
             missing += 1
-        if missing > _LONGEST_GAP or (patch > 20 and not found):  # a mirror may lack the early ones
+        if missing > _LONGEST_GAP or (
+            patch > 20 and not highest
+        ):  # a mirror may lack the early ones
             break
-    return found
+    return highest

@@ -122,8 +122,8 @@ class FileLocker:
             source = file.series.name
             version = versions[source]
             origin = origin.replace("{version}", version)
-            known = {entry.origin: entry.sha256 for entry in before}
-            sha256 = known.get(origin) or file.series.project.checksum(origin, texts)
+            hashes = {entry.origin: entry.sha256 for entry in before}
+            sha256 = hashes.get(origin) or file.series.project.checksum(origin, texts)
             if not sha256:
                 message = f"{file.series.project.mirrored(origin)} has no checksum"
                 raise UserError(message, hint="check the holds of the recipe", kind=ErrorKind.HOLD)

@@ -21,8 +21,8 @@ def install(packages: Sequence[str], target: Path, work: Path, *options: str) ->
         raise UserError(message, kind=ErrorKind.MISSING_PACKAGE)
     places = [f"--root-prefix={work}/conda", f"--prefix={target}"]
     command = ["micromamba", "create", "--yes", "--quiet", "--channel=conda-forge", *places]
-    done = subprocess.run(
+    result = subprocess.run(
         [*command, *options, *packages], capture_output=True, text=True, check=False
     )
-    if done.returncode != 0:
-        raise UserError(f"cannot download {packages[0]}:\n{apt.tail(done.stderr)}")
+    if result.returncode != 0:
+        raise UserError(f"cannot download {packages[0]}:\n{apt.tail(result.stderr)}")

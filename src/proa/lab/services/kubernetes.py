@@ -111,9 +111,9 @@ def _download_from_testing(package: str, work: Path) -> Path:
     for name in ("lists/partial", "archives/partial"):
         (work / name).mkdir(parents=True)
     for command in (["update"], ["download", package]):
-        done = apt.run(["env", f"--chdir={work}", "apt-get", "-q", *command], work, {})
-        if done.returncode != 0:
-            raise UserError(f"cannot download {package}:\n{apt.tail(done.stderr)}")
+        result = apt.run(["env", f"--chdir={work}", "apt-get", "-q", *command], work, {})
+        if result.returncode != 0:
+            raise UserError(f"cannot download {package}:\n{apt.tail(result.stderr)}")
     return next(work.glob(f"{package}_*.deb"))
 
 
@@ -169,8 +169,8 @@ def push_images(registry: Registry, minor: str) -> None:
     """Push what kubeadm's manifests name, below the names that its own registry uses."""
     directory = programs(registry.caches, minor, registry.report)
     version = f"--kubernetes-version=v{RELEASES[minor]}"
-    listed = subprocess.check_output([directory / "kubeadm", "config", "images", "list", version])
-    names = (line.partition("/")[2] for line in listed.decode().split())
+    output = subprocess.check_output([directory / "kubeadm", "config", "images", "list", version])
+    names = (line.partition("/")[2] for line in output.decode().split())
     tags: Mapping[str, str] = dict(name.split(":") for name in names)
     for name in _COMPONENTS:
         image = Image(_WITH_IPTABLES if name == "kube-proxy" else _WITH_LIBC, command=(name,))

@@ -110,15 +110,19 @@ class Mirror:
         if unknown := sorted(files.keys() - {binary.name for binary in real}):
             names = ", ".join(binary.name for binary in real)
             raise UserError(f"{source} has no package {unknown[0]}", hint=f"it has {names}")
-        needed = [each for each in real if each.name in files or _is_needed(each.name)]
+        needed = [package for package in real if package.name in files or _is_needed(package.name)]
         date = max(self._suite.date + 1, int(time.time()))
         upload = self._next_upload(real, fixes, date)
         pool = self._directory / "pool"
         added = [
-            repack(self._upstream.download(each), upload, files.get(each.name, {}), pool)
-            for each in needed
+            repack(self._upstream.download(package), upload, files.get(package.name, {}), pool)
+            for package in needed
         ]
-        dropped = {each.name for each in real if each in needed or not _is_other_kernel(each.name)}
+        dropped = {
+            package.name
+            for package in real
+            if package in needed or not _is_other_kernel(package.name)
+        }
         self._track(*_tracked_as(upload, added), fixes)
         self._replace(dropped, added, date)
         return upload.version

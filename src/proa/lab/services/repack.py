@@ -38,8 +38,8 @@ class Upload:
 
 def field(stanza: str, name: str) -> str:
     """Return the first line of a field in a control file or an index, or "" if it is missing."""
-    found = re.search(rf"^{name}: (.*)$", stanza, re.MULTILINE)
-    return found[1] if found else ""
+    match = re.search(rf"^{name}: (.*)$", stanza, re.MULTILINE)
+    return match[1] if match else ""
 
 
 def repack(real: Path, upload: Upload, files: Mapping[str, bytes], pool: Path) -> str:

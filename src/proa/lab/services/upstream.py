@@ -54,18 +54,20 @@ class Upstream:
 
     def binaries(self, source: str) -> list[Binary]:
         """Return the binary packages of the newest version of ``source``."""
-        found = [
+        matching = [
             binary
             for url, suite in self.mirrors.suites()
             for stanza in self.index(suite).split("\n\n")
             if f": {source}" in stanza and (binary := Binary(stanza, url)).source[0] == source
         ]
-        if not found:
+        if not matching:
             raise UserError(f"Debian 13 has no source package {source}")
-        newest = found[0].source[1]
-        for version in {binary.source[1] for binary in found}:
+        newest = matching[0].source[1]
+        for version in {binary.source[1] for binary in matching}:
             newest = version if _is_newer(version, newest) else newest
-        return list({each.name: each for each in found if each.source[1] == newest}.values())
+        return list(
+            {package.name: package for package in matching if package.source[1] == newest}.values()
+        )
 
     def download(self, binary: Binary) -> Path:
         """Return the file of a package. Download it unless a cache has it."""

@@ -115,11 +115,11 @@ def ship(tour: Tour) -> list[str]:
         wait_for(tour.machines(), name, FIXED, "proactl status | grep '^Running.*committed'")
     for name in SHOPS:
         health.wait_for_shop(tour, name)
-    done = [line for line in log.read_text().splitlines() if line.startswith("✓")]
-    end = next(number for number, line in enumerate(done) if "Starting the rollout" in line)
+    steps = [line for line in log.read_text().splitlines() if line.startswith("✓")]
+    end = next(number for number, line in enumerate(steps) if "Starting the rollout" in line)
     return [
         "builder$ proa autopilot run --every 10s",
-        *(f"  {line}" for line in done[: end + 1]),
+        *(f"  {line}" for line in steps[: end + 1]),
         f"the first wave began after {first_wave / 60:.1f} minutes",
         f"after {(time.monotonic() - started) / 60:.1f} minutes, all three machines run {FIXED}",
     ]

@@ -108,8 +108,8 @@ def update(tour: Tour) -> list[str]:
     tour.run("sudo systemctl start proa-update", timeout=1800)
     status = actions.reboot_into(tour, "1.1.0")
     _wait(tour, *PORTS)
-    found = json.loads(tour.run("sudo proactl containers --json"))
-    running = [container["name"] for container in found if container["state"] == "running"]
+    views = json.loads(tour.run("sudo proactl containers --json"))
+    running = [container["name"] for container in views if container["state"] == "running"]
     if sorted(running) != sorted(PORTS):
         raise StepFailed(f"only these containers run: {running}")
     return [*evidence, f"{status['version']} is {status['condition']}; all four web servers answer"]

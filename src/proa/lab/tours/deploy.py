@@ -246,9 +246,9 @@ def type_command(
 ) -> list[str]:
     """Run a command on the workstation, check its status and output, and return both as shown."""
     tour.report(command)
-    done = hosting_of(tour).workstation.run(command, directory)
+    result = hosting_of(tour).workstation.run(command, directory)
     prompt = "$" if directory == "." else f"{directory}$"
-    return transcript(f"{prompt} {command}", done, expected, status)
+    return transcript(f"{prompt} {command}", result, expected, status)
 
 
 def _reading(lab: Hosting, *, keep_alive: bool = True) -> AbstractContextManager[Record]:

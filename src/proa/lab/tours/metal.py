@@ -55,11 +55,11 @@ def install(tour: Tour) -> list[str]:
     tour.report("running proa-install")
     command = "sudo proa-install /dev/vda --mirror /dev/vdb --encrypt --yes"
     output = tour.run(command, timeout=1800)
-    found = re.search(r"(?m)^recovery key: (\S+)$", output)
-    if not found:
+    match = re.search(r"(?m)^recovery key: (\S+)$", output)
+    if not match:
         raise StepFailed(f"proa-install printed no recovery key:\n{output}")
-    (tour.site.home / RECOVERY_KEY).write_text(found[1])
-    return [f"$ {command}", *_indented(output.replace(found[1], f"{found[1][:8]}…"))]
+    (tour.site.home / RECOVERY_KEY).write_text(match[1])
+    return [f"$ {command}", *_indented(output.replace(match[1], f"{match[1][:8]}…"))]
 
 
 def first_boot(tour: Tour) -> list[str]:

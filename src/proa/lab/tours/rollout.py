@@ -141,12 +141,12 @@ def _wait_for_versions(tour: Tour, expected: Mapping[str, int]) -> None:
     """Wait until the enrolled machines have committed these versions."""
     end = time.monotonic() + _SECONDS
     while True:
-        listed = json.loads(tour.site.proa("machines", "--trust", "signed", "--json"))
-        found = Counter(machine["version"] for machine in listed if not machine["waits_for"])
-        if found == expected:
+        machines = json.loads(tour.site.proa("machines", "--trust", "signed", "--json"))
+        versions = Counter(machine["version"] for machine in machines if not machine["waits_for"])
+        if versions == expected:
             return
         tour.report("waiting for the last machines")
-        expect(time.monotonic() < end, f"the machines run {dict(found)} instead of {expected}")
+        expect(time.monotonic() < end, f"the machines run {dict(versions)} instead of {expected}")
         time.sleep(2)
 
 

@@ -115,8 +115,8 @@ def replace(tour: Tour, *options: str) -> list[str]:
     committed = up.wait_for_boot(guest, tour.shell, tour.report)
     if not committed or "Proa" not in _system(tour):
         raise StepFailed("the server does not run Proa")
-    if (found := tour.run(_ADDRESSES)) != network:
-        raise StepFailed(f"the server had another network before:\n{network}\nnow:\n{found}")
+    if (addresses := tour.run(_ADDRESSES)) != network:
+        raise StepFailed(f"the server had another network before:\n{network}\nnow:\n{addresses}")
     if tour.run("cat /etc/motd") != "Taken over.":
         raise StepFailed("the server does not have its new configuration")
     up.wait_for_health_check(guest, tour.shell, tour.report)

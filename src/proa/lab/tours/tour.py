@@ -190,14 +190,14 @@ def expect(holds: bool, otherwise: str) -> None:
 
 
 def transcript(
-    typed: str, done: CompletedProcess[str], expected: Sequence[str], status: int = 0
+    typed: str, result: CompletedProcess[str], expected: Sequence[str], status: int = 0
 ) -> list[str]:
     """Return a command and its output as evidence. Fail the step unless both are as expected."""
-    results = (line for line in done.stdout.splitlines() if not line.startswith("▸"))
+    results = (line for line in result.stdout.splitlines() if not line.startswith("▸"))
     shown = [typed, *(f"  {line}" for line in results)]
-    problems = [f"it does not print {text!r}" for text in expected if text not in done.stdout]
-    if done.returncode != status:
-        problems.append(f"it has exited with {done.returncode} instead of {status}")
+    problems = [f"it does not print {text!r}" for text in expected if text not in result.stdout]
+    if result.returncode != status:
+        problems.append(f"it has exited with {result.returncode} instead of {status}")
     expect(not problems, "\n".join([*shown, *problems]))
     return shown
 

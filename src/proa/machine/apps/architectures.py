@@ -28,12 +28,16 @@ def check_registry(
             raise AppError(f"{name} has no image for {' and '.join(missing)}", hint=_HINT)
 
 
-def check_pulled(system: System, project: Model, described: Mapping[str, Model]) -> None:
+def check_pulled(system: System, project: Model, image_info: Mapping[str, Model]) -> None:
     """Reject an image for the other architecture. Docker pulls it if a tag has only that one."""
     for name, service in project["services"].items():
-        found = described[name].get("Architecture")
-        if found in ARCHITECTURES and found != system.architecture and "platform" not in service:
-            problem = f"is for {found}, but this machine is {system.architecture}"
+        architecture = image_info[name].get("Architecture")
+        if (
+            architecture in ARCHITECTURES
+            and architecture != system.architecture
+            and "platform" not in service
+        ):
+            problem = f"is for {architecture}, but this machine is {system.architecture}"
             raise AppError(f"the image of {name} {problem}", hint=_HINT)
 
 
@@ -41,8 +45,8 @@ def _offered(system: System, name: str) -> set[str]:
     platforms = images.ask_registry(system, name).get("Platforms") or []
     if not platforms:
         # This uses root's logins, but a rate limit counts each architecture.
-        done = system.run(["docker", "manifest", "inspect", "--verbose", name], 120)
-        answer = json.loads(done.output) if done.code == 0 else []
+        result = system.run(["docker", "manifest", "inspect", "--verbose", name], 120)
+        answer = json.loads(result.output) if result.code == 0 else []
         entries = answer if isinstance(answer, list) else [answer]
         platforms = [entry["Descriptor"].get("platform", {}) for entry in entries]
     return {platform["architecture"] for platform in platforms if platform.get("os") == "linux"}

@@ -41,10 +41,10 @@ def problem(app: App, current: Revision) -> str:
 def _validity(system: System, file: Path) -> tuple[datetime, datetime] | None:
     """Return the start and the end of a certificate, or None if it is damaged."""
     options = ["-noout", "-dates", "-dateopt", "iso_8601"]
-    done = system.run(["openssl", "x509", *options, "-in", str(file)], 60)
-    if done.code != 0:
+    result = system.run(["openssl", "x509", *options, "-in", str(file)], 60)
+    if result.code != 0:
         return None
-    dates = assignments(done.output)
+    dates = assignments(result.output)
     return datetime.fromisoformat(dates["notBefore"]), datetime.fromisoformat(dates["notAfter"])
 
 

@@ -59,7 +59,7 @@ def run(app: App, model: Model, *arguments: str, seconds: float) -> Completed:
             stream.write(text)
         project = ("--project-name", app.name, f"--project-directory={app.directory}")
         command = [PROGRAM, *project, f"--file={file}", "--ansi=never", *arguments]
-        done = app.system.run(command, seconds)
+        result = app.system.run(command, seconds)
     finally:
         file.unlink()
-    return Completed(done.code, _WARNING.sub("", done.output))
+    return Completed(result.code, _WARNING.sub("", result.output))

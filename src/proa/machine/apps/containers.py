@@ -55,8 +55,8 @@ class Container:
 def find(app: App) -> list[Container]:
     """Return all containers of an application, also the stopped ones."""
     filters = json.dumps({"label": [f"{_PROJECT}={app.name}"]})
-    listed = engine.inspect(app.system, "containers/json", all="1", filters=filters)
-    inspected = (engine.inspect(app.system, f"containers/{entry['Id']}/json") for entry in listed)
+    entries = engine.inspect(app.system, "containers/json", all="1", filters=filters)
+    inspected = (engine.inspect(app.system, f"containers/{entry['Id']}/json") for entry in entries)
     return [_container(app, description) for description in inspected if description]
 
 

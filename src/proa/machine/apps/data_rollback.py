@@ -33,14 +33,14 @@ def roll_back(app: App, task: Task, reporter: Reporter) -> Outcome:
             id=snapshot.id, time=snapshot.time, machine="", revision=revision.number, reason=""
         )
         return replace(outcome, verdict=None, question=_question(app, snapshot), snapshots=(view,))
-    described = images.provide(app.system, revision.images, reporter)
-    validation.check(revision, next_revision.other_apps(app), described)
+    image_info = images.provide(app.system, revision.images, reporter)
+    validation.check(revision, next_revision.other_apps(app), image_info)
     mounts.check(app.system, revision)
     if other := protection.other_writer(app, snapshot.places):
         raise AppError(f"the container {other} writes to its data, too", hint="stop that first")
-    wanted, _ = protection.of_revisions(app, [current, revision])
+    paths, _ = protection.of_revisions(app, [current, revision])
     # What the snapshot does not replace stays where it is, and must return with this revision too.
-    wanted = [p for p in wanted if p.path not in {other.path for other in snapshot.left_out}]
+    paths = [p for p in paths if p.path not in {other.path for other in snapshot.left_out}]
     with snapshots.in_use(app, snapshot):
         app.change_state(trial=current.number)  # after an interruption, it starts again
         try:
@@ -48,7 +48,7 @@ def roll_back(app: App, task: Task, reporter: Reporter) -> Outcome:
             Switch(app, current, {}, reporter).hold()
             containers.stop(app, containers.find(app))
             limits = protection.WHILE_STOPPED
-            present = protection.keep_present(app, wanted, current.number, Reason.RESTORE, limits)
+            present = protection.keep_present(app, paths, current.number, Reason.RESTORE, limits)
         except FAILURES:
             trial.restore(app, reporter)
             raise
@@ -72,51 +72,51 @@ def _choose(app: App, task: Task) -> Snapshot:
     kept = [snapshot for snapshot in snapshots.read_all(app) if snapshot.revision in good]
     current = app.state().current
     if task.snapshot:
-        found = [snapshot for snapshot in kept if snapshot.id == task.snapshot]
+        matching = [snapshot for snapshot in kept if snapshot.id == task.snapshot]
     elif task.revision:
-        found = [snapshot for snapshot in kept if snapshot.revision == task.revision]
-        found.sort(key=lambda snapshot: snapshot.reason != Reason.FAILURE)
+        matching = [snapshot for snapshot in kept if snapshot.revision == task.revision]
+        matching.sort(key=lambda snapshot: snapshot.reason != Reason.FAILURE)
     else:
         recent = (current, max((number for number in good if number < current), default=0))
-        found = [s for s in kept if s.reason == Reason.DEPLOYMENT and s.revision in recent]
-    if not found:
+        matching = [s for s in kept if s.reason == Reason.DEPLOYMENT and s.revision in recent]
+    if not matching:
         numbers = ", ".join(map(str, sorted({snapshot.revision for snapshot in kept})))
         hint = f"`proa apps backup {app.name} --list` shows the backups that you can restore"
         if numbers:
             hint = f"with --to, choose a revision that has one: {numbers}"
         which = f"revision {task.revision}" if task.revision else "the previous revision"
         raise AppError(f"this machine has no snapshot of {which}", hint=hint)
-    return found[-1]
+    return matching[-1]
 
 
 def _question(app: App, snapshot: Snapshot) -> str:
     when = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(snapshot.time))
     changes = [
-        f"{count(changed, 'file')} of {place.title}"
-        for number, place in enumerate(snapshot.places)
+        f"{count(changed, 'file')} of {data_path.title}"
+        for number, data_path in enumerate(snapshot.places)
         if (changed := _changed_files(app, snapshot, number))
     ]
     sentences = [f"Revision {snapshot.revision} gets its data from {when}."]
     if changes:
         sentences.append(f"This discards what was written since, in {', '.join(changes)}.")
     if snapshot.left_out:
-        titles = ", ".join(place.title for place in snapshot.left_out)
+        titles = ", ".join(data_path.title for data_path in snapshot.left_out)
         sentences.append(f"The snapshot lacks {titles}, which stays as it is.")
     return " ".join([*sentences, "The present data is kept as a snapshot."])
 
 
 def _changed_files(app: App, snapshot: Snapshot, number: int) -> int:
-    """Return how many files of a place were written, added or deleted since a snapshot."""
-    place = snapshot.places[number]
+    """Return how many files of a data path were written, added or deleted since a snapshot."""
+    data_path = snapshot.places[number]
     index = snapshots.read_index(app, snapshot.id, number)
     before = {
-        Path(place.path, path): (file.size, file.mtime)
+        Path(data_path.path, path): (file.size, file.mtime)
         for path, file in index.items()
         if not file.is_directory
     }
     now = {
         path: (status.st_size, status.st_mtime_ns)
-        for path, status in data_paths.files(place)
+        for path, status in data_paths.files(data_path)
         if not stat.S_ISDIR(status.st_mode)
     }
     return sum(before.get(path) != now.get(path) for path in before.keys() | now.keys())

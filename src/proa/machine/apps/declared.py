@@ -43,9 +43,9 @@ def run(system: System, reporter: Reporter) -> bool:
     # Those without an entry stop first, because another one may take over their domain or port.
     gone = [app for app in store.all_apps(system) if app.name not in declared]
     statuses = [_follow(app, None, {}, reporter) for app in gone]
-    for name, (document, wanted) in declared.items():
-        chosen = declaration.chosen_images(system, document, name)
-        statuses.append(_follow(App(system, name), wanted, chosen, reporter))
+    for name, (document, app_declaration) in declared.items():
+        pins = declaration.chosen_images(system, document, name)
+        statuses.append(_follow(App(system, name), app_declaration, pins, reporter))
     return Status.INTERRUPTED not in statuses
 
 
@@ -67,11 +67,13 @@ def receive_secrets(
     elif current and not current.declaration and not declared_state.problem(app):
         reporter.note("the running revision is from `proa deploy`, and keeps its own secrets")
     else:
-        document, wanted = entry
-        chosen = {**task.chosen, **declaration.chosen_images(app.system, document, app.name)}
+        document, app_declaration = entry
+        pins = {**task.chosen, **declaration.chosen_images(app.system, document, app.name)}
         if current and progress.status is Status.DONE:  # only the secrets change
-            chosen = registry_pins(current)
-        outcome = _apply(app, wanted, chosen, _begin(app, progress, wanted.fingerprint), reporter)
+            pins = registry_pins(current)
+        outcome = _apply(
+            app, app_declaration, pins, _begin(app, progress, app_declaration.fingerprint), reporter
+        )
         if declared_state.read(app).status is Status.INTERRUPTED:
             app.system.run(["systemctl", "restart", "--no-block", apps.SERVICE], 60)
     return replace(outcome, keys=app.keys())
@@ -83,10 +85,10 @@ def registry_pins(revision: Revision) -> dict[str, Pin]:
 
 
 def _follow(
-    app: App, wanted: Declaration | None, chosen: Mapping[str, Pin], reporter: Reporter
+    app: App, app_declaration: Declaration | None, pins: Mapping[str, Pin], reporter: Reporter
 ) -> Status:
     progress = declared_state.read(app)
-    fingerprint = wanted.fingerprint if wanted else ""
+    fingerprint = app_declaration.fingerprint if app_declaration else ""
     running = app.state().current
     undone_trial = float(app.system.text(apps.UNDONE_TRIAL) or 0)
     step = declared_state.next_step(progress, fingerprint, running, undone_trial)
@@ -96,14 +98,14 @@ def _follow(
         declared_state.save(app, replace(progress, status=Status.DONE, reason=""))
     elif step is Step.UNDO:
         _undo(app, progress, reporter)
-        return _follow(app, wanted, chosen, reporter)
-    elif wanted is None:
+        return _follow(app, app_declaration, pins, reporter)
+    elif app_declaration is None:
         progress = _begin(app, progress, "")
         _return_to(app, 0, reporter)
         declared_state.save(app, replace(progress, status=Status.DONE, revision=0))
         reporter.note(f"{app.name} is no longer declared, and has stopped; its data stays")
     else:
-        outcome = _apply(app, wanted, chosen, _begin(app, progress, fingerprint), reporter)
+        outcome = _apply(app, app_declaration, pins, _begin(app, progress, fingerprint), reporter)
         reporter.note(summary(replace(outcome, reason=declared_state.read(app).reason)))
     return declared_state.read(app).status
 
@@ -155,15 +157,15 @@ def _return_to(app: App, number: int, reporter: Reporter) -> None:
 
 def _apply(
     app: App,
-    wanted: Declaration,
-    chosen: Mapping[str, Pin],
+    app_declaration: Declaration,
+    pins: Mapping[str, Pin],
     progress: DeclaredState,
     reporter: Reporter,
 ) -> Outcome:
     """Deploy a declaration if its secrets are here, and record the result."""
     outcome = Outcome(name=app.name, previous=progress.revision)
     kept = secret_files.read(app)
-    if missing := [path for path in wanted.secrets if path not in kept]:
+    if missing := [path for path in app_declaration.secrets if path not in kept]:
         status = Status.WAITING
         reason = (
             f"it waits for {', '.join(missing)}; run `proa deploy compose.yaml MACHINE"
@@ -172,8 +174,8 @@ def _apply(
         outcome = replace(outcome, verdict=None, reason=reason)
     else:
         try:
-            secrets = {path: kept[path] for path in wanted.secrets}
-            outcome = _deploy(app, wanted, secrets, chosen, reporter)
+            secrets = {path: kept[path] for path in app_declaration.secrets}
+            outcome = _deploy(app, app_declaration, secrets, pins, reporter)
             status = Status.DONE if outcome.is_good else Status(str(outcome.verdict))
         except FAILURES as error:
             outcome = trial.failure(outcome, error)
@@ -187,30 +189,31 @@ def _apply(
 
 def _deploy(
     app: App,
-    wanted: Declaration,
+    app_declaration: Declaration,
     secrets: Mapping[str, bytes],
-    chosen: Mapping[str, Pin],
+    preferred_pins: Mapping[str, Pin],
     reporter: Reporter,
 ) -> Outcome:
     """Return to the revision that a declaration has had, or else deploy its files."""
-    origin = f"{wanted.fingerprint}/{hashlib.sha256(repr(secrets).encode()).hexdigest()}"
+    origin = f"{app_declaration.fingerprint}/{hashlib.sha256(repr(secrets).encode()).hexdigest()}"
     for revision in reversed(app.revisions()):
         pins = registry_pins(revision)
         agrees = all(
-            pins[name].reference == chosen[name].reference for name in pins.keys() & chosen
+            pins[name].reference == preferred_pins[name].reference
+            for name in pins.keys() & preferred_pins
         )
         if revision.declaration == origin and revision.verdict == Verdict.GOOD and agrees:
             return tasks.rollback(app, revision.number, reporter)
-    texts = {**wanted.files, COMPOSE_FILE: wanted.compose}
+    texts = {**app_declaration.files, COMPOSE_FILE: app_declaration.compose}
     files = {**{path: text.encode() for path, text in texts.items()}, **secrets}
     task = Task(
         action=Action.DEPLOY,
         name=app.name,
         compose_files=(COMPOSE_FILE,),
         file_count=len(files),
-        options=wanted.settings,
+        options=app_declaration.settings,
         remembered={},
-        chosen=chosen,
+        chosen=preferred_pins,
         declaration=origin,
         user=_USER,
     )

@@ -13,11 +13,11 @@ from proa.wire.findings import Condition, Finding
 
 def last_changes(system: System) -> dict[str, int]:
     """Return a number for each application that differs after each attempt to change it."""
-    found = {}
+    times = {}
     for directory in disk.listing(system.path(apps.DIRECTORY), "[a-z0-9]*"):
         with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-            found[directory.name] = (directory / "state.json").stat().st_mtime_ns
-    return found
+            times[directory.name] = (directory / "state.json").stat().st_mtime_ns
+    return times
 
 
 def guard(app: str) -> str:

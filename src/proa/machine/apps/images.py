@@ -39,10 +39,14 @@ def pin_all(
     # A service may use the image that another one builds, by that one's name.
     built = {builds["services"][name].get("image"): pin for name, pin in pins.items()}
     shared = {**chosen, **built}
-    wanted = {entry["image"]: entry for entry in services.values() if entry["image"] not in shared}
+    service_by_image = {
+        entry["image"]: entry for entry in services.values() if entry["image"] not in shared
+    }
     with ThreadPoolExecutor(_AT_ONCE) as pool:
-        pulled = pool.map(lambda service: pin_newest(app, service, reporter), wanted.values())
-        by_image = shared | dict(zip(wanted, pulled, strict=True))
+        pulled = pool.map(
+            lambda service: pin_newest(app, service, reporter), service_by_image.values()
+        )
+        by_image = shared | dict(zip(service_by_image, pulled, strict=True))
     return pins | {name: by_image[entry["image"]] for name, entry in services.items()}
 
 
@@ -89,9 +93,9 @@ def pull_tag(system: System, name: str, platform: str) -> Pin:
     return Pin(name, f"{name}@{digest}", image["Id"])
 
 
-def identified(pins: Mapping[str, Pin], described: Mapping[str, Model]) -> dict[str, Pin]:
+def identified(pins: Mapping[str, Pin], image_info: Mapping[str, Model]) -> dict[str, Pin]:
     """Return the pins of services with this machine's IDs, which depend on its architecture."""
-    return {service: replace(pin, id=described[service]["Id"]) for service, pin in pins.items()}
+    return {service: replace(pin, id=image_info[service]["Id"]) for service, pin in pins.items()}
 
 
 def provide(system: System, pins: Mapping[str, Pin], reporter: Reporter) -> dict[str, Model]:
@@ -110,8 +114,8 @@ def provide(system: System, pins: Mapping[str, Pin], reporter: Reporter) -> dict
 
     distinct = list(set(pins.values()))
     with ThreadPoolExecutor(_AT_ONCE) as pool:
-        described = dict(zip(distinct, pool.map(provide_one, distinct), strict=True))
-    return {service: described[pin] for service, pin in pins.items()}
+        image_info = dict(zip(distinct, pool.map(provide_one, distinct), strict=True))
+    return {service: image_info[pin] for service, pin in pins.items()}
 
 
 def newest_digest(system: System, name: str) -> str:
@@ -123,8 +127,8 @@ def ask_registry(system: System, name: str) -> Model:
     """Return what a registry says about an image without a login, or nothing."""
     url = f"http://docker/distribution/{urllib.parse.quote(name, safe='/:@')}/json"
     options = ("--fail", "--silent", "--noproxy", "*", "--unix-socket", "/run/docker.sock")
-    done = system.run(["curl", *options, url], 30)
-    return json.loads(done.output) if done.code == 0 else {}
+    result = system.run(["curl", *options, url], 30)
+    return json.loads(result.output) if result.code == 0 else {}
 
 
 def release(app: App, needed: Iterable[Pin]) -> None:
@@ -166,10 +170,10 @@ def _build(app: App, builds: Model, reporter: Reporter) -> dict[str, Pin]:
     for name, service in builds["services"].items():
         reporter.progress(f"building {name}")
         project = {**builds, "services": {name: {**service, "image": temporary}}}
-        done = compose.run(app, project, "--progress=plain", "build", seconds=_BUILD_SECONDS)
-        image = describe(app.system, temporary) if done.code == 0 else None
+        result = compose.run(app, project, "--progress=plain", "build", seconds=_BUILD_SECONDS)
+        image = describe(app.system, temporary) if result.code == 0 else None
         if image is None:
-            raise AppError(f"cannot build {name}", output=done.output)
+            raise AppError(f"cannot build {name}", output=result.output)
         pins[name] = _keep(app, "", image["Id"])
     return pins
 

@@ -36,11 +36,11 @@ def jobs(model: Model) -> set[str]:
 
 def dependencies(model: Model, names: Iterable[str]) -> set[str]:
     """Return all services that these depend on, also through others."""
-    found: set[str] = set()
+    needed: set[str] = set()
     for name in names:
         direct = _direct_dependencies(model, name)
-        found |= direct | dependencies(model, direct - found)
-    return found
+        needed |= direct | dependencies(model, direct - needed)
+    return needed
 
 
 def _direct_dependencies(model: Model, name: str) -> set[str]:
@@ -60,11 +60,11 @@ def stages(model: Model) -> list[list[str]]:
     }
     sorter = graphlib.TopologicalSorter(graph)
     sorter.prepare()
-    found = []
+    result = []
     while ready := sorter.get_ready():
-        found.append(sorted(ready))
+        result.append(sorted(ready))
         sorter.done(*ready)
-    return found
+    return result
 
 
 def definitions(revision: Revision, *, with_dependencies: bool = True) -> dict[str, str]:
@@ -73,7 +73,7 @@ def definitions(revision: Revision, *, with_dependencies: bool = True) -> dict[s
     It also changes with the services that it depends on, because it may keep connections to them.
     """
     model = revision.model
-    found: dict[str, str] = {}
+    digests: dict[str, str] = {}
     for name in (name for stage in stages(model) for name in stage):
         service = model["services"][name]
         sources = {
@@ -89,10 +89,10 @@ def definitions(revision: Revision, *, with_dependencies: bool = True) -> dict[s
             [model.get(section, {}).get(key) for section in sources for key in sources[section]],
             [tree for path, tree in sorted(revision.seeds.items()) if _mounts(service, path)],
             name in behind_proxy(revision),
-            sorted(found[other] for other in needed),
+            sorted(digests[other] for other in needed),
         )
-        found[name] = hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:32]
-    return found
+        digests[name] = hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:32]
+    return digests
 
 
 def _mounts(service: Model, path: str) -> bool:
@@ -121,15 +121,15 @@ def needed_by_requests(revision: Revision, images: Mapping[str, Model]) -> set[s
     """
     served = {route.service for route in revision.routes}
     own_images = {revision.images[name].id for name in served}
-    found = served | dependencies(revision.model, served)
+    needed = served | dependencies(revision.model, served)
     for name, service in revision.services.items():
         of_image = images.get(name, {}).get("Config", {}).get("ExposedPorts")
         is_worker = revision.images[name].id in own_images
         is_dependent = bool(served & dependencies(revision.model, [name]))
         has_port = service.get("ports") or service.get("expose") or (of_image and not is_worker)
         if has_port and not is_dependent:
-            found.add(name)
-    return found
+            needed.add(name)
+    return needed
 
 
 def restart_policy(revision: Revision, name: str) -> str:

@@ -22,10 +22,10 @@ def read_project(app: App, task: Task, unpacked: Path, reporter: Reporter) -> So
     project = source.read(app, task, unpacked)
     app_settings.read(_settings(app, task, project)[0])
     for kind in ("volume", "network"):
-        for key, wanted in project.model.get(f"{kind}s", {}).items():
-            existing = engine.inspect(app.system, f"{kind}s/{wanted['name']}")
-            if existing is not None and not wanted.get("external"):
-                validation.check_existing(kind, key, wanted, existing)
+        for key, definition in project.model.get(f"{kind}s", {}).items():
+            existing = engine.inspect(app.system, f"{kind}s/{definition['name']}")
+            if existing is not None and not definition.get("external"):
+                validation.check_existing(kind, key, definition, existing)
     if harmless := validation.check_keys(project.model, project.builds):
         reporter.note(f"Compose ignores {', '.join(harmless)}")
     if project.unset:
@@ -38,7 +38,9 @@ def read_project(app: App, task: Task, unpacked: Path, reporter: Reporter) -> So
         if (name := service.get("container_name")) and containers.is_foreign(app, name):
             hint = "remove container_name from the Compose file, or remove that container"
             raise AppError(f"this machine already has a container named {name}", hint=hint)
-    if not app.state().current and any(not found.definition for found in containers.find(app)):
+    if not app.state().current and any(
+        not container.definition for container in containers.find(app)
+    ):
         raise AppError(
             f"a Compose project named {app.name} was started by hand on this machine",
             hint=f"run `sudo docker compose -p {app.name} down` there, which keeps its volumes,"
@@ -67,7 +69,7 @@ def make(
     task: Task,
     project: Source,
     pins: Mapping[str, Pin],
-    described: Mapping[str, Model],
+    image_info: Mapping[str, Model],
     reporter: Reporter,
 ) -> Revision:
     """Return the next revision, or raise :class:`AppError` if it cannot run here."""
@@ -75,8 +77,8 @@ def make(
     for settings in (x_proa, remembered):
         if "backup" in settings:  # its URL may have a password
             settings["backup"] = app_settings.read(settings).backup
-    chosen = routes.choose(project.model, app_settings.read(x_proa).domain, described)
-    model = routes.without_proxied_ports(project.model, chosen)
+    new_routes = routes.choose(project.model, app_settings.read(x_proa).domain, image_info)
+    model = routes.without_proxied_ports(project.model, new_routes)
     current = app.current()
     revision = Revision(
         number=max(task.revision, app.state().highest + 1),
@@ -90,7 +92,7 @@ def make(
         origin=task.origin,
         named_files=task.named_files,
         images=pins,
-        routes=chosen,
+        routes=new_routes,
         trees=tuple(project.trees),
         seeds=project.seeds,
         permanent=current.permanent if current else (),
@@ -98,11 +100,11 @@ def make(
     )
     # A declaration has no options, and its entry is what the owner has asked for.
     allowed = tuple(Risk) if task.declaration else task.allowed
-    revision = risk_check.with_data(app, revision, described, task.allowed)
-    validation.check(revision, other_apps(app), described)
-    risk_check.check(app, revision, described, reporter, allowed=allowed, project=project)
-    if chosen:
-        ports = routes.WEB_PORTS if any(route.has_tls for route in chosen) else (80,)
+    revision = risk_check.with_data(app, revision, image_info, task.allowed)
+    validation.check(revision, other_apps(app), image_info)
+    risk_check.check(app, revision, image_info, reporter, allowed=allowed, project=project)
+    if new_routes:
+        ports = routes.WEB_PORTS if any(route.has_tls for route in new_routes) else (80,)
         if closed := [str(port) for port in ports if firewall.is_closed(app.system, port)]:
             reporter.note(f"the firewall blocks visitors; add {', '.join(closed)} to proa.firewall")
     return replace(revision, changes=validation.changes(revision, current))
@@ -110,5 +112,7 @@ def make(
 
 def other_apps(app: App) -> dict[str, Revision]:
     """Return the current revisions of the machine's other applications, by name."""
-    found = ((other.name, other.current()) for other in store.all_apps(app.system) if other != app)
-    return {name: revision for name, revision in found if revision is not None}
+    revisions = (
+        (other.name, other.current()) for other in store.all_apps(app.system) if other != app
+    )
+    return {name: revision for name, revision in revisions if revision is not None}

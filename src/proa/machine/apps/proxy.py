@@ -74,7 +74,7 @@ def has_certificate(app: App, domain: str) -> bool:
 
 def _site(app: App, preferred: tuple[App, Revision] | None) -> caddy.Site | None:
     state = app.state()
-    revisions = [found for found in map(app.revision, (state.trial, state.current)) if found]
+    revisions = [entry for entry in map(app.revision, (state.trial, state.current)) if entry]
     if preferred is not None and preferred[0] == app:
         revisions.append(preferred[1])
     by_domain = {route.domain: route for revision in revisions for route in revision.routes}
@@ -118,10 +118,12 @@ def _write_files(system: System, sites: Sequence[caddy.Site]) -> caddy.Json:
 
 def point(app: App, addresses: Mapping[Route, str]) -> None:
     """Send new requests to these addresses. With :data:`caddy.CLOSED`, they wait."""
-    known = _read_hosts(app.system)
-    wanted = {caddy.upstream_name(app.name, route): address for route, address in addresses.items()}
-    if not wanted.items() <= known.items():
-        _write_hosts(app.system, known | wanted)
+    hosts = _read_hosts(app.system)
+    new_hosts = {
+        caddy.upstream_name(app.name, route): address for route, address in addresses.items()
+    }
+    if not new_hosts.items() <= hosts.items():
+        _write_hosts(app.system, hosts | new_hosts)
         app.system.sleep(caddy.REFRESH_SECONDS)
 
 
@@ -158,11 +160,11 @@ def drain(system: System, targets: Sequence[tuple[str, int]], seconds: float) ->
 
     WebSockets and event streams do not count, because they never end.
     """
-    wanted = " or ".join(f"dst {address}:{port}" for address, port in targets)
+    condition = " or ".join(f"dst {address}:{port}" for address, port in targets)
     deadline = system.monotonic() + seconds
     while targets and system.monotonic() < deadline:
-        listed = system.output("ss", "-Htno", "state", "established", f"( {wanted} )")
-        if all(_STREAM.search(line) for line in listed.splitlines()):
+        output = system.output("ss", "-Htno", "state", "established", f"( {condition} )")
+        if all(_STREAM.search(line) for line in output.splitlines()):
             return
         system.sleep(0.05)
 

@@ -24,14 +24,14 @@ def ensure(system: System) -> str:
         hint = "remove caddy from the excluded packages of your recipe"
         raise AppError("this release has no Caddy, so it cannot serve a domain", hint=hint)
     # /usr never changes while it is mounted, and each boot and quiet update empties this directory.
-    known = system.run_dir / "proxy-image"
-    if not known.exists():
+    cache_file = system.run_dir / "proxy-image"
+    if not cache_file.exists():
         digest = hashlib.sha256()
         for path in _paths(system):
             with system.path(path).open("rb") as file:
                 digest.update(hashlib.file_digest(file, "sha256").digest())
-        system.files.replace(known, f"{REPOSITORY}:{digest.hexdigest()[:12]}")
-    name = known.read_text()
+        system.files.replace(cache_file, f"{REPOSITORY}:{digest.hexdigest()[:12]}")
+    name = cache_file.read_text()
     if images.describe(system, name) is None:
         _import(system, name)
     return name

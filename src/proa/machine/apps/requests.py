@@ -77,10 +77,10 @@ def status(address: str, route: Route, path: str) -> int | None:
 
 def ask_guard(app: App) -> str:
     """Send the requests through the proxy. Return what fails, or ""."""
-    done = app.system.run([str(_guard(app))], 300)
-    if done.code and freezer.wait(app.system):  # a long snapshot is no outage
-        done = app.system.run([str(_guard(app))], 300)
-    return done.output.strip() if done.code else ""
+    result = app.system.run([str(_guard(app))], 300)
+    if result.code and freezer.wait(app.system):  # a long snapshot is no outage
+        result = app.system.run([str(_guard(app))], 300)
+    return result.output.strip() if result.code else ""
 
 
 def _guard(app: App) -> Path:

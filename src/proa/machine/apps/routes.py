@@ -70,8 +70,8 @@ def _candidates(
             if number.isdigit():
                 exposed.add((name, int(number)))
     for evidence in (on_port_80, published, exposed):
-        if found := sorted((name, port) for name, port in evidence if port not in _NOT_HTTP):
-            return found
+        if http_ports := sorted((name, port) for name, port in evidence if port not in _NOT_HTTP):
+            return http_ports
     return []
 
 
@@ -92,11 +92,11 @@ def without_proxied_ports(project: Model, routes: Sequence[Route]) -> Model:
 
 def web_publishers(project: Model) -> dict[int, str]:
     """Return the services that publish one of the proxy's ports, by port."""
-    found = {}
+    publishers = {}
     for name, service in project["services"].items():
         for port in _tcp_ports(service):
             first, _, last = (port.get("published") or "0").partition("-")
             for number in WEB_PORTS:
                 if int(first) <= number <= int(last or first):
-                    found[number] = name
-    return found
+                    publishers[number] = name
+    return publishers

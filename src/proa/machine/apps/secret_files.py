@@ -28,13 +28,13 @@ def in_upload(app: App, task: Task, unpacked: Path) -> dict[str, bytes]:
     """Return the files of a task that the Compose file or the declaration names."""
     project = (unpacked / task.compose_files[0]).parent
     declared = declaration.read_all(app.system).get(app.name)
-    found = {}
+    contents = {}
     for path in (*task.named_files, *(declared[1].secrets if declared else ())):
         file = project / path
         is_sent = file.resolve().is_relative_to(unpacked.resolve()) and file.is_file()
         if is_sent and file.stat().st_size <= MAX_SECRET_BYTES:
-            found[path] = file.read_bytes()
-    return found
+            contents[path] = file.read_bytes()
+    return contents
 
 
 def keep(app: App, files: Mapping[str, bytes]) -> None:

@@ -124,9 +124,9 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
 def _problem(app: App, revision: Revision) -> str:
     if problem := mounts.problem(app.system, revision):
         return problem
-    found = [container for container in containers.find(app) if not container.is_job]
+    lasting = [container for container in containers.find(app) if not container.is_job]
     for name in sorted(revision.services.keys() - model.jobs(revision.model)):
-        own = [container for container in found if container.service == name]
+        own = [container for container in lasting if container.service == name]
         if len(own) < model.replicas(revision.services[name]):
             return f"{name} has no container"
         expected = readiness.Expectation(may_finish=model.may_finish(revision, name))

@@ -172,8 +172,8 @@ class App:
     def revisions(self) -> list[Revision]:
         """Return the kept revisions, the oldest first."""
         paths = disk.listing(self.directory / "revisions", "[0-9]*.json")
-        found = map(self.revision, sorted(int(path.stem) for path in paths))
-        return [revision for revision in found if revision is not None]
+        loaded = map(self.revision, sorted(int(path.stem) for path in paths))
+        return [revision for revision in loaded if revision is not None]
 
     def save(self, revision: Revision) -> None:
         self.write(f"revisions/{revision.number}.json", json.dumps(asdict(revision)))

@@ -24,7 +24,7 @@ _UNREADABLE = (OSError, ValueError, KeyError, TypeError, UserError)
 
 def gather(system: System, now: Condition, problems: Collection[str]) -> tuple[ReportedApp, ...]:
     """Return the applications. Other parts than ``problems`` that are down may be starting."""
-    found = []
+    summaries = []
     for app in store.all_apps(system):
         try:
             summary = _summarize(app, now, problems)
@@ -32,8 +32,8 @@ def gather(system: System, now: Condition, problems: Collection[str]) -> tuple[R
             problem = "its files on the machine cannot be read"
             summary = ReportedApp(name=app.name, health=AppHealth.UNKNOWN, problem=problem)
         if summary is not None:
-            found.append(summary)
-    return tuple(found)
+            summaries.append(summary)
+    return tuple(summaries)
 
 
 def report_soon(system: System) -> None:

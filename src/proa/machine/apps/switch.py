@@ -58,9 +58,9 @@ class Switch:
         self._reporter = reporter
         self._definitions = model.definitions(revision)
         self._needed = model.needed_by_requests(revision, images)
-        self._found = containers.find(app)
-        self._new = revision.services.keys() - {container.service for container in self._found}
-        self._was_stopped = not any(container.is_up for container in self._found)
+        self._containers = containers.find(app)
+        self._new = revision.services.keys() - {container.service for container in self._containers}
+        self._was_stopped = not any(container.is_up for container in self._containers)
         self._started: dict[str, float] = {}
         """When this switch has started each service."""
         self._answers: dict[Route, tuple[int | None, float]] = {}
@@ -102,7 +102,7 @@ class Switch:
         if self._held is None:
             self._held = proxy.addresses(self._app, self._all_routes())
             proxy.point(self._app, dict.fromkeys(self._held, caddy.CLOSED))
-            self._drain(self._found, with_host=True)
+            self._drain(self._containers, with_host=True)
             self._protection.close()
 
     def watch(self) -> None:
@@ -132,21 +132,21 @@ class Switch:
 
     def successful(self) -> tuple[str, ...]:
         """Return the domains whose ``/`` is known to work, and warn about the others."""
-        found = set(self._revision.successful)
+        domains = set(self._revision.successful)
         for route, (status, _) in self._answers.items():
             if status is None or requests.target(self._revision, route)[0] != "/":
                 continue
             if status < 400:
-                found.add(route.domain)
+                domains.add(route.domain)
             elif status != readiness.UNAUTHORIZED:
                 self._reporter.note(
                     f"{route.url}/ answers with status {status}; name a working path with --check"
                 )
-        return tuple(sorted(found & {route.domain for route in self._revision.routes}))
+        return tuple(sorted(domains & {route.domain for route in self._revision.routes}))
 
     def remove_others(self) -> None:
         """Remove the containers of other revisions."""
-        others = [container for container in self._found if self._is_outdated(container)]
+        others = [container for container in self._containers if self._is_outdated(container)]
         self._drain(others)
         containers.remove(self._app, others)
 
@@ -156,7 +156,7 @@ class Switch:
         """Return the containers that a service has in this revision."""
         return [
             container
-            for container in self._found
+            for container in self._containers
             if container.service == name and not container.is_job
             if container.definition == self._definitions[name]
         ]
@@ -193,7 +193,7 @@ class Switch:
         """
         if not self._protection.can_return:
             return set()
-        found = workers.find(self._system, self._revision, self._images, self._found)
+        worker_names = workers.find(self._system, self._revision, self._images, self._containers)
         changed = {
             name
             for name in self._definitions.keys() - model.jobs(self._revision.model)
@@ -201,15 +201,17 @@ class Switch:
         }
         in_place = {name for name in changed if not self._starts_beside(name)}
         holds_for_jobs = runs_jobs and not self._revision.settings.beside
-        if holds_for_jobs or self._protection.upgrades or in_place & self._needed - found:
-            if found:
-                self._reporter.progress(f"stopping {', '.join(sorted(found))}")
-            self._stop([container for container in self._found if container.service in found])
+        if holds_for_jobs or self._protection.upgrades or in_place & self._needed - worker_names:
+            if worker_names:
+                self._reporter.progress(f"stopping {', '.join(sorted(worker_names))}")
+            self._stop(
+                [container for container in self._containers if container.service in worker_names]
+            )
             self.hold()
-            return found
+            return worker_names
         # If a single worker is all that changes, its failure is what counts.
-        if found and not (len(found) == 1 and changed == found):
-            self._protection.give_up(f"{min(found)} has kept working during the change")
+        if worker_names and not (len(worker_names) == 1 and changed == worker_names):
+            self._protection.give_up(f"{min(worker_names)} has kept working during the change")
         return set()
 
     def _resume_workers(self, names: set[str]) -> None:
@@ -228,7 +230,7 @@ class Switch:
     def _upgrade(self) -> None:
         """Stop all services, and convert the data of those with a new major version."""
         self.hold()
-        self._stop(self._found)
+        self._stop(self._containers)
         self._was_stopped = True
         self._protection.begin(self._reporter)
         with self._protection.converting():
@@ -247,12 +249,12 @@ class Switch:
         timer.start()
         try:
             project = self._model({})
-            done = compose.run(self._app, project, "run", *options, name, seconds=_JOB_SECONDS)
+            result = compose.run(self._app, project, "run", *options, name, seconds=_JOB_SECONDS)
         finally:
             timer.cancel()
             timer.join()
-        if done.code != 0:
-            raise AppError(f"{name} exited with status {done.code}", output=done.output)
+        if result.code != 0:
+            raise AppError(f"{name} exited with status {result.code}", output=result.output)
 
     def _serve_again(self) -> None:
         """Let the old revision answer during a long job. Its first request keeps the data."""
@@ -266,15 +268,15 @@ class Switch:
             self._start_services(missing)
             self._wait(self._awaited(missing))
 
-    def _stop(self, found: Sequence[Container]) -> None:
-        containers.stop(self._app, found)
-        self._found = containers.find(self._app)
+    def _stop(self, old: Sequence[Container]) -> None:
+        containers.stop(self._app, old)
+        self._containers = containers.find(self._app)
 
     def _start_services(self, names: Sequence[str]) -> None:
         self._reporter.progress(f"starting {', '.join(names)}")
         beside = [name for name in names if self._starts_beside(name)]
         in_place = [name for name in names if name not in beside]
-        old = [c for c in self._found if c.service in in_place and not c.is_job]
+        old = [c for c in self._containers if c.service in in_place and not c.is_job]
         if any(container.is_up and container.service in self._needed for container in old):
             self.hold()
         self._stop_removed()
@@ -295,11 +297,11 @@ class Switch:
     def _up(self, names: Sequence[str], addresses: dict[str, str], *options: str) -> None:
         detach = () if "--no-start" in options else ("--detach",)
         arguments = ("up", *detach, "--no-deps", "--no-build", *options, *names)
-        done = compose.run(self._app, self._model(addresses), *arguments, seconds=_START_SECONDS)
+        result = compose.run(self._app, self._model(addresses), *arguments, seconds=_START_SECONDS)
         self._started |= dict.fromkeys(names, self._system.monotonic())
-        self._found = containers.find(self._app)
-        if done.code != 0:
-            raise AppError(f"cannot start {', '.join(names)}", output=done.output)
+        self._containers = containers.find(self._app)
+        if result.code != 0:
+            raise AppError(f"cannot start {', '.join(names)}", output=result.output)
 
     def _model(self, addresses: dict[str, str]) -> Model:
         edge = network.name(self._app)
@@ -308,10 +310,12 @@ class Switch:
     def _addresses(self, names: Sequence[str], *, keep: bool) -> dict[str, str]:
         """Return the addresses for new containers. With ``keep``, those of the old ones."""
         subnet = self._app.state().subnet
-        used = {container.address for container in self._found}
+        used = {container.address for container in self._containers}
         addresses: dict[str, str] = {}
         for name in sorted(model.behind_proxy(self._revision).intersection(names)):
-            old = self._own(name) or [c for c in self._found if c.service == name and c.address]
+            old = self._own(name) or [
+                c for c in self._containers if c.service == name and c.address
+            ]
             if keep and old and old[0].address:  # one that has never started has none
                 addresses[name] = old[0].address
             else:
@@ -319,7 +323,7 @@ class Switch:
         return addresses
 
     def _starts_beside(self, name: str) -> bool:
-        old = [c for c in self._found if c.service == name and not c.is_job]
+        old = [c for c in self._containers if c.service == name and not c.is_job]
         is_allowed = self._revision.settings.beside and name in model.behind_proxy(self._revision)
         serves = len(old) == 1 and old[0].status == "running" and old[0].address != ""
         return is_allowed and serves and not self._own(name)
@@ -329,7 +333,9 @@ class Switch:
 
         Their containers stay until the verdict, because they may have anonymous volumes.
         """
-        removed = [c for c in self._found if c.service not in self._definitions and not c.is_job]
+        removed = [
+            c for c in self._containers if c.service not in self._definitions and not c.is_job
+        ]
         if any(container.is_up for container in removed):
             if any(container.address for container in removed):
                 self.hold()
@@ -339,7 +345,7 @@ class Switch:
             self._app, [container for container in removed if container.name in names]
         )
         if removed:
-            self._found = containers.find(self._app)
+            self._containers = containers.find(self._app)
 
     def _all_routes(self) -> set[Route]:
         """Return the routes of this revision, and of the one that it replaces."""
@@ -347,8 +353,8 @@ class Switch:
         others = filter(None, map(self._app.revision, (state.current, state.trial)))
         return {route for revision in (self._revision, *others) for route in revision.routes}
 
-    def _drain(self, found: Sequence[Container], *, with_host: bool = False) -> None:
-        addresses = {container.address for container in found if container.address}
+    def _drain(self, old: Sequence[Container], *, with_host: bool = False) -> None:
+        addresses = {container.address for container in old if container.address}
         if with_host and any(self._address(r) == "127.0.0.1" for r in self._revision.routes):
             addresses.add("127.0.0.1")
         targets = {(address, route.port) for address in addresses for route in self._all_routes()}
@@ -385,13 +391,13 @@ class Switch:
             if problems and waited > 2:
                 self._reporter.progress(f"waiting: {problems[0][1].sentence}")
             self._system.sleep(0.2 if age else min(0.02 + waited / 50, 1))
-            self._found = containers.find(self._app)
+            self._containers = containers.find(self._app)
 
     def _problems(
         self, names: Collection[str], *, with_requests: bool
     ) -> list[tuple[Container, Problem]]:
         now = self._system.monotonic()
-        found = []
+        problems = []
         for name in names:
             for container in self._own(name):
                 elapsed = now - self._started[name]
@@ -399,8 +405,8 @@ class Switch:
                 if problem is None and with_requests:
                     problem = self._ask(name, elapsed)
                 if problem is not None:
-                    found.append((container, problem))
-        return found
+                    problems.append((container, problem))
+        return problems
 
     def _ask(self, name: str, elapsed: float) -> Problem | None:
         """Send a request for each domain of a service directly to its new container."""

@@ -75,7 +75,7 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
         )
     current = app.current()
     pins = {}
-    described = {}
+    image_info = {}
     for name, service in project.model["services"].items():
         pin = current.images.get(name) if current else None
         if pin is not None and pin.name == service.get("image", ""):
@@ -87,16 +87,16 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
         if current and is_other and "image" in service and _decides_about_data(app, current, name):
             with contextlib.suppress(AppError):
                 pins[name] = images.pin_newest(app, service, reporter)
-        known = service.get("image") or (pin and pin.reference)
-        if known and (image := images.describe(app.system, known)):
-            described[name] = image
-    revision = next_revision.make(app, task, project, pins, described, reporter)
+        reference = service.get("image") or (pin and pin.reference)
+        if reference and (image := images.describe(app.system, reference)):
+            image_info[name] = image
+    revision = next_revision.make(app, task, project, pins, image_info, reporter)
     built = (
         f"{name}: is built, and restarts if that changes it" for name in project.builds["services"]
     )
     changes = (*revision.changes, *(built if current else ()))
     outcome = Outcome(name=app.name, revision=revision.number, previous=app.state().current)
-    databases = risk_check.databases(app, revision, described)
+    databases = risk_check.databases(app, revision, image_info)
     return _completed(app, replace(outcome, changes=changes, databases=databases), revision)
 
 
@@ -125,9 +125,9 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
         )
         if pins.keys() != project.model["services"].keys():
             raise AppError("this machine reads other services from the files than the first one")
-        described = images.provide(app.system, pins, reporter)
-        architectures.check_pulled(app.system, project.model, described)
-        revision = next_revision.make(app, task, project, pins, described, reporter)
+        image_info = images.provide(app.system, pins, reporter)
+        architectures.check_pulled(app.system, project.model, image_info)
+        revision = next_revision.make(app, task, project, pins, image_info, reporter)
     app.add_keys(task.keys)
     if revision.routes:
         acme.account_key(app)
@@ -146,13 +146,13 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
             declaration=revision.declaration or current.declaration,
         )
         app.save(current)
-        return _confirm(app, current, described, reporter)
+        return _confirm(app, current, image_info, reporter)
     for name, path in project.trees.items():
         trees.keep(path, app.trees / name)
     outcome = trial.attempt(
         app,
         revision,
-        described,
+        image_info,
         before.result(),
         reporter,
         with_jobs=True,
@@ -165,27 +165,27 @@ def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> 
     """Try the current revision with other images. ``pins`` has them by name."""
     volumes.adopt(app)
     current = running(app)
-    chosen = {service: pins.get(pin.name, pin) for service, pin in current.images.items()}
-    described = images.provide(app.system, chosen, reporter)
+    new_pins = {service: pins.get(pin.name, pin) for service, pin in current.images.items()}
+    image_info = images.provide(app.system, new_pins, reporter)
     revision = replace(
         current,
         number=app.state().highest + 1,
         time=app.system.now(),
         user=user,
         verdict="",
-        images=images.identified(chosen, described),
+        images=images.identified(new_pins, image_info),
     )
-    revision = risk_check.with_data(app, revision, described, ())
-    validation.check(revision, next_revision.other_apps(app), described)
-    for planned in upgrade.find(app, revision, described):
+    revision = risk_check.with_data(app, revision, image_info, ())
+    validation.check(revision, next_revision.other_apps(app), image_info)
+    for planned in upgrade.find(app, revision, image_info):
         name = revision.images[planned.service].name
         raise AppError(
             f"{name} has PostgreSQL {planned.major} now; `proa deploy` converts its data"
         )
-    risk_check.check(app, revision, described, reporter, allowed=())
+    risk_check.check(app, revision, image_info, reporter, allowed=())
     revision = replace(revision, changes=validation.changes(revision, current))
     before = observe.condition(app.system)
-    return trial.attempt(app, revision, described, before, reporter, with_jobs=True)
+    return trial.attempt(app, revision, image_info, before, reporter, with_jobs=True)
 
 
 def certify(app: App) -> Outcome:
@@ -199,13 +199,13 @@ def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     volumes.adopt(app)
     current = app.current() if number and app.revisions() else running(app)
     revision = good_revision(app, number)
-    described = images.provide(app.system, revision.images, reporter)
+    image_info = images.provide(app.system, revision.images, reporter)
     volumes.check(app, revision)
     if current is not None and revision.number == current.number:
-        return _confirm(app, current, described, reporter)
-    validation.check(revision, next_revision.other_apps(app), described)
+        return _confirm(app, current, image_info, reporter)
+    validation.check(revision, next_revision.other_apps(app), image_info)
     before = observe.condition(app.system)
-    outcome = trial.attempt(app, revision, described, before, reporter, with_jobs=False)
+    outcome = trial.attempt(app, revision, image_info, before, reporter, with_jobs=False)
     return _completed(
         app, replace(outcome, changes=validation.changes(revision, current)), revision
     )
@@ -228,8 +228,8 @@ def undo(app: App, task: Task, reporter: Reporter) -> Outcome:
     trial.check_data_is_whole(app)
     current = app.current() if task.revision and app.revisions() else running(app)
     previous = current.number if current else 0
-    if wanted := app.revision(task.revision):  # it must be able to read the data
-        upgrade.find(app, wanted, images.provide(app.system, wanted.images, reporter))
+    if target := app.revision(task.revision):  # it must be able to read the data
+        upgrade.find(app, target, images.provide(app.system, target.images, reporter))
     app.change_state(current=task.revision, trial=previous or task.revision)
     problem = trial.restore(app, reporter)
     if task.reason and current is not None:
@@ -264,8 +264,8 @@ def remove(app: App, reporter: Reporter) -> Outcome:
     trees.remove(app.trees)
     images.release(app, ())
     only_own = f"--filter=label=com.docker.compose.project={app.name}"
-    named = app.system.output("docker", "volume", "ls", "--quiet", only_own).split()
-    kept = [f"the volume {name}" for name in named] + [str(app.data)] * app.data.exists()
+    volume_names = app.system.output("docker", "volume", "ls", "--quiet", only_own).split()
+    kept = [f"the volume {name}" for name in volume_names] + [str(app.data)] * app.data.exists()
     changes = (*(f"{what} stays" for what in kept), *anonymous)
     return Outcome(name=app.name, previous=state.current, changes=changes)
 
@@ -296,7 +296,7 @@ def _missing(app: App) -> AppError:
 
 
 def _confirm(
-    app: App, current: Revision, described: dict[str, Model], reporter: Reporter
+    app: App, current: Revision, image_info: dict[str, Model], reporter: Reporter
 ) -> Outcome:
     """Start what has stopped of the current revision, and return whether it works."""
     outcome = Outcome(name=app.name, revision=current.number, previous=current.number)
@@ -305,14 +305,14 @@ def _confirm(
     trial.check_data_is_whole(app)
     app.change_state(trial=current.number)  # requests may have to wait
     try:
-        switch = Switch(app, current, described, reporter)
+        switch = Switch(app, current, image_info, reporter)
         switch.start(with_jobs=False)
         switch.watch()
         switch.check_all()
         app.change_state(is_incomplete=False)
     except FAILURES as error:
         outcome = trial.failure(outcome, error, Verdict.INCONCLUSIVE)
-        Switch(app, current, described, reporter).open()
+        Switch(app, current, image_info, reporter).open()
     finally:
         app.change_state(trial=0)
     volumes.adopt(app)

@@ -129,14 +129,14 @@ def follow(copy: Path, tree: Path, root: Path, *, earlier: Collection[Path] = ()
     """
     is_new = not os.path.lexists(copy)
     for relative, source in _walk(tree):
-        wanted = _content(source)
-        found = _content_at(copy, relative)
-        had_it = bool(earlier) and all(_content_at(old, relative) == wanted for old in earlier)
-        if found == wanted or (found is None and had_it and not is_new):
+        new_content = _content(source)
+        present = _content_at(copy, relative)
+        had_it = bool(earlier) and all(_content_at(old, relative) == new_content for old in earlier)
+        if present == new_content or (present is None and had_it and not is_new):
             continue
-        if found == _DIRECTORY:
+        if present == _DIRECTORY:
             (copy / relative).rmdir()  # Docker creates one for a missing file
-        elif found is not None and wanted == _DIRECTORY:
+        elif present is not None and new_content == _DIRECTORY:
             (copy / relative).unlink()
         _copy(source, root, f"/{(copy / relative).relative_to(root)}")
 

@@ -44,7 +44,7 @@ _SETTLE_SECONDS = 30
 def attempt(
     app: App,
     revision: Revision,
-    described: dict[str, Model],
+    image_info: dict[str, Model],
     before: Condition,
     reporter: Reporter,
     *,
@@ -53,20 +53,20 @@ def attempt(
 ) -> Outcome:
     """Switch to a revision and judge it by the condition ``before``. Undo it unless it is good.
 
-    ``described`` has Docker's description of each service's image. If the data cannot be saved
+    ``image_info`` has Docker's description of each service's image. If the data cannot be saved
     before a new revision, this raises ``Unavailable``, and nothing has changed.
     """
     check_data_is_whole(app)
     runs_new_code = _runs_new_code(revision, app.current(), with_jobs=with_jobs)
     unprotected = contextlib.nullcontext(Protection(app))
     with (
-        protection.prepared(app, revision, described, reporter) if runs_new_code else unprotected
+        protection.prepared(app, revision, image_info, reporter) if runs_new_code else unprotected
     ) as protected:
         if runs_new_code and not protected.is_complete and not skip_backup:
             backups.instead_of_snapshot(app, revision, reporter)
         try:
             outcome = _judge(
-                app, revision, described, before, reporter, protected, with_jobs=with_jobs
+                app, revision, image_info, before, reporter, protected, with_jobs=with_jobs
             )
         finally:
             protected.stop_watching()
@@ -96,7 +96,7 @@ def _runs_new_code(revision: Revision, current: Revision | None, *, with_jobs: b
 def _judge(
     app: App,
     revision: Revision,
-    described: dict[str, Model],
+    image_info: dict[str, Model],
     before: Condition,
     reporter: Reporter,
     protected: Protection,
@@ -109,7 +109,7 @@ def _judge(
     app.change_state(trial=revision.number, highest=max(app.state().highest, revision.number))
     after: Condition = {}
     try:
-        switch = _switch(app, revision, described, reporter, protected, with_jobs=with_jobs)
+        switch = _switch(app, revision, image_info, reporter, protected, with_jobs=with_jobs)
         switch.watch()
         after = _settle(app, before, reporter)
         judgement = health.judge(before, after, change=Change.CONFIGURATION)
@@ -180,10 +180,10 @@ def restore(app: App, reporter: Reporter) -> str:
         if current is None:
             stop(app)
         else:
-            described = images.provide(app.system, current.images, reporter)
-            upgrade.find(app, current, described)  # it rejects data that is too new
+            image_info = images.provide(app.system, current.images, reporter)
+            upgrade.find(app, current, image_info)  # it rejects data that is too new
             volumes.check(app, current)
-            switch = _switch(app, current, described, reporter, Protection(app), with_jobs=False)
+            switch = _switch(app, current, image_info, reporter, Protection(app), with_jobs=False)
     except FAILURES as error:
         problem = str(error)
     app.change_state(trial=0, is_serving=False, is_incomplete=bool(problem))
@@ -225,8 +225,8 @@ def _resume(app: App, revision: Revision, reporter: Reporter) -> bool:
     """Commit a revision if it works. The previous one might not read what it has written."""
     try:
         gate.remove(app)
-        described = images.provide(app.system, revision.images, reporter)
-        switch = _switch(app, revision, described, reporter, Protection(app), with_jobs=False)
+        image_info = images.provide(app.system, revision.images, reporter)
+        switch = _switch(app, revision, image_info, reporter, Protection(app), with_jobs=False)
         switch.check_all(is_starting=True)
         switch.watch()
         _commit(app, revision, switch)
@@ -257,7 +257,7 @@ def stop(app: App) -> None:
 def _switch(
     app: App,
     revision: Revision,
-    described: dict[str, Model],
+    image_info: dict[str, Model],
     reporter: Reporter,
     protected: Protection,
     *,
@@ -272,7 +272,7 @@ def _switch(
         proxy.sync(app.system, preferred=(app, revision))
     elif not revision.routes:
         proxy.stop(app.system)
-    switch = Switch(app, revision, described, reporter, protected)
+    switch = Switch(app, revision, image_info, reporter, protected)
     switch.start(with_jobs=with_jobs)
     if is_handover and revision.routes:
         proxy.sync(app.system, preferred=(app, revision))
@@ -297,15 +297,17 @@ def _settle(
 def _last_lines(app: App, revision: Revision) -> tuple[str, ...]:
     """Return the last lines of the container that is most likely to explain a bad verdict."""
     served = {route.service for route in revision.routes}
-    found = containers.find(app)
-    found.sort(
+    candidates = containers.find(app)
+    candidates.sort(
         key=lambda container: (
             container.status == "running",
             container.service not in served,
             container.age,
         )
     )
-    return AppError("", output=containers.last_lines(app, found[0])).output if found else ()
+    return (
+        AppError("", output=containers.last_lines(app, candidates[0])).output if candidates else ()
+    )
 
 
 def _commit(app: App, revision: Revision, switch: Switch) -> None:

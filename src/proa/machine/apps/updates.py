@@ -199,8 +199,8 @@ def _load_choices(document: Mapping[str, Any]) -> dict[str, Choice]:
 
 def enabled(system: System) -> list[App]:
     """Return the applications that run with ``auto_update``."""
-    found = ((app, app.current()) for app in store.all_apps(system))
-    return [app for app, current in found if current and current.settings.auto_update]
+    revisions = ((app, app.current()) for app in store.all_apps(system))
+    return [app for app, current in revisions if current and current.settings.auto_update]
 
 
 def schedule(system: System) -> None:

@@ -125,22 +125,22 @@ def check_selection(selection: Collection[str], current: Revision) -> None:
         )
 
 
-def check_existing(kind: str, key: str, wanted: Model, existing: Model) -> None:
+def check_existing(kind: str, key: str, declared: Model, existing: Model) -> None:
     """Reject new options for a volume or network: Compose would keep the old ones silently.
 
     ``existing`` is Docker's description of it.
     """
-    subnets = {entry.get("subnet") for entry in wanted.get("ipam", {}).get("config", ())}
+    subnets = {entry.get("subnet") for entry in declared.get("ipam", {}).get("config", ())}
     actual_subnets = {entry.get("Subnet") for entry in existing.get("IPAM", {}).get("Config") or ()}
-    options = wanted.get("driver_opts", {}).items()
+    options = declared.get("driver_opts", {}).items()
     actual = (existing.get("Options") or {}).items()
     comparisons = {
-        "driver": wanted.get("driver", "local" if kind == "volume" else "bridge")
+        "driver": declared.get("driver", "local" if kind == "volume" else "bridge")
         == existing["Driver"].removesuffix(":latest"),
         # Docker's settings can add options to each network.
         "driver_opts": options == actual if kind == "volume" else options <= actual,
-        "internal": wanted.get("internal", False) == existing.get("Internal", False),
-        "enable_ipv6": wanted.get("enable_ipv6") in (None, existing.get("EnableIPv6")),
+        "internal": declared.get("internal", False) == existing.get("Internal", False),
+        "enable_ipv6": declared.get("enable_ipv6") in (None, existing.get("EnableIPv6")),
         "ipam": subnets - {None} <= actual_subnets,
     }
     if changed := [option for option, is_same in comparisons.items() if not is_same]:
@@ -154,20 +154,20 @@ def check_existing(kind: str, key: str, wanted: Model, existing: Model) -> None:
 def changes(new: Revision, old: Revision | None) -> tuple[str, ...]:
     """Return what a revision changes, without any value that could be a secret."""
     old = old or Revision(model={"services": {}})
-    found = list(_changed_services(new, old))
-    found += [f"{name}: removed" for name in sorted(old.services.keys() - new.services.keys())]
+    lines = list(_changed_services(new, old))
+    lines += [f"{name}: removed" for name in sorted(old.services.keys() - new.services.keys())]
     for key in sorted(old.model.get("volumes", {}).keys() - new.model.get("volumes", {}).keys()):
-        found.append(f"volume {key}: no longer used; its data stays")
+        lines.append(f"volume {key}: no longer used; its data stays")
     for route in new.routes:
         if route not in old.routes:
-            found.append(f"{route.url}: leads to {route.service}:{route.port}")
+            lines.append(f"{route.url}: leads to {route.service}:{route.port}")
     kept = {route.domain for route in new.routes}
-    found += [f"{route.url}: removed" for route in old.routes if route.domain not in kept]
+    lines += [f"{route.url}: removed" for route in old.routes if route.domain not in kept]
     settings = vars(new.settings).items()
     keys = [key for key, value in settings if value != vars(old.settings)[key] and key != "domain"]
     if keys:
-        found.append(f"settings: {', '.join(keys)}")
-    return tuple(found)
+        lines.append(f"settings: {', '.join(keys)}")
+    return tuple(lines)
 
 
 def _changed_services(new: Revision, old: Revision) -> Iterator[str]:

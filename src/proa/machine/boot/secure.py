@@ -42,10 +42,10 @@ def trusts(system: System, pieces: Iterable[bytes]) -> bool:
 def _certificates(lists: bytes) -> Iterator[bytes]:
     """Yield the certificates in the firmware's lists of signatures (UEFI 2.10, 32.4.1)."""
     while len(lists) >= 28:
-        size, header, each = struct.unpack_from("<III", lists, 16)
-        if size < 28 or each <= 16:
+        size, header, entry_size = struct.unpack_from("<III", lists, 16)
+        if size < 28 or entry_size <= 16:
             return
         if lists.startswith(_X509):
-            for at in range(28 + header, min(size, len(lists)) - each + 1, each):
-                yield lists[at + 16 : at + each]
+            for at in range(28 + header, min(size, len(lists)) - entry_size + 1, entry_size):
+                yield lists[at + 16 : at + entry_size]
         lists = lists[size:]

@@ -125,34 +125,36 @@ def find(system: System) -> Disk:
 def partitions(system: System, disk: Path) -> dict[str, Partition]:
     """Return the partitions of a disk by name. ``disk`` is its directory in /sys."""
     ids = {entry.index: entry.uuid for entry in table(system.path("/dev") / disk.name).entries()}
-    found = {}
+    by_name = {}
     for number in disk.glob("*/partition"):
         directory = number.parent
         values = uevent(number.parent)
         index = int(number.read_text())
-        found[values.get("PARTNAME", "")] = Partition(
+        by_name[values.get("PARTNAME", "")] = Partition(
             index=index,
             node=system.path("/dev") / values["DEVNAME"],
             size=512 * int((directory / "size").read_text()),
             uuid=ids.get(index, UUID(int=0)),
             busy=any((directory / "holders").glob("*")),
         )
-    return found
+    return by_name
 
 
-def slots_in(named: Mapping[str, Partition]) -> dict[str, Slot]:
-    return {slot: Slot(slot, named[f"usr-{slot}"], named[f"usr-{slot}-verity"]) for slot in SLOTS}
+def slots_in(by_name: Mapping[str, Partition]) -> dict[str, Slot]:
+    return {
+        slot: Slot(slot, by_name[f"usr-{slot}"], by_name[f"usr-{slot}-verity"]) for slot in SLOTS
+    }
 
 
 def partitions_below(system: System, number: str) -> list[Path]:
     """Return the directories in /sys of the attached partitions that a device reads from."""
-    found = []
+    result = []
     waiting = [system.path(f"/sys/dev/block/{number}")]
     while waiting:
         device = waiting.pop().resolve()
-        found += [device] if (device / "partition").exists() else []
+        result += [device] if (device / "partition").exists() else []
         waiting += device.glob("slaves/*")
-    return found
+    return result
 
 
 def usr_device(system: System) -> str:
@@ -201,8 +203,8 @@ def write_uuids(system: System, disk: Path, slot: Slot, uuids: tuple[UUID, UUID]
             # A power cut interrupted an earlier change. Repair the damaged copy before the next
             # change, which could otherwise start with the good one.
             tables.insert(0, loaded.table)
-        for each in tables:
-            for writes in each.copies():
+        for gpt_table in tables:
+            for writes in gpt_table.copies():
                 for offset, data in writes:
                     target.write(offset, data)
                 target.sync()

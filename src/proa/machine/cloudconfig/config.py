@@ -187,10 +187,12 @@ def _config(top: TopKeys) -> Config:
             coreos.at(name).reject("cannot be combined with proa.cluster, which sets up etcd")
     if top.proa.firewall is not None:
         _check_etcd_ports(top, coreos)
-    listed, own = passwords(top.chpasswd, default_user, top.at("password"))
-    for password in listed:
+    from_list, own = passwords(top.chpasswd, default_user, top.at("password"))
+    for password in from_list:
         top.whole.problems.survey.account(top.at("chpasswd").advise, password.user)
-    check_sudo(top.at("users" if top.users else "user"), users, {p.user for p in (*listed, *own)})
+    check_sudo(
+        top.at("users" if top.users else "user"), users, {p.user for p in (*from_list, *own)}
+    )
     has_keys, has_imports, has_password = map(
         top.reaches_default_user, ("ssh_authorized_keys", "ssh_import_id", "password")
     )
@@ -202,7 +204,7 @@ def _config(top: TopKeys) -> Config:
         ssh=read_ssh(top),
         groups=top.groups,
         users=users,
-        passwords=(*listed, *own) if has_password else listed,
+        passwords=(*from_list, *own) if has_password else from_list,
         unclaimed=Unclaimed(
             keys=() if has_keys else top.ssh_authorized_keys,
             imports=() if has_imports else top.ssh_import_id,

@@ -27,7 +27,7 @@ def is_unfinished(system: System) -> bool:
         record = json.loads(system.path(_RECORD).read_bytes())
     except (OSError, ValueError):
         return True
-    done = record.get("wishes", {})
-    if is_running and any(name.endswith(":unfinished") for name in done):
+    applied = record.get("wishes", {})
+    if is_running and any(name.endswith(":unfinished") for name in applied):
         return True
-    return is_queued and any(name not in done for name in record.get("scheduled", ()))
+    return is_queued and any(name not in applied for name in record.get("scheduled", ()))

@@ -39,11 +39,11 @@ def name_of(file: str) -> str:
 
 def plan(machine: Machine, file: str, content: bytes) -> Plan:
     """Return the plan for a document. It removes no SSH keys: those of the cloud are not in it."""
-    found = plan_source(machine, Source(file, NO_METADATA, content), name_of(file))
-    wanted = [change for change in found.changes if not _is_needless_default(machine, change)]
-    paths = [change.path for change in wanted if isinstance(change, WriteFile)]
+    full_plan = plan_source(machine, Source(file, NO_METADATA, content), name_of(file))
+    needed = [change for change in full_plan.changes if not _is_needless_default(machine, change)]
+    paths = [change.path for change in needed if isinstance(change, WriteFile)]
     existing = [path for path in paths if files.exists(machine.root, path)]
-    return replace(found, changes=tuple(_as_addition(change, existing) for change in wanted))
+    return replace(full_plan, changes=tuple(_as_addition(change, existing) for change in needed))
 
 
 def _is_needless_default(machine: Machine, change: Change) -> bool:
@@ -100,8 +100,8 @@ def plan_source(machine: Machine, source: Source, document: str = "boot") -> Pla
     if document == GROUP_DOCUMENT:
         access = (f"file:{SUDOERS}", f"file:{SSHD}")
         removable |= {name: "" for name in access if f"{name}@{document}" in earlier}
-    given = plan_input(machine, source, History("", removable), online=True)
-    return plan_for(replace(given, document=document))
+    inputs = plan_input(machine, source, History("", removable), online=True)
+    return plan_for(replace(inputs, document=document))
 
 
 def from_file(path: Path) -> Source:

@@ -27,21 +27,21 @@ def read(path: Path, report: Report) -> Mapping[str, bytes]:
         paths = (
             {name: path / name for name in NOCLOUD_FILES} if path.is_dir() else {"user-data": path}
         )
-        found = {name: _content(file) for name, file in paths.items() if file.exists()}
+        contents = {name: _content(file) for name, file in paths.items() if file.exists()}
     except OSError as error:
         raise MachineError(Code.USAGE, f"cannot read {path}: {error.strerror}") from None
-    if "user-data" not in found:
+    if "user-data" not in contents:
         hint = f"a directory needs the file user-data, and can have {', '.join(NOCLOUD_FILES[1:])}"
         raise MachineError(Code.USAGE, f"{path} has no cloud-config", hint)
-    check(str(path), found, report)
-    return found
+    check(str(path), contents, report)
+    return contents
 
 
-def check(name: str, found: Mapping[str, bytes], report: Report) -> None:
+def check(name: str, contents: Mapping[str, bytes], report: Report) -> None:
     """Report warnings about the files, and raise :class:`MachineError` for an error."""
     problems: list[Problem] = []
-    source = nocloud.read(name, found.get, problems)
-    verdict = examine.examine(name, found["user-data"], source.metadata.network)
+    source = nocloud.read(name, contents.get, problems)
+    verdict = examine.examine(name, contents["user-data"], source.metadata.network)
     verdict = examine.Verdict(verdict.name, (*problems, *verdict.problems), verdict.refused)
     if verdict.problems:
         report(examine.as_text(verdict))
@@ -63,8 +63,8 @@ def authorized_keys(files: Mapping[str, bytes]) -> list[str]:
 
 def _changes(files: Mapping[str, bytes]) -> Sequence[Change]:
     metadata = nocloud.read("", files.get, []).metadata
-    given = Given(files.get("user-data"), files.get("vendor-data"), metadata)
-    return plan_for(given).changes
+    inputs = Given(files.get("user-data"), files.get("vendor-data"), metadata)
+    return plan_for(inputs).changes
 
 
 def _content(path: Path) -> bytes:

@@ -53,13 +53,13 @@ class Jobs:
 
 def commands(changes: Iterable[Change]) -> list[CommandUnit]:
     """Return the commands for units."""
-    found: list[CommandUnit] = []
+    units: list[CommandUnit] = []
     for change in changes:
         if isinstance(change, CommandUnits):
-            found += change.commands
+            units += change.commands
         elif isinstance(change, CommandUnit):
-            found.append(change)
-    return found
+            units.append(change)
+    return units
 
 
 def failures(machine: Machine, changes: Iterable[Change]) -> list[Result]:

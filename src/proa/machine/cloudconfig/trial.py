@@ -257,12 +257,12 @@ def revert(machine: Machine, *, early: bool = False) -> tuple[str, ...]:
 def _added_units(manifest: dict[str, Any]) -> list[str]:
     """Return the units that did not run before, and whose files the trial has added."""
     paths = (file["path"] for file in manifest["files"] if file.get("kind") == "absent")
-    found = (_UNIT_FILE.fullmatch(path) for path in paths)
+    matches = (_UNIT_FILE.fullmatch(path) for path in paths)
     # Older releases did not record which units ran.
     active = manifest.get("active")
     return [
         match["unit"]
-        for match in found
+        for match in matches
         if match and not match["drop_in"] and active is not None
         if not fnmatch.filter(active, _instances(match["unit"]))
     ]

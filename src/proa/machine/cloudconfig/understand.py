@@ -40,28 +40,28 @@ class Given:
     """Downloads included documents; ``None`` without a network."""
 
 
-def understand(given: Given) -> tuple[Config, Assembled]:
+def understand(inputs: Given) -> tuple[Config, Assembled]:
     """Return the content of all documents together. ``Assembled`` has all the problems in them."""
     assembled = assemble(
-        given.user_data,
-        given.vendor_data,
-        given.metadata,
-        given.environment,
-        given.fetch,
-        kept=given.kept,
-        version=given.version,
+        inputs.user_data,
+        inputs.vendor_data,
+        inputs.metadata,
+        inputs.environment,
+        inputs.fetch,
+        kept=inputs.kept,
+        version=inputs.version,
     )
     problems: tuple[Problem, ...] = ()
     if other := assembled.ignition or assembled.butane:
         # Not at the top: most boots have a cloud-config.
         from proa.machine.cloudconfig.ignition.translate import with_translation
 
-        assembled, problems = with_translation(assembled, other, given.fetch)
+        assembled, problems = with_translation(assembled, other, inputs.fetch)
     config, problems = read(assembled.root, (*assembled.boothooks, *assembled.scripts), problems)
     vendor_errors = [p for p in problems if p.level == "error" and p.message.startswith(VENDOR)]
     if vendor_errors:
         # The owner did not write it and cannot fix it, so all of it is ignored.
-        config, assembled = understand(replace(given, vendor_data=None))
+        config, assembled = understand(replace(inputs, vendor_data=None))
         note = "the vendor-data is ignored"
         ignored = [
             replace(p, level="warning", message=f"{p.message}; {note}") for p in vendor_errors

@@ -23,12 +23,14 @@ _REPLACING = re.compile(r"(\S*/)?(docker|podman) (container )?(stop|restart|rm|l
 
 def of_engines(system: System) -> set[str]:
     """Return a name for each download, and for each container that is being replaced."""
-    found = {str(path) for pattern in _LAYERS for path in system.root.glob(pattern)}
+    activities = {str(path) for pattern in _LAYERS for path in system.root.glob(pattern)}
     sockets = system.run(["ss", "-Htnp", "state", "established"], 60).output
-    found.update(_CONNECTION.findall(sockets))
+    activities.update(_CONNECTION.findall(sockets))
     processes = system.run(["ps", "-eo", "args="], 60).output.splitlines()
-    found.update(filter(_REPLACING.match, processes))
+    activities.update(filter(_REPLACING.match, processes))
     if docker.is_active(system):  # Compose creates a container before it stops the previous one
         waiting = ("--filter=status=created", "--filter=status=removing")
-        found.update(system.run(["docker", "ps", "--all", "--quiet", *waiting], 60).output.split())
-    return found
+        activities.update(
+            system.run(["docker", "ps", "--all", "--quiet", *waiting], 60).output.split()
+        )
+    return activities

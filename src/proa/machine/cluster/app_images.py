@@ -49,10 +49,10 @@ def exchange(system: System, name: str, own: Verdicts, current: Revision) -> Ver
                 image: replace(rejection, machine=rejection.machine or joined.name)
                 for image, rejection in merged.rejected.items()
             }
-            named = replace(merged, rejected=rejected)
-            if _facts(named) == _facts(shared) or not joining.may_sign(system):
+            with_rejected = replace(merged, rejected=rejected)
+            if _facts(with_rejected) == _facts(shared) or not joining.may_sign(system):
                 return merged
-            signed = joining.sign(system, {"key": key, **asdict(named)})
+            signed = joining.sign(system, {"key": key, **asdict(with_rejected)})
             if await etcd.replace(key, signed, entry.changed if entry else 0):
                 return merged
 
@@ -71,12 +71,12 @@ def of_version(system: System, version: Version) -> Images:
         stored = _opened(system, key, await etcd.get(key))
         if stored.get("pushed") != version.time:  # a restored cluster may use a number again
             return {}
-        found = {}
+        images = {}
         for name, entry in stored["apps"].items():
             verdicts = _opened(system, f"{APPS}{name}", await etcd.get(f"{APPS}{name}"))
             pins = load_pins(entry["images"])
-            found[name] = _updated(pins, entry["time"], updates.load_verdicts(verdicts))
-        return found
+            images[name] = _updated(pins, entry["time"], updates.load_verdicts(verdicts))
+        return images
 
     return _connected(system, work)
 
@@ -103,10 +103,10 @@ def publish(system: System, version: Version, images: Images) -> None:
         while True:
             entry = await etcd.get(key)
             stored = _opened(system, key, entry)
-            known = stored["apps"] if stored.get("pushed") == version.time else {}
-            if own.keys() <= known.keys() or not joining.may_sign(system):
+            stored_apps = stored["apps"] if stored.get("pushed") == version.time else {}
+            if own.keys() <= stored_apps.keys() or not joining.may_sign(system):
                 return
-            document = {"key": key, "pushed": version.time, "apps": {**own, **known}}
+            document = {"key": key, "pushed": version.time, "apps": {**own, **stored_apps}}
             signed = joining.sign(system, document)
             if await etcd.replace(key, signed, entry.changed if entry else 0):
                 return
@@ -129,8 +129,8 @@ def _opened(system: System, key: str, entry: KeyValue | None) -> Mapping[str, An
 
 def _connected(system: System, work: Callable[[Etcd], Awaitable[T]]) -> T:
     async def run() -> T:
-        found = access.find(system)
-        with contextlib.closing(Etcd(found.urls, found.context)) as etcd:
+        etcd_access = access.find(system)
+        with contextlib.closing(Etcd(etcd_access.urls, etcd_access.context)) as etcd:
             return await work(etcd)
 
     return asyncio.run(run())

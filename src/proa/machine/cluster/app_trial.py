@@ -24,8 +24,8 @@ _MAX_SECONDS = 3600
 
 def fingerprints(system: System) -> dict[str, str]:
     """Return the fingerprint of each declaration of the group."""
-    found = declaration.of_document(system, GROUP_DOCUMENT)
-    return {wanted.name: wanted.fingerprint for wanted in found}
+    declarations = declaration.of_document(system, GROUP_DOCUMENT)
+    return {app.name: app.fingerprint for app in declarations}
 
 
 def use_same_images(system: System, version: Version, changes: Sequence[Change]) -> None:

@@ -174,8 +174,8 @@ def _new_script(changes: Sequence[Change], results: Sequence[Result]) -> str:
         for change in changes
         if isinstance(change, RunScript) and change.only_once
     }
-    done = (result.what for result in results if result.status == "done")
-    return next((what for what in done if what in scripts), "")
+    finished = (result.what for result in results if result.status == "done")
+    return next((what for what in finished if what in scripts), "")
 
 
 def outcome_of(results: Sequence[Result]) -> Outcome:
@@ -231,7 +231,7 @@ def _settle(
     now = wait(_HEALTH_SECONDS)
     worse = judge(before, now, change=health.Change.CONFIGURATION).worse
     elapsed = system.monotonic() - begun
-    starting = any(found.age is not None and found.age < elapsed for found in now.values())
+    starting = any(finding.age is not None and finding.age < elapsed for finding in now.values())
     starting |= any(now[part].state is State.STARTING for part in worse if part in now)
     return wait(settings.read(system).health_timeout) if worse and starting else now
 

@@ -73,8 +73,8 @@ def is_ready(system: System, installed: Iterable[str]) -> bool:
 async def readers(etcd: Etcd) -> tuple[dict[str, Reader | None], int]:
     """Return all machines that have joined, and the revision. Older releases are no readers."""
     entries, revision = await etcd.entries(KNOWN)
-    found = {printable(key.removeprefix(KNOWN)): _reader(entry) for key, entry in entries.items()}
-    return found, revision
+    by_name = {printable(key.removeprefix(KNOWN)): _reader(entry) for key, entry in entries.items()}
+    return by_name, revision
 
 
 def _reader(entry: KeyValue) -> Reader | None:
@@ -86,10 +86,12 @@ def _reader(entry: KeyValue) -> Reader | None:
     return None
 
 
-def not_ready(known: Mapping[str, Reader | None], others: Iterable[str]) -> list[str]:
+def not_ready(known_readers: Mapping[str, Reader | None], others: Iterable[str]) -> list[str]:
     """Return the machines that need versions without encryption, now or after a rollback."""
     return sorted(
-        name for name in {*known, *others} if not (reader := known.get(name)) or not reader.ready
+        name
+        for name in {*known_readers, *others}
+        if not (reader := known_readers.get(name)) or not reader.ready
     )
 
 

@@ -227,8 +227,8 @@ class Etcd:
         """Return all keys that start with ``prefix``, and the current revision."""
         body = {**_range(prefix), "serializable": not leader}
         answer = await self.call("/v3/kv/range", body, leader=leader)
-        found = dict(_entry(item) for item in answer.get("kvs", ()))
-        return found, int(answer["header"]["revision"])
+        by_key = dict(_entry(item) for item in answer.get("kvs", ()))
+        return by_key, int(answer["header"]["revision"])
 
     async def fingerprint(self, prefix: str) -> str:
         """Return a short text that changes whenever a key that starts with ``prefix`` does."""
@@ -241,11 +241,11 @@ class Etcd:
         """Return the keys in all ranges at the same moment, and the current revision."""
         operations = [{"requestRange": keys.request} for keys in ranges]
         answer = await self.call("/v3/kv/txn", {"success": operations})
-        found = [
+        results = [
             dict(_entry(item) for item in response["response_range"].get("kvs", ()))
             for response in answer["responses"]
         ]
-        return found, int(answer["header"]["revision"])
+        return results, int(answer["header"]["revision"])
 
     async def get(self, key: str) -> KeyValue | None:
         """Return the entry of a key, or None."""

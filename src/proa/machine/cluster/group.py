@@ -149,36 +149,38 @@ def parse(name: str, entries: Mapping[str, KeyValue], revision: int = 0) -> Grou
     keys = {
         printable(key.removeprefix(f"{GROUPS}{name}/")): entry for key, entry in entries.items()
     }
-    found: dict[str, dict[str, KeyValue]] = defaultdict(dict)
+    by_kind: dict[str, dict[str, KeyValue]] = defaultdict(dict)
     for key, entry in keys.items():
         kind, _, rest = key.rpartition("/")
-        found[kind][rest] = entry
-    applying = sorted(found["applying"].items(), key=lambda item: item[1].created)
+        by_kind[kind][rest] = entry
+    applying = sorted(by_kind["applying"].items(), key=lambda item: item[1].created)
     started = {machine: _number(entry, "started") for machine, entry in applying}
-    stored = found["encrypted"] | found["versions"]
+    stored = by_kind["encrypted"] | by_kind["versions"]
     versions = {int(n): entry.value for n, entry in stored.items() if _is_number(n)}
-    applied = {machine: _number(entry, "version") for machine, entry in found["machines"].items()}
+    applied = {machine: _number(entry, "version") for machine, entry in by_kind["machines"].items()}
     return Group(
         name=name,
         versions=versions,
         failed={
             int(n): Failure(_text(entry, "machine"), _text(entry, "reason"))
-            for n, entry in found["failed"].items()
+            for n, entry in by_kind["failed"].items()
             if _is_number(n)
         },
-        passed=frozenset(int(n) for n in found["passed"] if _is_number(n)).union(applied.values()),
+        passed=frozenset(int(n) for n in by_kind["passed"] if _is_number(n)).union(
+            applied.values()
+        ),
         applied=applied,
         started={machine: number for machine, number in started.items() if number},
         waiting=[machine for machine, number in started.items() if not number],
         retries={
             number: {
                 machine: Retry(_number(entry, "count"), _text(entry, "reason"))
-                for machine, entry in found[f"retries/{number}"].items()
+                for machine, entry in by_kind[f"retries/{number}"].items()
                 if applied.get(machine, 0) < number
             }
             for number in versions
         },
-        blocked={machine: _text(entry, "reason") for machine, entry in found["blocked"].items()},
+        blocked={machine: _text(entry, "reason") for machine, entry in by_kind["blocked"].items()},
         revisions={key: entry.changed for key, entry in keys.items()},
         revision=revision,
     )
@@ -207,8 +209,8 @@ def next_action(
     if machine in group.started:
         return "recover"
     tries = group.tries(machine, group.target)
-    done = group.applied.get(machine, 0) >= group.target
-    if done or tries >= MAX_TRIES or (group.paused and not tries):
+    is_applied = group.applied.get(machine, 0) >= group.target
+    if is_applied or tries >= MAX_TRIES or (group.paused and not tries):
         return "leave" if machine in group.waiting else "nothing"
     if machine not in group.waiting:
         return "queue"

@@ -43,11 +43,11 @@ async def request(system: System, etcd: Etcd, name: str, by: str) -> None:
 
 def accept(system: System, name: str, signed: str) -> str:
     """Return who wants this machine to reboot, once for each request, or ""."""
-    found = _opened(system, name, signed) if signed else None
+    reboot_request = _opened(system, name, signed) if signed else None
     by = ""
-    if found is not None and found.time > last(system):
-        system.files.replace(system.path(_LAST), str(found.time))
-        by = found.by if system.text(_FOLLOWING) == name else ""
+    if reboot_request is not None and reboot_request.time > last(system):
+        system.files.replace(system.path(_LAST), str(reboot_request.time))
+        by = reboot_request.by if system.text(_FOLLOWING) == name else ""
     system.path(_FOLLOWING).write_text(name)
     return by
 
@@ -60,7 +60,7 @@ def last(system: System) -> int:
 
 def _opened(system: System, name: str, signed: str) -> RebootRequest | None:
     try:
-        found = RebootRequest(**joining.verify(system, signed))
+        reboot_request = RebootRequest(**joining.verify(system, signed))
     except (MachineError, ValueError, TypeError):
         return None
-    return found if found.group == name else None
+    return reboot_request if reboot_request.group == name else None

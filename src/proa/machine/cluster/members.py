@@ -145,11 +145,13 @@ async def promote(etcd: Etcd, member_id: str) -> None:
     await etcd.call("/v3/cluster/member/promote", {"ID": member_id}, repeat=False)
 
 
-async def change_leader(found: Sequence[Member], context: ssl.SSLContext | None) -> None:
+async def change_leader(candidates: Sequence[Member], context: ssl.SSLContext | None) -> None:
     """Let another one of these members lead, if the leader is among them."""
-    states = await asyncio.gather(*(_ask(member, context) for member in found))
+    states = await asyncio.gather(*(_ask(member, context) for member in candidates))
     roles = {
-        state.role: member for member, state in zip(found, states, strict=True) if not state.problem
+        state.role: member
+        for member, state in zip(candidates, states, strict=True)
+        if not state.problem
     }
     if "leader" in roles and "member" in roles:
         with contextlib.closing(Etcd([roles["leader"].client_url], context)) as leader:
@@ -193,9 +195,9 @@ def stop(system: System) -> None:
 def systemctl(system: System, command: str, *units: str) -> None:
     """Start or stop units. Only stopping waits for the result."""
     options = [] if command == "stop" else ["--no-block"]
-    done = system.run(["systemctl", command, *options, *units], 120)
-    if done.code != 0:
-        message = f"cannot {command} {' and '.join(units)}: {done.output.strip()}"
+    result = system.run(["systemctl", command, *options, *units], 120)
+    if result.code != 0:
+        message = f"cannot {command} {' and '.join(units)}: {result.output.strip()}"
         raise MachineError(Code.UNEXPECTED, message)
 
 
@@ -260,15 +262,15 @@ async def diagnose(system: System, etcd: Etcd) -> Health:
 async def health(etcd: Etcd) -> Health:
     """Ask every member how it is. ``etcd`` may be any of them."""
     members = await listed(etcd, leader=False)
-    found = tuple(await asyncio.gather(*(_ask(member, etcd.context) for member in members)))
-    voters = [machine.problem == "" for machine in found if machine.role != "learner"]
+    states = tuple(await asyncio.gather(*(_ask(member, etcd.context) for member in members)))
+    voters = [machine.problem == "" for machine in states if machine.role != "learner"]
     quorum = 2 * sum(voters) > len(voters)
     # Without a quorum, this request would not be answered.
     alarms: dict[str, Any] = {}
     if quorum:
         with contextlib.suppress(EtcdError):  # the members are electing a leader
             alarms = await etcd.call("/v3/maintenance/alarm", {"action": "GET"}, seconds=4)
-    known, _ = await etcd.entries(KNOWN, leader=False)
+    known_entries, _ = await etcd.entries(KNOWN, leader=False)
     up, _ = await etcd.entries(MACHINES, leader=False)
     renewals = {
         printable(key.removeprefix(MACHINES)): renewal
@@ -276,7 +278,7 @@ async def health(etcd: Etcd) -> Health:
         if isinstance(renewal := entry.document.get("certificate_renewal"), int)
     }
     names = {member.id: member.name for member in members}
-    others = {printable(key.removeprefix(KNOWN)) for key in known}.union(renewals)
+    others = {printable(key.removeprefix(KNOWN)) for key in known_entries}.union(renewals)
     clients = [
         _client(name, has_key=name in renewals, quorum=quorum)
         for name in sorted(others.difference(names.values()))
@@ -284,7 +286,7 @@ async def health(etcd: Etcd) -> Health:
     return Health(
         machines=[
             replace(machine, certificate_renewal=renewals.get(machine.name))
-            for machine in (*found, *clients)
+            for machine in (*states, *clients)
         ],
         quorum=quorum,
         alarms=[
@@ -339,15 +341,15 @@ async def _ask(member: Member, context: ssl.SSLContext | None) -> MachineHealth:
         return MachineHealth(member.name or "new member", role, "has not started yet")
     started = time.monotonic()
     try:
-        found = await status(member.client_url, context)
+        answer = await status(member.client_url, context)
     except EtcdError as error:
         return MachineHealth(member.name, role, f"does not answer ({error})", answers=False)
-    leader = found.get("leader", "0")
+    leader = answer.get("leader", "0")
     return MachineHealth(
         name=member.name,
         role="leader" if leader == member.id else role,
         problem="has lost the other members" if leader == "0" else "",
         milliseconds=round(1000 * (time.monotonic() - started)),
-        etcd=found.get("version", ""),
-        size=int(found.get("dbSize", 0)),
+        etcd=answer.get("version", ""),
+        size=int(answer.get("dbSize", 0)),
     )

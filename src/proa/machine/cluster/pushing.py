@@ -54,7 +54,7 @@ def listed(names: Sequence[str]) -> str:
 
 
 async def store(
-    system: System, etcd: Etcd, found: Group, version: Version, readers: Collection[Reader] | None
+    system: System, etcd: Etcd, state: Group, version: Version, readers: Collection[Reader] | None
 ) -> None:
     """Store a version. With ``readers``, encrypt it and all earlier ones.
 
@@ -65,11 +65,11 @@ async def store(
     if readers is not None:
         kind = "encrypted"
         stored = encryption.encrypt(system, stored, readers)
-    if not await etcd.replace(found.key(f"{kind}/{version.number}"), stored, changed=0):
+    if not await etcd.replace(state.key(f"{kind}/{version.number}"), stored, changed=0):
         message = f"somebody else has just pushed version {version.number} of {version.group}"
         raise MachineError(Code.BUSY, message, "look at it with `proactl group diff`")
-    for number, earlier in found.versions.items():
-        if readers is not None and (changed := found.revisions.get(f"versions/{number}")):
-            old = found.key(f"versions/{number}")
-            new = found.key(f"encrypted/{number}")
+    for number, earlier in state.versions.items():
+        if readers is not None and (changed := state.revisions.get(f"versions/{number}")):
+            old = state.key(f"versions/{number}")
+            new = state.key(f"encrypted/{number}")
             await etcd.move(old, changed, new, encryption.encrypt(system, earlier, readers))

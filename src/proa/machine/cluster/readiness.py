@@ -22,8 +22,8 @@ def main() -> None:
     database = system.path(directory) / upgrade.DATABASE
     voters = system.text(upgrade.VOTERS)
     try:
-        found = access.find(system)
-        with_etcd = blockers(Etcd(found.urls, found.context), database, voters.split())
+        etcd_access = access.find(system)
+        with_etcd = blockers(Etcd(etcd_access.urls, etcd_access.context), database, voters.split())
         print(json.dumps(asyncio.run(with_etcd)))
     except (EtcdError, MachineError, OSError, ValueError) as error:
         print(json.dumps([f"the data cannot be checked: {error}"]))
@@ -36,12 +36,12 @@ async def blockers(etcd: Etcd, database: Path, voters: Collection[str]) -> list[
         keys = await etcd.v2_keys()
     stored = upgrade.stored_members(database)
     learners = {member: learner and member not in voters for member, learner in stored.items()}
-    found = []
+    reasons = []
     if learners != actual:
-        found.append("this member has an outdated list of members")
+        reasons.append("this member has an outdated list of members")
     if keys:
-        found.append(f"the v2 API ends, but still has keys: {', '.join(keys[:5])}")
-    return found
+        reasons.append(f"the v2 API ends, but still has keys: {', '.join(keys[:5])}")
+    return reasons
 
 
 if __name__ == "__main__":

@@ -46,12 +46,12 @@ async def find(system: System) -> frozenset[Service]:
     """Return the healthy services of this machine."""
     declared = _declared(system)
     healthy = await asyncio.gather(*(_is_healthy(system, values) for _, values in declared))
-    found = {
+    services = {
         Service(name, int(values["PORT"]), int(values.get("KEEP", "0")))
         for (name, values), passed in zip(declared, healthy, strict=True)
         if passed
     }
-    return frozenset(found.union(containers(await _running_containers(system))))
+    return frozenset(services.union(containers(await _running_containers(system))))
 
 
 async def ports(system: System) -> set[int]:
@@ -79,8 +79,8 @@ async def keys(system: System, machine: str, address: str) -> dict[str, str]:
 
 async def _is_healthy(system: System, values: Mapping[str, str]) -> bool:
     if unit := values.get("UNIT"):
-        done = await asyncio.to_thread(system.run, ["systemctl", "is-active", "--", unit], 10)
-        if done.code != 0:
+        result = await asyncio.to_thread(system.run, ["systemctl", "is-active", "--", unit], 10)
+        if result.code != 0:
             return False
     if check := values.get("CHECK"):
         command = ["/bin/sh", "-c", check]
@@ -107,12 +107,12 @@ async def _running_containers(system: System) -> Any:
         return []
 
 
-def containers(described: Any, *, only_healthy: bool = True) -> Iterator[Service]:
+def containers(inspected: Any, *, only_healthy: bool = True) -> Iterator[Service]:
     """Yield the services in Docker's list of containers.
 
     The label is the service's name, or NAME:PORT if the container has several ports.
     """
-    for container in described:
+    for container in inspected:
         status = container["Status"]
         if only_healthy and ("(unhealthy)" in status or "(health: starting)" in status):
             continue

@@ -50,11 +50,11 @@ def save_snapshot(
     options = [f"--{name}={system.path(file)}" for name, file in files]
     new = directory / time.strftime("%Y-%m-%dT%H%M%SZ.db", time.gmtime(now))
     save = ["etcdctl", f"--endpoints={url}", *options, "snapshot", "save", str(new)]
-    done = system.run(save, _SECONDS)
+    result = system.run(save, _SECONDS)
     for partial in directory.glob("*.part"):
         partial.unlink()
-    if done.code != 0:
-        raise MachineError(Code.UNEXPECTED, f"no snapshot of etcd's data: {_last(done.output)}")
+    if result.code != 0:
+        raise MachineError(Code.UNEXPECTED, f"no snapshot of etcd's data: {_last(result.output)}")
     # First those from a clock that was ahead.
     saved.sort(key=lambda snapshot: snapshot.name < new.name)
     for old in saved[: 1 - _KEPT]:
@@ -70,13 +70,13 @@ def _last(output: str) -> str:
 
 async def shrink(
     etcd: Etcd,
-    found: Sequence[Member],
+    etcd_members: Sequence[Member],
     context: ssl.SSLContext | None,
     quota: int = etcd_settings.QUOTA,
 ) -> None:
     """Return free space in etcd's data to the disk, and clear the alarm about too much data.
 
-    ``found`` are the members in the order in which they do this, one after another.
+    ``etcd_members`` are the members in the order in which they do this, one after another.
     """
     alarms = (await etcd.call("/v3/maintenance/alarm", {"action": "GET"})).get("alarms", ())
     full = [alarm for alarm in alarms if alarm["alarm"] == "NOSPACE"]
@@ -86,7 +86,7 @@ async def shrink(
         # After a compaction, members report the space that they use only with some later write.
         max_used = None if await _compact(etcd, revision) else 0.9
     sizes = []
-    for member in found:
+    for member in etcd_members:
         entry = machines.get(members.MACHINES + member.name)
         free = entry.document.get("free_gib", 0) if entry is not None else 0
         with contextlib.suppress(EtcdError):  # this member is down
@@ -173,9 +173,9 @@ def restore_snapshot(system: System, snapshot: Path, options: Sequence[str]) -> 
     """Make a data directory from a snapshot, with the options of `etcdutl snapshot restore`."""
     # An owner's recipe may leave out etcdutl. Before 3.6, etcdctl can do the same.
     program = "etcdutl" if system.path("/usr/bin/etcdutl").exists() else "etcdctl"
-    done = system.run([program, "snapshot", "restore", str(snapshot), *options], _SECONDS)
-    if done.code != 0:
-        message = f"{snapshot}: cannot be restored: {_last(done.output)}"
+    result = system.run([program, "snapshot", "restore", str(snapshot), *options], _SECONDS)
+    if result.code != 0:
+        message = f"{snapshot}: cannot be restored: {_last(result.output)}"
         raise MachineError(Code.UNEXPECTED, message)
 
 

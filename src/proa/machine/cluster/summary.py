@@ -60,8 +60,8 @@ def send(system: System, join_url: str, summary: Summary) -> None:
 
 
 async def _collect(system: System) -> Summary:
-    found = access.find(system, own_etcd=False)
-    with contextlib.closing(Etcd(found.urls, found.context)) as etcd:
+    etcd_access = access.find(system, own_etcd=False)
+    with contextlib.closing(Etcd(etcd_access.urls, etcd_access.context)) as etcd:
         health = await members.diagnose(system, etcd)
         if not health.quorum:
             return of_health(health)
@@ -84,7 +84,7 @@ def _rank(machine: Machine) -> tuple[int, str]:
 
 def of_health(health: Health) -> Summary:
     """Return a summary with the members first, and then the clients that have a problem."""
-    found = [
+    rows = [
         Machine(
             machine.name[:_MAX_NAME],
             machine.role,
@@ -92,20 +92,20 @@ def of_health(health: Health) -> Summary:
         )
         for machine in health.machines
     ]
-    found.sort(key=_rank)
-    kept = found[: cluster_state.MAX_MACHINES]
+    rows.sort(key=_rank)
+    kept = rows[: cluster_state.MAX_MACHINES]
     alarms = [alarm[: cluster_state.MAX_TEXT] for alarm in health.alarms]
-    return Summary(health.quorum, kept, len(found) - len(kept), alarms[: cluster_state.MAX_ALARMS])
+    return Summary(health.quorum, kept, len(rows) - len(kept), alarms[: cluster_state.MAX_ALARMS])
 
 
 def of_services(entries: Mapping[str, KeyValue]) -> list[Service]:
     """Return the services in etcd's keys."""
-    found = defaultdict(list)
+    by_name = defaultdict(list)
     for name, instance in _instances(entries):
-        found[name].append(instance)
+        by_name[name].append(instance)
     return [
-        Service(name, len(found[name]), found[name][: cluster_state.MAX_INSTANCES])
-        for name in sorted(found)[: cluster_state.MAX_SERVICES]
+        Service(name, len(by_name[name]), by_name[name][: cluster_state.MAX_INSTANCES])
+        for name in sorted(by_name)[: cluster_state.MAX_SERVICES]
     ]
 
 
@@ -126,13 +126,13 @@ def _instances(entries: Mapping[str, KeyValue]) -> Iterator[tuple[str, Instance]
 
 def of_reboots(entries: Mapping[str, KeyValue]) -> list[Reboot]:
     """Return the machines that have started a reboot, the first one first."""
-    found = []
+    reboots = []
     for key, entry in entries.items():
         name = key.removeprefix(STARTED_REBOOTS)
         since = entry.document.get("since")
         if join.NAME.fullmatch(name) and type(since) is int and 0 < since < 1 << 36:
-            found.append(Reboot(name, since))
-    return sorted(found, key=lambda reboot: reboot.since)[: cluster_state.MAX_REBOOTS]
+            reboots.append(Reboot(name, since))
+    return sorted(reboots, key=lambda reboot: reboot.since)[: cluster_state.MAX_REBOOTS]
 
 
 def of_groups(
@@ -142,7 +142,7 @@ def of_groups(
     keys: dict[str, dict[str, KeyValue]] = defaultdict(dict)
     for key, entry in entries.items():
         keys[key.removeprefix(group.GROUPS).partition("/")[0]][key] = entry
-    found = []
+    states = []
     for name in sorted(keys):
         if (stored := group.parse(name, keys[name])).versions:
             now = rollout.progress(stored, up)
@@ -154,8 +154,8 @@ def of_groups(
                 ok=not now.stopped,
                 reason=_reason(now) if now.stopped else "",
             )
-            found.append(state)
-    return sorted(found, key=lambda state: state.ok)[: cluster_state.MAX_GROUPS]
+            states.append(state)
+    return sorted(states, key=lambda state: state.ok)[: cluster_state.MAX_GROUPS]
 
 
 def _reason(now: rollout.RolloutState) -> str:

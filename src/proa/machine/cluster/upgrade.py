@@ -58,8 +58,8 @@ def _is_from_3_5(database: Path) -> bool:
 def stored_members(database: Path) -> dict[str, bool]:
     """Return the IDs of the members that etcd 3.6 would find, and whether each is a learner."""
     with database.open("rb") as file, mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ) as data:
-        found = [json.loads(data[place]) for place in bolt.values(data, b"members")]
-    return {str(member["id"]): bool(member.get("isLearner")) for member in found}
+        documents = [json.loads(data[place]) for place in bolt.values(data, b"members")]
+    return {str(member["id"]): bool(member.get("isLearner")) for member in documents}
 
 
 def store_promotions(database: Path, voters: Collection[str]) -> int:

@@ -95,11 +95,11 @@ def _keep_data(app: App) -> None:
 def _existing(system: System, name: str) -> App:
     from proa.machine.apps import store
 
-    known = {app.name: app for app in store.all_apps(system) if app.revisions()}
-    if name not in known:
-        hint = f"its applications are {', '.join(known)}" if known else None
+    by_name = {app.name: app for app in store.all_apps(system) if app.revisions()}
+    if name not in by_name:
+        hint = f"its applications are {', '.join(by_name)}" if by_name else None
         raise MachineError(Code.UNEXPECTED, f"this machine has no application {name!r}", hint)
-    return known[name]
+    return by_name[name]
 
 
 def _check_services(app: App, names: Sequence[str]) -> None:

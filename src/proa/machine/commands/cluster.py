@@ -117,10 +117,10 @@ def connected(
 
     if joining.read_settings(system) is not None and joining.joined(system) is None:
         raise MachineError(Code.UNEXPECTED, _agent_status(system) or "not in the cluster yet")
-    found = access.find(system, own_etcd=own_etcd)
+    etcd_access = access.find(system, own_etcd=own_etcd)
 
     async def connect() -> int:
-        etcd = Etcd(found.urls, found.context)
+        etcd = Etcd(etcd_access.urls, etcd_access.context)
         try:
             if quorum:
                 await etcd.choose(_ANSWER_SECONDS)
@@ -139,8 +139,8 @@ def connected(
 
 
 def _agent_status(system: System) -> str:
-    done = system.run(["systemctl", "show", "-P", "StatusText", "proa-cluster.service"], 60)
-    return done.output.strip() if done.code == 0 else ""
+    result = system.run(["systemctl", "show", "-P", "StatusText", "proa-cluster.service"], 60)
+    return result.output.strip() if result.code == 0 else ""
 
 
 async def _status(system: System, etcd: Etcd, options: argparse.Namespace) -> int:
@@ -175,10 +175,10 @@ async def _resize(etcd: Etcd, options: argparse.Namespace) -> int:
 async def _remove(etcd: Etcd, options: argparse.Namespace) -> int:
     from proa.machine.cluster import machines, members
 
-    found = {member.name: member.id for member in await members.listed(etcd)}
-    is_member = options.name in found
+    member_ids = {member.name: member.id for member in await members.listed(etcd)}
+    is_member = options.name in member_ids
     if is_member:
-        await members.remove(etcd, found[options.name])
+        await members.remove(etcd, member_ids[options.name])
     if not await machines.forget(etcd, options.name, reboots=True) and not is_member:
         hint = "see `proactl cluster status`"
         raise MachineError(Code.UNEXPECTED, f"there is no member or client {options.name}", hint)

@@ -349,9 +349,9 @@ def _run(flags: Mapping[str, str], machine: Machine, source: Source) -> int:
     workspace = clean_path(flags.get("workspace", WORKSPACE))
     boot = Boot(machine, "manual")
     boot.use_source(replace(source, user_data=data))
-    given = plan_input(machine, boot.source, boot.history, online=True)
+    inputs = plan_input(machine, boot.source, boot.history, online=True)
     # This document is an addition: it revokes no access that earlier ones granted.
-    plan = plan_for(replace(given, remembered=(), document="coreos-cloudinit"))
+    plan = plan_for(replace(inputs, remembered=(), document="coreos-cloudinit"))
     changes = (_as_flagged(c, flags, workspace, data.startswith(b"#!")) for c in plan.changes)
     boot.use_plan(replace(plan, changes=tuple(changes)))
     failure = boot.run() != OK or failure

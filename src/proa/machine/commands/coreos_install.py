@@ -29,15 +29,15 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
     for ignored in ("-o", "-t"):
         parser.add_argument(ignored, metavar="VALUE", help="ignored")
     parser.add_argument("-v", action="store_true", help="ignored")
-    given = parser.parse_args(sys.argv[1:] if arguments is None else arguments)
-    options = ["--yes", given.device]
+    args = parser.parse_args(sys.argv[1:] if arguments is None else arguments)
+    options = ["--yes", args.device]
     # "current", and names of channels, are CoreOS's ways to say "the version on offer".
-    if given.version in ("alpha", "beta", "stable"):
-        given.group = given.version
-        given.version = None
-    if given.version == "current":
-        given.version = None
+    if args.version in ("alpha", "beta", "stable"):
+        args.group = args.version
+        args.version = None
+    if args.version == "current":
+        args.version = None
     for name in ("version", "group", "config"):
-        if value := getattr(given, name):
+        if value := getattr(args, name):
             options += [f"--{name}", value]
     return proa_install.main(options, system)

@@ -70,34 +70,34 @@ def run(system: System, options: argparse.Namespace) -> int:
     if options.action == "download":
         _download(system)
         return 0
-    known = extensions.known(system)
+    available = extensions.known(system)
     if options.action == "list":
-        views = _views(system, known)
-        found = json.dumps([asdict(view) for view in views], indent=1)
-        print(found if options.json else "\n".join(map(_as_text, views)))
+        views = _views(system, available)
+        document = json.dumps([asdict(view) for view in views], indent=1)
+        print(document if options.json else "\n".join(map(_as_text, views)))
         return 0
-    if options.action == "enable" and options.name not in known:
-        hint = f"known extensions: {', '.join(sorted(known))}"
+    if options.action == "enable" and options.name not in available:
+        hint = f"known extensions: {', '.join(sorted(available))}"
         raise MachineError(Code.USAGE, f"there is no extension {options.name!r}", hint)
     extensions.change_by_hand(system, options.name, enable=options.action == "enable")
     if options.action == "enable":
         _download(system, repair=options.name)
     _merge(system)
-    listed = options.name in extensions.enabled(system)
-    if options.action == "disable" and listed:
+    is_enabled = options.name in extensions.enabled(system)
+    if options.action == "disable" and is_enabled:
         hint = "remove it from proa.extensions and packages, and docker compose from scripts"
         raise MachineError(Code.UNEXPECTED, "a cloud-config enables this extension", hint)
-    text = f"{options.name} is {'enabled' if listed else 'disabled'}"
-    print(json.dumps({"name": options.name, "enabled": listed}) if options.json else text)
+    text = f"{options.name} is {'enabled' if is_enabled else 'disabled'}"
+    print(json.dumps({"name": options.name, "enabled": is_enabled}) if options.json else text)
     return 0
 
 
-def _views(system: System, known: Mapping[str, list[str]]) -> list[View]:
+def _views(system: System, available: Mapping[str, list[str]]) -> list[View]:
     from proa.machine.update import extensions
 
     enabled = extensions.enabled(system)
     version = str(running(system).version)
-    names = sorted({*enabled, *known})
+    names = sorted({*enabled, *available})
     published = extensions.published(system, names)
     built_in = extensions.built_in(system)
     return [
@@ -105,7 +105,7 @@ def _views(system: System, known: Mapping[str, list[str]]) -> list[View]:
             name=name,
             enabled=name in enabled,
             downloaded=extensions.is_here(system, name, version),
-            packages=known.get(name, []),
+            packages=available.get(name, []),
             available=published.get(name),
             merged=extensions.is_merged(system, name),
             built_in=name in built_in,
@@ -130,9 +130,9 @@ def _download(system: System, repair: str = "") -> None:
 
 
 def _merge(system: System) -> None:
-    done = system.run(["/usr/lib/proa/extensions"], 600)
-    if done.code != 0:
-        message = f"cannot merge the extensions: {done.output.strip()}"
+    result = system.run(["/usr/lib/proa/extensions"], 600)
+    if result.code != 0:
+        message = f"cannot merge the extensions: {result.output.strip()}"
         raise MachineError(Code.UNEXPECTED, message, "`proactl extension list` shows which failed")
     system.run(["systemctl", "reset-failed", "proa-extensions.service"], 60)
 

@@ -94,29 +94,29 @@ def run(system: System, options: argparse.Namespace) -> int:
         from proa.machine.cluster import group, machines
 
         options.group = options.group or _own_group(system)
-        found = await group.load(etcd, options.group)
+        state = await group.load(etcd, options.group)
         if options.action == "push":
-            return await _push(system, etcd, options, found, document, options.message)
-        if not found.versions:
-            hint = _no_machines(system, found, await machines.up(etcd))
+            return await _push(system, etcd, options, state, document, options.message)
+        if not state.versions:
+            hint = _no_machines(system, state, await machines.up(etcd))
             hint = hint or f"push one with `proactl group push {options.group} FILE`"
             raise MachineError(Code.UNEXPECTED, f"group {options.group} has no configuration", hint)
         if options.action == "rollback":
-            number = options.version or _previous(found, found.newest)
-            old = _version(system, options.group, found, number, any_signer=False)
+            number = options.version or _previous(state, state.newest)
+            old = _version(system, options.group, state, number, any_signer=False)
             message = f"Return to version {number}"
-            return await _push(system, etcd, options, found, old.document, message)
+            return await _push(system, etcd, options, state, old.document, message)
         if options.action == "retry":
-            await group.retry(etcd, found)
-            text = f"machines without version {found.newest} try it again"
-            _print(options, {"group": options.group, "number": found.newest}, text)
+            await group.retry(etcd, state)
+            text = f"machines without version {state.newest} try it again"
+            _print(options, {"group": options.group, "number": state.newest}, text)
             return 0
         if options.action == "remove":
-            return await _remove(etcd, options, found, await machines.up(etcd))
+            return await _remove(etcd, options, state, await machines.up(etcd))
         if options.action == "status":
-            return _status(system, options, found, await machines.up(etcd))
+            return _status(system, options, state, await machines.up(etcd))
         show = {"history": _history, "diff": _diff}[options.action]
-        return show(system, options, found)
+        return show(system, options, state)
 
     return cluster.connected(system, work)
 
@@ -127,14 +127,14 @@ def _own_group(system: System) -> str:
     return settings.read(system).group
 
 
-def _no_machines(system: System, found: Group, up: Mapping[str, KeyValue]) -> str:
+def _no_machines(system: System, state: Group, up: Mapping[str, KeyValue]) -> str:
     """Say so if a group has no machines, not even some that are down."""
     from proa.machine.cluster import rollout
 
     own = _own_group(system)
-    if own == found.name or rollout.of_group(found.name, up) or found.applied.keys() - up.keys():
+    if own == state.name or rollout.of_group(state.name, up) or state.applied.keys() - up.keys():
         return ""
-    return f"no machine is in group {found.name}; this machine is in {own}"
+    return f"no machine is in group {state.name}; this machine is in {own}"
 
 
 def _checked(options: argparse.Namespace) -> str | None:
@@ -154,7 +154,7 @@ async def _push(
     system: System,
     etcd: Etcd,
     options: argparse.Namespace,
-    found: Group,
+    state: Group,
     document: str,
     message: str,
 ) -> int:
@@ -167,24 +167,24 @@ async def _push(
     user = os.environ.get("SUDO_USER") or "root"
     version = group.Version(
         group=options.group,
-        number=max(found.newest, applied) + 1,
+        number=max(state.newest, applied) + 1,
         document=document,
         author=f"{user}@{socket.gethostname()}",
         message=message,
         time=int(time.time()),
     )
     up = await machines.up(etcd)
-    (known, _) = await encryption.readers(etcd)
+    (known_readers, _) = await encryption.readers(etcd)
     warnings = list(pushing.warnings(version, up))
-    if older := encryption.not_ready(known, [*up, *found.applied]):
+    if older := encryption.not_ready(known_readers, [*up, *state.applied]):
         allowed = options.unencrypted
         warnings.append(pushing.without_encryption(system, version, older, allowed=allowed))
-    if empty := _no_machines(system, found, up):
-        warnings.append(f"{empty}; to undo this, run `sudo proactl group remove {found.name}`")
+    if empty := _no_machines(system, state, up):
+        warnings.append(f"{empty}; to undo this, run `sudo proactl group remove {state.name}`")
     for warning in warnings:
         log(f"warning: {warning}")
-    readers = None if older else [reader for reader in known.values() if reader]
-    await pushing.store(system, etcd, found, version, readers)
+    readers = None if older else [reader for reader in known_readers.values() if reader]
+    await pushing.store(system, etcd, state, version, readers)
     follow = f"follow it with `proactl group status {options.group}`"
     result = {**asdict(version), "encrypted": not older, "warnings": warnings}
     _print(options, result, f"pushed version {version.number}; {follow}")
@@ -192,59 +192,59 @@ async def _push(
 
 
 async def _remove(
-    etcd: Etcd, options: argparse.Namespace, found: Group, up: Mapping[str, KeyValue]
+    etcd: Etcd, options: argparse.Namespace, state: Group, up: Mapping[str, KeyValue]
 ) -> int:
     from proa.machine.cluster import group, pushing, rollout
 
-    progress = rollout.progress(found, up)
+    progress = rollout.progress(state, up)
     if names := [*progress.versions, *progress.down]:
-        message = f"group {found.name} still has machines: {pushing.listed(names)}"
+        message = f"group {state.name} still has machines: {pushing.listed(names)}"
         hint = "change their GROUP, or remove lost ones with `sudo proactl cluster remove NAME`"
         raise MachineError(Code.UNEXPECTED, message, hint)
-    await group.remove(etcd, found)
-    _print(options, {"group": found.name, "removed": True}, f"removed group {found.name}")
+    await group.remove(etcd, state)
+    _print(options, {"group": state.name, "removed": True}, f"removed group {state.name}")
     return 0
 
 
 def _version(
-    system: System, name: str, found: Group, number: int, *, any_signer: bool = True
+    system: System, name: str, state: Group, number: int, *, any_signer: bool = True
 ) -> Version:
     from proa.machine.cluster import group
 
-    if number not in found.versions:
-        numbers = f"{min(found.versions)} to {found.newest}"
+    if number not in state.versions:
+        numbers = f"{min(state.versions)} to {state.newest}"
         raise MachineError(
             Code.UNEXPECTED, f"group {name} has no version {number}", f"versions: {numbers}"
         )
-    return group.opened(system, name, number, found.versions[number], any_signer=any_signer)
+    return group.opened(system, name, number, state.versions[number], any_signer=any_signer)
 
 
 def _status(
-    system: System, options: argparse.Namespace, found: Group, up: Mapping[str, KeyValue]
+    system: System, options: argparse.Namespace, state: Group, up: Mapping[str, KeyValue]
 ) -> int:
     from proa.machine.cluster import rollout
 
-    newest = _version(system, options.group, found, found.newest)
-    progress = rollout.progress(found, up)
+    newest = _version(system, options.group, state, state.newest)
+    progress = rollout.progress(state, up)
     title = f"version {newest.number}, {_day(newest)} by {newest.author}"
     lines = [f"{title}: {newest.message}" if newest.message else title]
-    empty = _no_machines(system, found, up)
-    lines += [empty] if empty else rollout.describe(found, progress)
+    empty = _no_machines(system, state, up)
+    lines += [empty] if empty else rollout.describe(state, progress)
     _print(options, {**asdict(newest), **asdict(progress)}, "\n".join(lines))
     return FAILED if progress.failed else 0
 
 
-def _previous(found: Group, number: int) -> int:
-    return max((earlier for earlier in found.versions if earlier < number), default=0)
+def _previous(state: Group, number: int) -> int:
+    return max((earlier for earlier in state.versions if earlier < number), default=0)
 
 
-def _history(system: System, options: argparse.Namespace, found: Group) -> int:
+def _history(system: System, options: argparse.Namespace, state: Group) -> int:
     from proa.machine.cluster import encryption
 
     versions = [
-        _version(system, options.group, found, number)
-        for number in sorted(found.versions, reverse=True)
-        if number == found.newest or encryption.is_readable(system, found.versions[number])
+        _version(system, options.group, state, number)
+        for number in sorted(state.versions, reverse=True)
+        if number == state.newest or encryption.is_readable(system, state.versions[number])
     ]
     lines = [
         f"{version.number:>3}  {_day(version)}  {version.author}  {version.message}"
@@ -258,11 +258,11 @@ def _history(system: System, options: argparse.Namespace, found: Group) -> int:
     return 0
 
 
-def _diff(system: System, options: argparse.Namespace, found: Group) -> int:
-    number = options.version or found.newest
-    new = _version(system, options.group, found, number)
-    if previous := _previous(found, number):
-        old = _version(system, options.group, found, previous)
+def _diff(system: System, options: argparse.Namespace, state: Group) -> int:
+    number = options.version or state.newest
+    new = _version(system, options.group, state, number)
+    if previous := _previous(state, number):
+        old = _version(system, options.group, state, previous)
     else:
         old = replace(new, number=0, document="")
     lines = list(_lines(old, new, secrets=options.show_secrets))

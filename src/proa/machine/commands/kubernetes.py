@@ -136,9 +136,9 @@ def as_text(status: Status) -> str:
         role = "control plane" if node.name in status.control_planes else "worker"
         lines.append(f"{node.name:<{width}}  {role:<13}  {node.version}  {_condition(node)}")
     if status.behind:
-        done = f"{len(status.nodes) - len(status.behind)} of {len(status.nodes)} nodes"
+        progress = f"{len(status.nodes) - len(status.behind)} of {len(status.nodes)} nodes"
         now = f"it waits: {status.obstacle}" if status.obstacle else f"next is {status.behind[0]}"
-        lines.append(f"upgrade to {status.version}: {done} done; {now}")
+        lines.append(f"upgrade to {status.version}: {progress} done; {now}")
     return "\n".join(lines)
 
 

@@ -157,8 +157,8 @@ def _connect(system: System, options: argparse.Namespace) -> tuple[Etcd, str]:
         context = client_context(options.etcd_cafile, options.etcd_certfile, options.etcd_keyfile)
         name = answer.name if answer is not None else system.text("/etc/machine-id")
         return Etcd(options.endpoint.split(","), context), name
-    found = access.find(system)
-    return Etcd(found.urls, found.context), found.name
+    etcd_access = access.find(system)
+    return Etcd(etcd_access.urls, etcd_access.context), etcd_access.name
 
 
 if __name__ == "__main__":

@@ -46,20 +46,22 @@ def _replace(system: System, machine: Machine, document: bytes) -> Outcome:
         return document if name == "user-data" else disk.read(system.root / seed.DIRECTORY / name)
 
     source = nocloud.read("cloud-config.yaml", read, [])
-    known = history.remembered(machine, "")
-    plan = plan_for(history.plan_input(machine, source, known, online=True))
+    remembered = history.remembered(machine, "")
+    plan = plan_for(history.plan_input(machine, source, remembered, online=True))
     if plan.refused:
         errors = (str(problem) for problem in plan.problems if problem.level == "error")
         return Outcome(Verdict.BAD, "; ".join(errors))
-    wanted, known, _ = hold_back(machine, manual.changes(plan), known, updated=False)
-    paths = [path for change in wanted for path in change.paths if files.exists(system.root, path)]
-    changes = [manual.with_restarts(change, paths) for change in wanted]
+    new_changes, remembered, _ = hold_back(machine, manual.changes(plan), remembered, updated=False)
+    paths = [
+        path for change in new_changes for path in change.paths if files.exists(system.root, path)
+    ]
+    changes = [manual.with_restarts(change, paths) for change in new_changes]
     with trial.exclusive(machine):
         trial.begin(machine, changes, attempt.TRIAL_MINUTES, (history.STATE, _DOCUMENT))
     outcome = Outcome(Verdict.INCONCLUSIVE)
     try:
         system.files.replace(system.path(_DOCUMENT), document, 0o600)
-        outcome = _apply(system, machine, changes, known)
+        outcome = _apply(system, machine, changes, remembered)
     finally:
         with trial.exclusive(machine):
             if outcome.verdict is Verdict.GOOD:
@@ -71,7 +73,7 @@ def _replace(system: System, machine: Machine, document: bytes) -> Outcome:
 
 
 def _apply(
-    system: System, machine: Machine, changes: Sequence[Change], known: history.History
+    system: System, machine: Machine, changes: Sequence[Change], remembered: history.History
 ) -> Outcome:
     """Make the changes, and judge them like those of a group."""
     begun = system.monotonic()
@@ -80,7 +82,9 @@ def _apply(
     declared = app_trial.fingerprints(system)
     work = attempt.Work(system, machine, changes)
     with trial.exclusive(machine):
-        outcome = attempt.outcome_of(history.apply_and_remember(machine, changes, known).results)
+        outcome = attempt.outcome_of(
+            history.apply_and_remember(machine, changes, remembered).results
+        )
     if outcome.verdict is Verdict.GOOD:
         outcome = work.wait()
     if outcome.verdict is Verdict.GOOD:

@@ -63,13 +63,13 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
 
 def kernel_options(system: System) -> list[str]:
     """Return the arguments that the kernel command line has: ``proa.install=DISK`` and others."""
-    given = facts.words(system.text("/proc/cmdline"))
-    arguments = [facts.value_of(given, "proa.install") or "", "--yes", "--reboot"]
+    words = facts.words(system.text("/proc/cmdline"))
+    arguments = [facts.value_of(words, "proa.install") or "", "--yes", "--reboot"]
     for name in ("config", "server", "group", "version", "mirror", "recovery-key"):
-        if value := facts.value_of(given, f"proa.install.{name}"):
+        if value := facts.value_of(words, f"proa.install.{name}"):
             arguments += [f"--{name}", value]
-    encrypt = facts.value_of(given, "proa.install.encrypt")
-    if "proa.install.encrypt" in given or (encrypt and encrypt not in ("0", "no", "false", "off")):
+    encrypt = facts.value_of(words, "proa.install.encrypt")
+    if "proa.install.encrypt" in words or (encrypt and encrypt not in ("0", "no", "false", "off")):
         arguments.append("--encrypt")
     return arguments
 
@@ -119,27 +119,27 @@ def _parser() -> argparse.ArgumentParser:
 def _install(system: System, options: argparse.Namespace) -> int:
     if sudo.is_needed(system.root):
         raise MachineError(Code.USAGE, sudo.NEEDS_ROOT, sudo.HINT)
-    chosen = disk.choose(system, options.disk)
-    if unknown := [name for name in options.keep if name not in chosen.partitions]:
-        hint = f"it has: {', '.join(chosen.partitions) or 'no partitions'}"
-        raise MachineError(Code.USAGE, f"{chosen.node} has no partition {unknown[0]}", hint)
-    layout = _layout(system, options, chosen)
-    given = _read_config(options.config) if options.config else {}
-    files = {f"{seed.DIRECTORY}/{name}": data for name, data in given.items()}
+    targets = disk.choose(system, options.disk)
+    if unknown := [name for name in options.keep if name not in targets.partitions]:
+        hint = f"it has: {', '.join(targets.partitions) or 'no partitions'}"
+        raise MachineError(Code.USAGE, f"{targets.node} has no partition {unknown[0]}", hint)
+    layout = _layout(system, options, targets)
+    seed_files = _read_config(options.config) if options.config else {}
+    files = {f"{seed.DIRECTORY}/{name}": data for name, data in seed_files.items()}
     if "ROOT" in options.keep:  # what it says about the slots is no longer true
         files["var/lib/proa/update/state.json"] = b"{}\n"
-    if given and not seed.allows_login(given):
+    if seed_files and not seed.allows_login(seed_files):
         log(f"warning: {options.config} has no SSH key, so nobody can log in over SSH")
     release = _find(system, options)
     version = release.manifest.version
     if not layout.is_plain and not status.can_open(release.manifest):
         message = f"{version} cannot start from mirrored or encrypted disks"
         raise MachineError(Code.USAGE, message, "build a release with this version of Proa")
-    if "ROOT" in options.keep and root.filesystem(chosen) not in release.manifest.root_filesystems:
-        message = f"{version} cannot mount the partition ROOT of {chosen.node}, which has XFS"
+    if "ROOT" in options.keep and root.filesystem(targets) not in release.manifest.root_filesystems:
+        message = f"{version} cannot mount the partition ROOT of {targets.node}, which has XFS"
         hint = "choose a release that has xfsprogs and was built with Proa after 0.3.0"
         raise MachineError(Code.USAGE, message, hint)
-    disks = [chosen, *filter(None, [layout.mirror])]
+    disks = [targets, *filter(None, [layout.mirror])]
     for target in disks:
         log(f"{target} has {', '.join(target.partitions) or 'no partitions'}")
     for other in disk.others_with_proa(system, disks):
@@ -154,10 +154,10 @@ def _install(system: System, options: argparse.Namespace) -> int:
         _show_key(layout.key, ask=not options.yes)
     if not options.yes:
         kept = f" except {', '.join(options.keep)}" if options.keep else ""
-        name = chosen.node.name
+        name = targets.node.name
         _ask(f"Erase {where}{kept} and install {version}? Type {name}: ", name)
     progress = ProgressLine()
-    write.install(system, chosen, release, files, log, progress, keep=options.keep, layout=layout)
+    write.install(system, targets, release, files, log, progress, keep=options.keep, layout=layout)
     if options.server or options.group:
         log("for updates, set the server and the group in the machine's cloud-config, too")
     print(f"installed {version} on {where}")

@@ -248,7 +248,7 @@ def _update(system: System, options: argparse.Namespace) -> int:
     from proa.machine.update import run as update
     from proa.machine.update.state import Store
 
-    chosen = update.UpdateOptions(
+    update_options = update.UpdateOptions(
         check_only=options.check,
         force=options.force,
         allow_downgrade=options.allow_downgrade,
@@ -259,21 +259,23 @@ def _update(system: System, options: argparse.Namespace) -> int:
         ask_cluster=partial(manager.ask_cluster, system, settings.read(system)),
     )
     # Frequent checks log a result only if it is new.
-    known = last.result if chosen.paced and (last := Store(system).load().check) else None
+    last_result = (
+        last.result if update_options.paced and (last := Store(system).load().check) else None
+    )
     try:
-        outcome = update.update(system, chosen, log, ProgressLine())
+        outcome = update.update(system, update_options, log, ProgressLine())
     except MachineError as error:
-        if error.message != known:
+        if error.message != last_result:
             raise
         return error.code
     when = ""
     if outcome.staged and not options.check:
-        when = manager.schedule(system, settings.read(system), paced=chosen.paced)
+        when = manager.schedule(system, settings.read(system), paced=update_options.paced)
     elif not options.check and Store(system).load().blocked:
         manager.watch(system, settings.read(system))
     text = outcome.message + (f"; {when}" if when else "")
     document = {"code": 0, **asdict(outcome), "reboot": when}
-    if outcome.message != known:
+    if outcome.message != last_result:
         _print(options, document, text)
     return 0
 
@@ -335,15 +337,15 @@ def _health(system: System, options: argparse.Namespace) -> int:
     if options.boot or options.deadline or options.shutdown:
         return _judge(system, options)
     if not sudo.is_needed(system.root):
-        found = observe.condition(system)
-        judging.save(system, Trial(system), found)
+        condition = observe.condition(system)
+        judging.save(system, Trial(system), condition)
     else:
         folders = filter(Path.exists, map(system.path, checks.DIRECTORIES))
         if any(any(folder.iterdir()) for folder in folders):
             raise MachineError(Code.UNEXPECTED, "this machine's health checks need root", sudo.HINT)
         log("proactl: containers are checked only with sudo")
-        found = observe.condition(system, with_workload=False)
-    reasons = list(health.problems(found).values())
+        condition = observe.condition(system, with_workload=False)
+    reasons = list(health.problems(condition).values())
     document = {"healthy": not reasons, "reasons": reasons}
     _print(options, document, "\n".join(reasons) or "healthy")
     return 1 if reasons else 0

@@ -28,6 +28,6 @@ def main(system: System | None = None) -> int:
 def variables(settings: Mapping[str, str]) -> dict[str, str]:
     """Return the valid settings, spelled so that curl and Docker agree on their meaning."""
     # Only in lower case: Docker prefers upper case, so an owner's drop-in for it still wins.
-    found = proxy.valid(settings)
+    proxies = proxy.valid(settings)
     direct = ",".join(filter(proxy.is_exception, proxy.exceptions(settings)))
-    return found and {**found, "no_proxy": direct}
+    return proxies and {**proxies, "no_proxy": direct}

@@ -88,8 +88,8 @@ def run(system: System, options: argparse.Namespace) -> int:
     async def work(etcd: Etcd) -> int:
         from proa.machine.reboot import turns
 
-        found = (await etcd.entries(turns.REBOOTS))[0]
-        document, text = await act(system, etcd, options, found)
+        entries = (await etcd.entries(turns.REBOOTS))[0]
+        document, text = await act(system, etcd, options, entries)
         print(json.dumps(document, indent=1) if options.json else text)
         return 0
 
@@ -124,7 +124,7 @@ _Result = tuple[object, str]
 
 
 async def _reboot_group(
-    system: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
+    system: System, etcd: Etcd, options: argparse.Namespace, entries: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.cluster import group_reboot
 
@@ -135,14 +135,14 @@ async def _reboot_group(
 
 
 async def _status(
-    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
+    _: System, etcd: Etcd, options: argparse.Namespace, entries: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
 
-    notices = turns.notices(found)
+    notices = turns.notices(entries)
     kinds = {"rebooting": turns.STARTED, "waiting": turns.QUEUE, "blocked": turns.BLOCKED}
     places = [
-        (kind, place) for kind, prefix in kinds.items() for place in turns.places(found, prefix)
+        (kind, place) for kind, prefix in kinds.items() for place in turns.places(entries, prefix)
     ]
     machines = [{"name": place.name, "state": kind, **place.value} for kind, place in places]
     width = max((len(place.name) for _, place in places), default=0)
@@ -165,7 +165,7 @@ def _line(kind: str, place: Place, width: int, notices: Sequence[str], now: floa
 
 
 async def _stop(
-    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
+    _: System, etcd: Etcd, options: argparse.Namespace, entries: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
 
@@ -174,20 +174,20 @@ async def _stop(
     whose = options.group or "the cluster"
     command = "proactl reboot resume" + (f" --group {options.group}" if options.group else "")
     text = f"automatic reboots of {whose} are stopped; to resume them, run `{command}`"
-    rebooting = [place.name for place in turns.places(found, turns.STARTED)]
+    rebooting = [place.name for place in turns.places(entries, turns.STARTED)]
     if rebooting:
         text += f"; already rebooting: {', '.join(rebooting)}"
     return {"stopped": options.group, "rebooting": rebooting}, text
 
 
 async def _resume(
-    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
+    _: System, etcd: Etcd, options: argparse.Namespace, entries: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
 
     scope = turns.scope(options.group)
     prefixes = tuple(scope + name for name in ("stopped", "failed/", "inconclusive/"))
-    removed = [key for key in found if key.startswith(prefixes)]
+    removed = [key for key in entries if key.startswith(prefixes)]
     for key in removed:
         await etcd.delete(key)
     whose = options.group or "the cluster"
@@ -196,7 +196,7 @@ async def _resume(
 
 
 async def _limit(
-    system: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
+    system: System, etcd: Etcd, options: argparse.Namespace, entries: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
     from proa.machine.update import settings
@@ -211,11 +211,11 @@ async def _limit(
 
 
 async def _unlock(
-    _: System, etcd: Etcd, options: argparse.Namespace, found: Mapping[str, KeyValue]
+    _: System, etcd: Etcd, options: argparse.Namespace, entries: Mapping[str, KeyValue]
 ) -> _Result:
     from proa.machine.reboot import turns
 
-    started = turns.places(found, turns.STARTED)
+    started = turns.places(entries, turns.STARTED)
     place = next((place for place in started if place.name == options.name), None)
     if place is None:
         raise MachineError(

@@ -186,8 +186,8 @@ def _firewall(system: System) -> tuple[State | None, Sequence[str]]:
 
 def _proxies(system: System) -> dict[str, str]:
     """Return the updater's proxy for each scheme, without user and password."""
-    found = proxy.valid(proxy.of_machine(system.root) | proxy.of_updater(system.root))
-    return {key: _without_login(url) for key, url in found.items()}
+    proxies = proxy.valid(proxy.of_machine(system.root) | proxy.of_updater(system.root))
+    return {key: _without_login(url) for key, url in proxies.items()}
 
 
 def _without_login(url: str) -> str:
@@ -223,11 +223,11 @@ def _health(system: System, last: HealthCheck, now: Condition) -> HealthCheck:
             last, time=observed.time, reasons=tuple(failed.values()), parts=tuple(failed)
         )
     saved = zip(last.parts, last.reasons, strict=False)
-    found = health.problems(now)
+    problems = health.problems(now)
     for part, text in saved:
         if Kind.of(part) in (Kind.CHECK, Kind.SERVICE) or part == checks.PORTS:
-            found[part] = text
-    return replace(last, reasons=tuple(found.values()), parts=tuple(found))
+            problems[part] = text
+    return replace(last, reasons=tuple(problems.values()), parts=tuple(problems))
 
 
 def _applications(
@@ -263,23 +263,23 @@ def _slots(
     for name in slot.SLOTS:
         is_running = name == disk.running
         entry = entries.get(name)
-        known = version if is_running else (entry.version if entry else "")
+        slot_version = version if is_running else (entry.version if entry else "")
         if is_running:
             condition = (phase if phase.uncommitted else Phase.COMMITTED).value
         elif phase is Phase.STAGED and state.candidate:
             condition = "staged"
-            known = state.candidate.version
+            slot_version = state.candidate.version
             entry = entry or BootEntry(TRIES, 0)
         elif disk.slots[name].empty or entry is None:
             download = state.download
             being_written = download is not None and download.slot == name
             condition = "being written" if being_written else "empty"
-            known = ""
+            slot_version = ""
         elif phase is Phase.RETURNED:
             condition = "rolled back"
-        elif known in state.inconclusive:
+        elif slot_version in state.inconclusive:
             condition = "inconclusive"
-        elif known in state.failed or (entry.used_up and known not in state.held):
+        elif slot_version in state.failed or (entry.used_up and slot_version not in state.held):
             condition = "failed"
         elif entry.used_up:
             condition = "on hold"
@@ -287,7 +287,7 @@ def _slots(
             condition = "committed"
         # After a quiet update, the boot loaders still count the next boots.
         tries = entry.left if entry and condition != Phase.COMMITTED.value else None
-        views.append(SlotView(name, is_running, known, condition, tries))
+        views.append(SlotView(name, is_running, slot_version, condition, tries))
     return tuple(views)
 
 

@@ -75,7 +75,7 @@ def status(system: System) -> str:
     operation = _OPERATIONS.get(now.operation, "UPDATE_STATUS_IDLE")
     version = now.version or "0.0.0"
     size = now.size
-    done = now.done / now.size if now.size else 0.0
+    fraction = now.done / now.size if now.size else 0.0
     waiting = state.candidate
     staged = waiting and waiting.armed and waiting.version != str(running(system).version)
     if waiting and staged and now.operation == "idle":
@@ -84,17 +84,17 @@ def status(system: System) -> str:
         size = waiting.size
     checked = int(state.check.time) if state.check is not None else 0
     return (
-        f"LAST_CHECKED_TIME={checked}\nPROGRESS={done:f}\nCURRENT_OP={operation}\n"
+        f"LAST_CHECKED_TIME={checked}\nPROGRESS={fraction:f}\nCURRENT_OP={operation}\n"
         f"NEW_VERSION={version}\nNEW_SIZE={size}"
     )
 
 
 def _start(system: System, *, wait: bool) -> int:
     command = ["systemctl", "start", *([] if wait else ["--no-block"]), _UNIT]
-    done = system.run(command, 4 * 3600)
-    if done.code != 0:
-        _complain(done.output.strip())
-    return 1 if done.code else 0
+    result = system.run(command, 4 * 3600)
+    if result.code != 0:
+        _complain(result.output.strip())
+    return 1 if result.code else 0
 
 
 def _update(system: System) -> int:

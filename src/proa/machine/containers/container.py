@@ -100,8 +100,8 @@ def plain(container: Container) -> dict[str, Any]:
 
 def load(value: Mapping[str, Any]) -> Container:
     """Return the container that :func:`plain` has described, maybe in a newer version of Proa."""
-    known = {item.name for item in fields(Container)}
-    return Container(**{name: _tuples(v) for name, v in value.items() if name in known})
+    field_names = {item.name for item in fields(Container)}
+    return Container(**{name: _tuples(v) for name, v in value.items() if name in field_names})
 
 
 def _tuples(value: Any) -> Any:
@@ -125,10 +125,10 @@ def unit_files(container: Container) -> dict[str, str]:
 def secret_files(container: Container) -> dict[str, str]:
     """Return the files that only root can read, by path."""
     directory = f"{STATE}/{container.name}"
-    found = {f"{directory}/secrets/{name}": value for name, value in container.secrets if value}
+    contents = {f"{directory}/secrets/{name}": value for name, value in container.secrets if value}
     if container.env:
-        found[f"{directory}/env"] = "".join(f"{name}={value}\n" for name, value in container.env)
-    return found
+        contents[f"{directory}/env"] = "".join(f"{name}={value}\n" for name, value in container.env)
+    return contents
 
 
 def _credentials(container: Container) -> list[str]:

@@ -91,25 +91,25 @@ def main() -> int:
 
 def run(system: System, *, is_boot: bool = False) -> bool:
     """Run the containers as declared. Return False if an image could not be fetched now."""
-    wanted = declared(system)
-    for name in sorted(known(system) - wanted.keys()):
+    declarations = declared(system)
+    for name in sorted(known(system) - declarations.keys()):
         _remove(system, name)
     from concurrent.futures import ThreadPoolExecutor  # health checks import this module, too
 
-    with ThreadPoolExecutor(max(1, len(wanted))) as pool:
+    with ThreadPoolExecutor(max(1, len(declarations))) as pool:
         update = partial(_update, system, is_boot=is_boot)
-        return all(list(pool.map(update, wanted.values())))
+        return all(list(pool.map(update, declarations.values())))
 
 
 def declared(system: System) -> dict[str, Container]:
     """Return the declared containers by name. Documents other than the machine's own come last."""
     own = f"{DECLARED}/boot.json"
     others = [f"{DECLARED}/{path.name}" for path in listing(system.path(DECLARED), "*.json")]
-    found: dict[str, Container] = {}
+    containers: dict[str, Container] = {}
     for path in (own, *(other for other in others if other != own)):
         for value in json.loads(system.text(path, "[]")):
-            found[value["name"]] = _with_defaults(system, value)
-    return found
+            containers[value["name"]] = _with_defaults(system, value)
+    return containers
 
 
 def _with_defaults(system: System, value: Mapping[str, Any]) -> Container:
@@ -172,14 +172,14 @@ def _update(system: System, container: Container, *, is_boot: bool) -> bool:
     A version that was not healthy is not tried again at a boot.
     """
     name = container.name
-    found = state(system, name)
-    before = found.container
+    saved = state(system, name)
+    before = saved.container
     if before == container:
-        if found.failure:  # the declaration was changed back
+        if saved.failure:  # the declaration was changed back
             _save(system, name, State(container))
         _start(system, container, is_boot=is_boot)
         return True
-    if is_boot and before and found.failure and found.failure.version == _version(container):
+    if is_boot and before and saved.failure and saved.failure.version == _version(container):
         _start(system, before, instead_of=container, is_boot=True)
         return True
     _print(name, f"preparing {container.image}")
@@ -288,8 +288,8 @@ def write_unit(system: System, container: Container, *, is_changed: bool = False
 
 def _write(system: System, path: str, text: str, mode: int) -> bool:
     """Write a file unless it has this content. Return whether it was written."""
-    found = files.read(system.root, path, 1 << 24)
-    if found is not None and found.content == text.encode():
+    existing = files.read(system.root, path, 1 << 24)
+    if existing is not None and existing.content == text.encode():
         return False
     if mode == 0o600:
         files.make_directory(system.root, str(Path(path).parent), 0o700, *_OWNER)
@@ -357,13 +357,13 @@ def check(system: System, container: Container) -> tuple[str, str]:
         command = ("/bin/sh", "-c", container.health_command)
         run = ("systemd-run", f"--machine={container.name}", "--quiet", "--pipe", "--wait")
         # Our own unit may not enter the container.
-        done = system.run([*UNCONFINED, "--", *run, "--", *command], 30)
-        return "unhealthy" if done.code else "healthy", last_line(done.output)
+        result = system.run([*UNCONFINED, "--", *run, "--", *command], 30)
+        return "unhealthy" if result.code else "healthy", last_line(result.output)
     shown = ("inspect", "--format", "{{json .State}}", container.name)
-    done = system.run(["docker", *shown], 60)
-    if done.code != 0:
+    result = system.run(["docker", *shown], 60)
+    if result.code != 0:
         return "starting", "it has not started"
-    health = json.loads(done.output).get("Health")
+    health = json.loads(result.output).get("Health")
     if health is None:
         return "", ""
     log = health.get("Log") or [{"Output": ""}]

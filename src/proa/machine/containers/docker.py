@@ -36,15 +36,15 @@ def docker(system: System, *arguments: str, seconds: float = 120.0) -> str:
     return output_of(system.run(["docker", *arguments], seconds))
 
 
-def output_of(done: Completed) -> str:
+def output_of(result: Completed) -> str:
     """Return the output of a command, or raise :class:`MachineError` if it has failed."""
-    if done.code != 0:
-        raise _error(done)
-    return done.output.strip()
+    if result.code != 0:
+        raise _error(result)
+    return result.output.strip()
 
 
-def _error(done: Completed) -> MachineError:
-    last = done.output.strip().rpartition("\n")[2] or f"exit status {done.code}"
+def _error(result: Completed) -> MachineError:
+    last = result.output.strip().rpartition("\n")[2] or f"exit status {result.code}"
     return MachineError(Code.UNEXPECTED, last.removeprefix("Error response from daemon: "))
 
 
@@ -70,10 +70,10 @@ def has_image(system: System, name: str) -> bool:
 
 def is_active(system: System) -> bool:
     """Return whether Docker runs. Any command of its client would start it."""
-    done = system.run(["systemctl", "is-active", "--quiet", "docker.service"], 60)
-    if done.code != 0 and done.code not in _NOT_ACTIVE:
-        raise MachineError(Code.UNEXPECTED, f"cannot ask systemd about Docker: {_error(done)}")
-    return done.code == 0
+    result = system.run(["systemctl", "is-active", "--quiet", "docker.service"], 60)
+    if result.code != 0 and result.code not in _NOT_ACTIVE:
+        raise MachineError(Code.UNEXPECTED, f"cannot ask systemd about Docker: {_error(result)}")
+    return result.code == 0
 
 
 def inspected(system: System) -> list[Mapping[str, Any]]:
@@ -143,14 +143,14 @@ def _unused_images(system: System, needed: Collection[str]) -> list[Mapping[str,
             kept.add(docker(system, "image", "inspect", "--format", "{{.Id}}", name))
     # The client shows shared sizes only after it has measured all volumes.
     api = ("--unix-socket", "/run/docker.sock", "http://docker/images/json?shared-size=1")
-    listed = system.output("curl", "--fail", "--silent", "--show-error", "--noproxy", "*", *api)
-    return [image for image in json.loads(listed) if image["Id"] not in kept]
+    output = system.output("curl", "--fail", "--silent", "--show-error", "--noproxy", "*", *api)
+    return [image for image in json.loads(output) if image["Id"] not in kept]
 
 
 def _is_only_copy(image: Mapping[str, Any]) -> bool:
     """Return whether the owner has built or imported an image, and no registry has it."""
-    named = any(not tag.startswith("archive:") for tag in image["RepoTags"] or ())
-    return named and not image["RepoDigests"]
+    has_tag = any(not tag.startswith("archive:") for tag in image["RepoTags"] or ())
+    return has_tag and not image["RepoDigests"]
 
 
 def _own_size(image: Mapping[str, Any]) -> int:

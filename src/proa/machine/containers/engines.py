@@ -99,8 +99,8 @@ class Engine:
             filters = (f"--filter=event={action}" for action in _ACTIONS)
             options = ["--stream=false", "--filter=type=container", *filters]
         options += [f"--since={first:.0f}", "--format={{json .}}"]
-        done = self.run(system, "events", *options, seconds=30)
-        events = docker.json_lines(docker.output_of(done))
+        result = self.run(system, "events", *options, seconds=30)
+        events = docker.json_lines(docker.output_of(result))
         if self == DOCKER and len(events) >= _DOCKERS_EVENTS:
             # The command that has caused one of the oldest ends may be forgotten.
             since = max(since, events[0]["timeNano"] / 1e9 + _STOP_SECONDS)
@@ -130,10 +130,10 @@ def available(
     has_client = system.path(_DOCKER).exists()
     if has_client and docker_runs is None:
         docker_runs = docker.is_active(system)
-    found = [DOCKER] if has_client and docker_runs else []
+    engines = [DOCKER] if has_client and docker_runs else []
     if system.path(_PODMAN).exists():
-        found += [Engine("podman", user) for user in (None, *users)]
-    return found
+        engines += [Engine("podman", user) for user in (None, *users)]
+    return engines
 
 
 def name_of(container: Inspected) -> str:

@@ -72,10 +72,10 @@ def fetch(system: System, container: Container) -> None:
             except MachineError:
                 if not has_image(system, name):  # otherwise, use the local copy, as the unit does
                     raise
-    found = docker(system, "image", "inspect", "--format", "{{.Architecture}}", name)
-    if found not in (system.architecture, ""):
+    architecture = docker(system, "image", "inspect", "--format", "{{.Architecture}}", name)
+    if architecture not in (system.architecture, ""):
         raise Unusable(
-            f"{container.image} is for {found}, and this machine is {system.architecture}"
+            f"{container.image} is for {architecture}, and this machine is {system.architecture}"
         )
 
 
@@ -116,12 +116,12 @@ def _archive(system: System, container: Container) -> Iterator[Path]:
     # A download that was interrupted goes on.
     options = ("--fail", "--silent", "--show-error", "--location", "--continue-at", "-")
     command = ["curl", *options, "--retry", "5", "--output", str(path), "--", container.image]
-    done = system.run(command, DOWNLOAD_SECONDS)
-    if done.code == _CURL_NO_RANGES:
+    result = system.run(command, DOWNLOAD_SECONDS)
+    if result.code == _CURL_NO_RANGES:
         path.unlink()
-        done = system.run(command, DOWNLOAD_SECONDS)
-    if done.code != 0:
-        raise MachineError(Code.DOWNLOAD_FAILED, done.output.strip().rpartition("\n")[2])
+        result = system.run(command, DOWNLOAD_SECONDS)
+    if result.code != 0:
+        raise MachineError(Code.DOWNLOAD_FAILED, result.output.strip().rpartition("\n")[2])
     try:
         _verify(path, container)
         yield path
@@ -133,9 +133,9 @@ def _verify(path: Path, container: Container) -> None:
     if not container.sha256:
         return
     with path.open("rb") as file:
-        found = hashlib.file_digest(file, "sha256").hexdigest()
-    if found != container.sha256:
-        raise Unusable(f"{container.image} has SHA-256 {found}, not {container.sha256}")
+        digest = hashlib.file_digest(file, "sha256").hexdigest()
+    if digest != container.sha256:
+        raise Unusable(f"{container.image} has SHA-256 {digest}, not {container.sha256}")
 
 
 @contextlib.contextmanager
@@ -162,10 +162,10 @@ def _load(system: System, source: Path, name: str) -> None:
         try:
             loaded = docker(system, "load", "-q", "-i", str(source), seconds=DOWNLOAD_SECONDS)
         except MachineError:
-            found = _members(system, source, "oci-layout", "manifest.json", "repositories")
-            if found == {"oci-layout"}:
+            members = _members(system, source, "oci-layout", "manifest.json", "repositories")
+            if members == {"oci-layout"}:
                 loaded = _load_layout(system, source, name)
-            elif len(found) > 1:  # by `docker save`, so not a root directory
+            elif len(members) > 1:  # by `docker save`, so not a root directory
                 raise
             else:
                 docker(system, "import", str(source), name, seconds=DOWNLOAD_SECONDS)
@@ -198,9 +198,9 @@ def _load_layout(system: System, source: Path, name: str) -> str:
             (work / "manifest.json").write_text(manifest)
             contents += ["-C", str(work), "manifest.json"]
         pipe = ["sh", "-c", 'tar -c "$@" | docker load --quiet', "sh", *contents]
-        done = system.run(pipe, DOWNLOAD_SECONDS)
-    last = done.output.strip().rpartition("\n")[2]
-    if done.code != 0:
+        result = system.run(pipe, DOWNLOAD_SECONDS)
+    last = result.output.strip().rpartition("\n")[2]
+    if result.code != 0:
         raise MachineError(Code.UNEXPECTED, f"cannot load {source}: {last}")
     return last
 
@@ -254,9 +254,9 @@ def _unpacked(system: System, source: Path, new: Path) -> Path:
 def _extract(system: System, archive: Path, root: Path) -> None:
     root.mkdir(mode=0o755)
     options = ("--numeric-owner", "--xattrs", "--xattrs-include=*", "--acls", "--exclude=./dev/*")
-    done = system.run(["tar", "-C", str(root), "-xf", str(archive), *options], DOWNLOAD_SECONDS)
-    if done.code != 0:
-        last = done.output.strip().partition("\n")[0]
+    result = system.run(["tar", "-C", str(root), "-xf", str(archive), *options], DOWNLOAD_SECONDS)
+    if result.code != 0:
+        last = result.output.strip().partition("\n")[0]
         raise MachineError(Code.UNEXPECTED, f"cannot unpack {archive}: {last}")
 
 
@@ -297,20 +297,20 @@ def _real(root: Path, path: str) -> bool:
 
 def _real_path(root: Path, path: str) -> Path:
     """Follow the links of a path as if ``root`` were the root directory."""
-    found = root
+    resolved = root
     rest = path.strip("/").split("/")
     for _ in range(100):
         if not rest:
-            return found
+            return resolved
         part = rest.pop(0)
         if part == "..":
-            found = found.parent if found != root else root
-        elif (found / part).is_symlink():
-            link = (found / part).readlink()
-            found = root if link.is_absolute() else found
+            resolved = resolved.parent if resolved != root else root
+        elif (resolved / part).is_symlink():
+            link = (resolved / part).readlink()
+            resolved = root if link.is_absolute() else resolved
             rest = [*(name for name in link.parts if name != "/"), *rest]
         elif part != ".":
-            found /= part
+            resolved /= part
     return root
 
 
@@ -319,6 +319,6 @@ def _name(root: Path, name: str) -> None:
     owner = (root.stat().st_uid, root.stat().st_gid)
     files.write(root, "/etc/hostname", f"{name}\n".encode(), 0o644, *owner)
     files.write(root, "/etc/machine-id", b"", 0o444, *owner)
-    found = files.read(root, "/etc/hosts", 1 << 20)
-    hosts = found.content if found else b"127.0.0.1 localhost\n127.0.1.1 LXC_NAME\n"
+    existing = files.read(root, "/etc/hosts", 1 << 20)
+    hosts = existing.content if existing else b"127.0.0.1 localhost\n127.0.1.1 LXC_NAME\n"
     files.write(root, "/etc/hosts", hosts.replace(b"LXC_NAME", name.encode()), 0o644, *owner)

@@ -33,11 +33,11 @@ def _images(layout: Path, index: Any, architecture: str, depth: int = 0) -> Iter
         # An archive may list platforms whose files it does not contain.
         if "platform" in entry and not _fits(entry["platform"], architecture):
             continue
-        found = _read(layout, _blob(entry))
-        if "manifests" in found and depth < _MAX_DEPTH:
-            yield from _images(layout, found, architecture, depth + 1)
-        elif _fits(_read(layout, _blob(found["config"])), architecture):
-            yield found
+        document = _read(layout, _blob(entry))
+        if "manifests" in document and depth < _MAX_DEPTH:
+            yield from _images(layout, document, architecture, depth + 1)
+        elif _fits(_read(layout, _blob(document["config"])), architecture):
+            yield document
 
 
 def _fits(platform: Any, architecture: str) -> bool:

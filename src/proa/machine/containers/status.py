@@ -38,24 +38,24 @@ class View:
 
 def gather(system: System) -> list[View]:
     """Return all containers of Docker, Podman and systemd-nspawn, by name."""
-    found = [*_of_engines(system), *_machines(system)]
-    views = {view.name: view for view in found if view.engine != "podman"}
+    all_views = [*_of_engines(system), *_machines(system)]
+    views = {view.name: view for view in all_views if view.engine != "podman"}
     for name, container in deploy.declared(system).items():
         if name not in views:
             state = _unit_state(system, container)
             views[name] = View(name, container.engine, state, container.image, container.ports)
         views[name] = _with_failure(system, views[name], container)
-    of_podman = (view for view in found if view.engine == "podman")
+    of_podman = (view for view in all_views if view.engine == "podman")
     return sorted((*views.values(), *of_podman), key=lambda view: view.name)
 
 
 def _with_failure(system: System, view: View, container: Container) -> View:
     """Add what is known about a declared container."""
-    found = deploy.state(system, view.name)
-    image = (found.container or container).image
-    if found.failure:
-        reason = found.failure.reason
-        failed = found.failure.image
+    saved = deploy.state(system, view.name)
+    image = (saved.container or container).image
+    if saved.failure:
+        reason = saved.failure.reason
+        failed = saved.failure.image
         return replace(view, declared=True, image=image, failure=reason, failed_image=failed)
     stopped = view.state in ("restarting", "failed")
     reason = deploy.last_words(system, container) if stopped else ""
@@ -67,16 +67,16 @@ def _of_engines(system: System) -> Iterator[View]:
         user for user in lingering.users(system) if system.path(f"/run/user/{user.uid}").exists()
     ]
     for engine in engines.available(system, users):
-        for found in engine.inspected(system):
-            state = found["State"]
+        for inspected in engine.inspected(system):
+            state = inspected["State"]
             ended = state["Status"] == "exited" and state["ExitCode"] != 0
-            group = state.get("CgroupPath") or f"/system.slice/docker-{found['Id']}.scope"
+            group = state.get("CgroupPath") or f"/system.slice/docker-{inspected['Id']}.scope"
             yield View(
-                engines.name_of(found),
+                engines.name_of(inspected),
                 engine.program,
                 state["Status"],
-                found["Config"]["Image"],
-                tuple(dict.fromkeys(_published(found))),
+                inspected["Config"]["Image"],
+                tuple(dict.fromkeys(_published(inspected))),
                 (state.get("Health") or {}).get("Status", ""),
                 _memory(system, group.removeprefix("/")),
                 failure=state["Error"] or (f"exit status {state['ExitCode']}" if ended else ""),
@@ -84,9 +84,9 @@ def _of_engines(system: System) -> Iterator[View]:
             )
 
 
-def _published(found: Mapping[str, Any]) -> Iterator[str]:
+def _published(inspected: Mapping[str, Any]) -> Iterator[str]:
     """Yield the published ports as `docker run --publish` has them."""
-    for inner, bindings in sorted((found["NetworkSettings"]["Ports"] or {}).items()):
+    for inner, bindings in sorted((inspected["NetworkSettings"]["Ports"] or {}).items()):
         for binding in bindings or ():
             everywhere = binding["HostIp"] in ("", "0.0.0.0", "::")  # noqa: S104 (nothing binds here)
             address = "" if everywhere else f"{binding['HostIp']}:"

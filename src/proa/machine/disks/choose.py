@@ -16,18 +16,18 @@ MANY_EVENTS = 2000
 
 def current(disks: Sequence[Member]) -> list[Member]:
     """Return the disks whose ROOT has the newest data, the most complete one first."""
-    known = [(disk, disk.raid) for disk in disks if disk.raid]
-    known.sort(key=lambda pair: (pair[1].whole, pair[1].events, pair[1].alone), reverse=True)
-    if not known or not known[0][1].whole:
+    with_raid = [(disk, disk.raid) for disk in disks if disk.raid]
+    with_raid.sort(key=lambda pair: (pair[1].whole, pair[1].events, pair[1].alone), reverse=True)
+    if not with_raid or not with_raid[0][1].whole:
         return []
-    for (one, first), (other, second) in itertools.combinations(known, 2):
+    for (one, first), (other, second) in itertools.combinations(with_raid, 2):
         if first.whole and _were_together(first, second):
             return [one, other]
-    best, busiest = known[0]
+    best, busiest = with_raid[0]
     if busiest.alone:
         # A disk that was already outdated when it began to run alone must have done much more.
         rivals = [
-            d for d, raid in known if raid.alone and raid.events + MANY_EVENTS > busiest.events
+            d for d, raid in with_raid if raid.alone and raid.events + MANY_EVENTS > busiest.events
         ]
         best = min(rivals, key=lambda disk: disk.alone_since or math.inf)
     return [best]
@@ -40,13 +40,13 @@ def _were_together(one: Superblock, other: Superblock) -> bool:
 
 def seconds_to_wait(disks: Sequence[Member]) -> float:
     """Return how long a boot waits for more disks than these."""
-    chosen = current(disks)
-    if not chosen:
+    current_disk = current(disks)
+    if not current_disk:
         return LONGEST_WAIT
-    if len(chosen) > 1:
+    if len(current_disk) > 1:
         return 0.0
     # Even a disk that has run alone may be the outdated one, so a single disk always waits.
-    is_settled = chosen[0].raid is not None and chosen[0].raid.alone and len(disks) > 1
+    is_settled = current_disk[0].raid is not None and current_disk[0].raid.alone and len(disks) > 1
     return 0.0 if is_settled else USUAL_WAIT
 
 

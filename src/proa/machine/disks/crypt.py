@@ -57,12 +57,12 @@ def unlock(system: System, device: Path, report: Report) -> bool:
     state = system.path(status.ENCRYPTED)
     state.touch()
     for _ in range(3):  # a TPM can be late or busy
-        done = system.run(["cryptsetup", "open", "--token-only", str(device), NAME], 120)
-        if done.code == 0:
+        result = system.run(["cryptsetup", "open", "--token-only", str(device), NAME], 120)
+        if result.code == 0:
             return True
         system.sleep(1)
     reason = "The TPM cannot unlock the disk" if has_tpm(system) else "This machine has no TPM"
-    report(f"cannot unlock the disk: {' '.join(done.output.split()) or reason}")
+    report(f"cannot unlock the disk: {' '.join(result.output.split()) or reason}")
     key = _ask(system, device, f"{reason}.")
     if key is None:
         return False

@@ -32,26 +32,26 @@ class Step:
     new: str = ""
 
 
-def steps(wanted: Listing, found: Listing) -> list[Step]:
-    """Return the steps that turn the files that were ``found`` into the ``wanted`` ones."""
-    missing = {name for name in wanted if found.get(name) != wanted[name]}
-    spare = sorted(found.keys() - wanted.keys())
+def steps(desired: Listing, present: Listing) -> list[Step]:
+    """Return the steps that turn the ``present`` files into the ``desired`` ones."""
+    missing = {name for name in desired if present.get(name) != desired[name]}
+    spare = sorted(present.keys() - desired.keys())
     result = []
     # GRUB skips a slot without a kernel. An empty slot comes first, so that one is always left.
-    for slot in sorted("ab", key=lambda slot: f"proa/{slot}/vmlinuz" in found):
+    for slot in sorted("ab", key=lambda slot: f"proa/{slot}/vmlinuz" in present):
         kernel = f"proa/{slot}/vmlinuz"
         changed = sorted(name for name in missing if name.startswith(f"proa/{slot}/"))
         missing -= {*changed}
         together = [name for name in changed if not name.endswith(_OPTIONAL)]
         if kernel in changed or len(together) > 1 or kernel in spare:
-            result += [Step(old=kernel)] if kernel in found else []
+            result += [Step(old=kernel)] if kernel in present else []
             changed = [name for name in changed if name != kernel]
-            changed += [kernel] if kernel in wanted else []
+            changed += [kernel] if kernel in desired else []
             spare = [name for name in spare if name != kernel]
         result += [Step(new=name) for name in changed]
     # A boot image needs what belongs to it, and the firmware starts a disk with EFI/BOOT.
     for name in sorted(missing, key=lambda n: (n.startswith("EFI/BOOT/"), _is_image(n), n)):
-        same = [old for old in spare if found[old] == wanted[name] and old.endswith(".efi")]
+        same = [old for old in spare if present[old] == desired[name] and old.endswith(".efi")]
         result.append(Step(same[0] if same else "", name))
         spare = [old for old in spare if old not in same[:1]]
     return [*result, *(Step(old=name) for name in sorted(spare, key=_is_image, reverse=True))]
@@ -67,8 +67,8 @@ def copy(files: Files, source: Path, target: Path, without: str = "") -> bool:
     Returns whether the target has changed.
     """
     skipped = re.compile(rf"(proa|staged)-{without}\b|^proa/{without}/")
-    wanted = {n: key for n, key in _list(source).items() if not (without and skipped.search(n))}
-    planned = steps(wanted, _list(target))
+    desired = {n: key for n, key in _list(source).items() if not (without and skipped.search(n))}
+    planned = steps(desired, _list(target))
     for step in planned:
         if not step.new:
             files.remove(target / step.old)

@@ -87,8 +87,8 @@ class Member:
 
 def find(system: System, mirror: UUID) -> list[Member]:
     """Return the disks of a mirror that can be read."""
-    found = (read(system, path.name) for path in sorted(system.path("/sys/block").iterdir()))
-    return [disk for disk in found if disk and disk.stamp.mirror == mirror]
+    disks = (read(system, path.name) for path in sorted(system.path("/sys/block").iterdir()))
+    return [disk for disk in disks if disk and disk.stamp.mirror == mirror]
 
 
 def read(system: System, name: str) -> Member | None:

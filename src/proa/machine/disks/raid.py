@@ -43,7 +43,7 @@ def assemble(system: System, partitions: Sequence[Path]) -> None:
 
 def states(system: System) -> dict[str, State]:
     """Return the state of each attached disk that is part of the array, by name."""
-    found = {}
+    by_disk = {}
     for device in sorted(_directory(system).glob("dev-*")):
         try:
             disk = (device / "block").resolve(strict=True).parent.name
@@ -51,8 +51,8 @@ def states(system: System) -> dict[str, State]:
         except OSError:  # it has been unplugged
             continue
         usable = State.ACTIVE if "in_sync" in flags else State.REBUILDING
-        found[disk] = State.FAILED if "faulty" in flags else usable
-    return found
+        by_disk[disk] = State.FAILED if "faulty" in flags else usable
+    return by_disk
 
 
 def working(system: System) -> list[str]:

@@ -100,10 +100,12 @@ def _reconcile(system: System, booted: Member, source: Member) -> None:
 
 def _boot_disk(system: System, disks: Sequence[Member]) -> Member | None:
     """Return the disk whose boot loader has started the kernel."""
-    named = system.text("/proc/cmdline")  # GRUB adds proa.esp=UUID
+    cmdline = system.text("/proc/cmdline")  # GRUB adds proa.esp=UUID
     if system.uefi:
         options = ("-t", "efivarfs", "-o", "nosuid,nodev,noexec")
         system.run(["mount", *options, "efivarfs", _VARIABLES], 60)
         with contextlib.suppress(OSError):
-            named = system.path(_BOOTED_FROM).read_bytes()[4:].decode("utf-16-le", "replace")
-    return next((disk for disk in disks if str(disk.partitions["ESP"].uuid) in named.lower()), None)
+            cmdline = system.path(_BOOTED_FROM).read_bytes()[4:].decode("utf-16-le", "replace")
+    return next(
+        (disk for disk in disks if str(disk.partitions["ESP"].uuid) in cmdline.lower()), None
+    )

@@ -94,8 +94,8 @@ def _working(states: Mapping[str, raid.State]) -> list[raid.State]:
 
 def notes(system: System) -> dict[str, str]:
     """Return the notes about the disks that are still attached."""
-    found: dict[str, str] = json.loads(system.text(NOTES, "{}"))
-    return {d: note for d, note in found.items() if system.path(f"/sys/block/{d}").exists()}
+    by_disk: dict[str, str] = json.loads(system.text(NOTES, "{}"))
+    return {d: note for d, note in by_disk.items() if system.path(f"/sys/block/{d}").exists()}
 
 
 def root_filesystem(system: System) -> str:

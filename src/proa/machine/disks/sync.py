@@ -26,19 +26,19 @@ def locked(system: System) -> AbstractContextManager[object]:
 
 def disks(system: System) -> tuple[Member, list[Member]]:
     """Return the source, and the other disks. If the source has failed, choose another one."""
-    found = member.find(system, UUID(system.text(_ID)))
+    members = member.find(system, UUID(system.text(_ID)))
     states = raid.states(system)
-    active = [disk for disk in found if states.get(disk.name) is raid.State.ACTIVE]
+    active = [disk for disk in members if states.get(disk.name) is raid.State.ACTIVE]
     if not active:
         raise MachineError(Code.SLOT_FAILED, "no disk of the mirror can be read")
-    known = mirror.source(system)
-    source = next((d for d in active if d.name == known), None) or choose.source(active, "")
-    if source.name != known:
+    recorded = mirror.source(system)
+    source = next((d for d in active if d.name == recorded), None) or choose.source(active, "")
+    if source.name != recorded:
         use(system, source)
         if " /boot vfat " in system.text("/proc/self/mounts"):
             system.run(["umount", "--lazy", "/boot"], 60)
         system.run(["udevadm", "trigger", "--settle", "--property-match=PARTNAME=ESP"], 60)
-    return source, [disk for disk in found if disk is not source]
+    return source, [disk for disk in members if disk is not source]
 
 
 def use(system: System, source: Member) -> None:

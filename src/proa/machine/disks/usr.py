@@ -24,7 +24,7 @@ def slot_on(disk: Member, usr: verity.Device) -> slot.Slot | None:
 def read_from(system: System, disks: Sequence[Member]) -> None:
     """Use these disks, as far as they have the running version. The first one is preferred."""
     usr = device(system)
-    slots = [found for disk in disks if (found := slot_on(disk, usr))]
+    slots = [slots_on_disk for disk in disks if (slots_on_disk := slot_on(disk, usr))]
     used = {path.name for path in slot.partitions_below(system, usr.data)}
     has_lost_one = len(slots) == 1 and usr.data != slots[0].usr.number
     if not slots or (used == {copy.usr.node.name for copy in slots} and not has_lost_one):

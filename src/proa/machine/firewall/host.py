@@ -113,10 +113,10 @@ def last_login(system: System) -> Login | None:
     # Every user can log with the name of sshd, but not with root's ID.
     of_sshd = ["_UID=0", "SYSLOG_IDENTIFIER=sshd", "SYSLOG_IDENTIFIER=sshd-session"]
     output = system.run([*command, f"--grep={_ACCEPTED}", *of_sshd], 60).output
-    found = re.search(_ACCEPTED, output, re.MULTILINE)
-    if found is None:
+    match = re.search(_ACCEPTED, output, re.MULTILINE)
+    if match is None:
         return None
-    text, _, interface = found[1].partition("%")
+    text, _, interface = match[1].partition("%")
     try:
         address = ip_address(text)
     except ValueError:  # it came through a Unix socket

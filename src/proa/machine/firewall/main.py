@@ -57,11 +57,11 @@ def main() -> int:
 def update(system: System) -> None:
     """Make the kernel's rules match the documents and the machine."""
     with file_locks.acquire(system.path(_LOCK)):
-        listed = host.listed(system)
-        if listed is None:
+        listed_rules = host.listed(system)
+        if listed_rules is None:
             _turn_off(system)
             return
-        rules = [*listed, *host.always_open(system, listed)]
+        rules = [*listed_rules, *host.always_open(system, listed_rules)]
         earlier = _ssh_access(system)
         # sshd reports no ports while its settings have a mistake.
         ports = host.ssh_ports(system) or set(earlier) or {22}

@@ -41,30 +41,30 @@ class Decision:
 
 
 def decide(
-    listed: Sequence[Rule],
+    listed_rules: Sequence[Rule],
     *,
     ssh_ports: Collection[int],
     earlier: SshAccess,
     login: Login | None = None,
 ) -> Decision:
-    """Add the rules for SSH to the ``listed`` ones. ``login`` is the most recent one."""
-    rules = list(listed)
+    """Add the rules for SSH to ``listed_rules``. ``login`` is the most recent one."""
+    rules = list(listed_rules)
     waiting: list[Rule] = []
     ssh_access = {}
     for port in sorted(ssh_ports):
-        named = [rule for rule in listed if names(rule, port)]
-        if not named:
+        explicit = [rule for rule in listed_rules if names(rule, port)]
+        if not explicit:
             rules.append(Rule(port, port))
-        wanted = tuple(_for_port(rule, port) for rule in rules if rule.covers(port))
+        port_rules = tuple(_for_port(rule, port) for rule in rules if rule.covers(port))
         before = _access_before(earlier, port)
-        lost = [old for old in before if not any(_includes(new, old) for new in wanted)]
-        is_proven = login is not None and any(_admits(rule, login) for rule in wanted)
-        if lost and not is_proven and not any(rule.immediately for rule in named):
+        lost = [old for old in before if not any(_includes(new, old) for new in port_rules)]
+        is_proven = login is not None and any(_admits(rule, login) for rule in port_rules)
+        if lost and not is_proven and not any(rule.immediately for rule in explicit):
             rules += lost
-            waiting += wanted
+            waiting += port_rules
             ssh_access[port] = before
         else:
-            ssh_access[port] = wanted
+            ssh_access[port] = port_rules
     distinct = dict.fromkeys(replace(rule, immediately=False) for rule in rules)
     return Decision(
         rules=tuple(sorted(distinct, key=lambda rule: (rule.first, rule.last, rule.protocol))),

@@ -15,19 +15,19 @@ _INTERNAL = re.compile(
 
 def own(system: System) -> tuple[str, ...]:
     """Return the addresses, first those of the link with the default route, and IPv4 first."""
-    done = system.run(["ip", "-json", "address", "show", "up"], 60)
-    if done.code != 0:
+    result = system.run(["ip", "-json", "address", "show", "up"], 60)
+    if result.code != 0:
         return ()
     primary = _default_link(system)
-    found = [
+    addresses = [
         (link["ifname"] != primary, address["family"] != "inet", address["local"])
-        for link in json.loads(done.output)
+        for link in json.loads(result.output)
         if "ifname" in link and (link["ifname"] == primary or not _INTERNAL.match(link["ifname"]))
         for address in link.get("addr_info", ())
         if address.get("scope") == "global" and not address.get("temporary")
     ]
-    found.sort(key=lambda entry: entry[:2])  # the kernel lists a link's primary address first
-    return tuple(dict.fromkeys(address for _, _, address in found))
+    addresses.sort(key=lambda entry: entry[:2])  # the kernel lists a link's primary address first
+    return tuple(dict.fromkeys(address for _, _, address in addresses))
 
 
 def _default_link(system: System) -> str:

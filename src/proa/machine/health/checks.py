@@ -51,10 +51,10 @@ def lasting_name(unit: str) -> str:
 
 def network(system: System) -> Condition:
     """Report if networkd manages links, but none of them is routable."""
-    found = _link_states(system)
-    if not found or "routable" in found:
+    states = _link_states(system)
+    if not states or "routable" in states:
         return {}
-    problem = f"no network: no configured link is routable ({', '.join(sorted(found))})"
+    problem = f"no network: no configured link is routable ({', '.join(sorted(states))})"
     return {"network": Finding(State.UNHEALTHY, problem)}
 
 
@@ -121,13 +121,13 @@ def _expected(unit: Mapping[str, str]) -> bool:
 
 def scripts(system: System) -> Condition:
     """Run the owner's checks."""
-    found = {}
+    findings = {}
     for program in programs_in(system, DIRECTORIES):
         problem = run_program(system, program, CHECK_TIMEOUT)
-        found[f"check {program.name}"] = Finding(
+        findings[f"check {program.name}"] = Finding(
             State.BROKEN if problem else State.HEALTHY, problem
         )
-    return found
+    return findings
 
 
 def programs_in(system: System, directories: Sequence[str]) -> list[Path]:

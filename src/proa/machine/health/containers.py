@@ -130,8 +130,8 @@ def _health(system: System, engine: Engine, container: Inspected) -> tuple[str, 
         shell = container["Config"].get("Shell") or ["/bin/sh", "-c"]
         command = [*shell, *words] if kind == "CMD-SHELL" else words
         seconds = min(settings.get("Timeout", 0) / 1e9 or 30, 60) + 10
-        done = engine.run(system, "exec", container["Id"], *command, seconds=seconds)
-        return (status, deploy.last_line(done.output)) if done.code else ("healthy", "")
+        result = engine.run(system, "exec", container["Id"], *command, seconds=seconds)
+        return (status, deploy.last_line(result.output)) if result.code else ("healthy", "")
     return status, deploy.last_line(last["Output"]) if last.get("ExitCode") else ""
 
 

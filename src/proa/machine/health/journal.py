@@ -28,16 +28,18 @@ class JournalEntry:
 
 def stops_and_failures(system: System, since: float) -> list[JournalEntry]:
     """Return the last entries of this boot after the monotonic time ``since``."""
-    found = []
+    entries = []
     for fields in _read(system, ("--boot", "--lines=1000", "JOB_TYPE=stop", "+", _FAILURE)):
         time = int(fields["__MONOTONIC_TIMESTAMP"]) / 1e6
         is_stop = "JOB_TYPE" in fields
         # Any user can log these fields, but not with the ID of another process or user.
         if time >= since and fields.get("_PID") == "1" and "UNIT" in fields:
-            found.append(JournalEntry(str(fields["UNIT"]), None, time, is_stop))
+            entries.append(JournalEntry(str(fields["UNIT"]), None, time, is_stop))
         elif time >= since and "USER_UNIT" in fields and "_UID" in fields:
-            found.append(JournalEntry(str(fields["USER_UNIT"]), int(fields["_UID"]), time, is_stop))
-    return found
+            entries.append(
+                JournalEntry(str(fields["USER_UNIT"]), int(fields["_UID"]), time, is_stop)
+            )
+    return entries
 
 
 def last_run_failed(system: System, unit: str, uid: int | None) -> bool:
@@ -50,10 +52,10 @@ def last_run_failed(system: System, unit: str, uid: int | None) -> bool:
 
 def _read(system: System, arguments: Sequence[str]) -> Iterator[Mapping[str, str]]:
     """Yield the fields of entries, or raise :class:`MachineError`."""
-    done = system.run(["journalctl", "--quiet", "--output=json", _FIELDS, *arguments], 60)
-    if done.code != 0:
-        raise MachineError(Code.UNEXPECTED, f"cannot read the journal: {checks.last_line(done)}")
-    for line in done.output.split("\n"):
+    result = system.run(["journalctl", "--quiet", "--output=json", _FIELDS, *arguments], 60)
+    if result.code != 0:
+        raise MachineError(Code.UNEXPECTED, f"cannot read the journal: {checks.last_line(result)}")
+    for line in result.output.split("\n"):
         if line.startswith("{"):
             fields = json.loads(line)
             yield {key: value for key, value in fields.items() if isinstance(value, str)}

@@ -19,15 +19,15 @@ SURVEY_ERRORS = (MachineError, OSError, ValueError, KeyError, TypeError)
 
 def condition(system: System, *, with_workload: bool = True) -> Condition:
     """Return the condition of this machine, as a record for a later comparison."""
-    found = states(system, with_workload=with_workload, with_history=True)
-    return {**found, **programs(system, with_workload=with_workload)}
+    observed = states(system, with_workload=with_workload, with_history=True)
+    return {**observed, **programs(system, with_workload=with_workload)}
 
 
 def states(system: System, *, with_workload: bool = True, with_history: bool = False) -> Condition:
     """Return the findings that need none of the owner's checks."""
-    found = {**checks.engines(system), **checks.failed_units(system), **checks.network(system)}
+    observed = {**checks.engines(system), **checks.failed_units(system), **checks.network(system)}
     if not with_workload:
-        return found
+        return observed
     from proa.machine.health import workload  # not at every boot
 
     try:
@@ -35,8 +35,8 @@ def states(system: System, *, with_workload: bool = True, with_history: bool = F
     except SURVEY_ERRORS as error:
         # A trial must still end.
         problem = f"cannot list the units and containers: {error}"
-        return {"containers": Finding(State.BROKEN, problem), **found}
-    return {**found, **detailed}
+        return {"containers": Finding(State.BROKEN, problem), **observed}
+    return {**observed, **detailed}
 
 
 def programs(system: System, *, with_workload: bool = True) -> Condition:
@@ -73,8 +73,8 @@ def settle(
     checked = {part: was for part, was in (before or {}).items() if Kind.of(part).needs_program}
 
     def look() -> Condition:
-        found = watch.follow(states(system, with_workload=full))
-        return {part: finding for part, finding in found.items() if part in only or not only}
+        observed = watch.follow(states(system, with_workload=full))
+        return {part: finding for part, finding in observed.items() if part in only or not only}
 
     while True:
         seen = look()
@@ -133,19 +133,19 @@ class Watch:
         }
         taken = {finding.label for finding in stopped.values()}
         others = {name: finding for name, finding in now.items() if name not in taken}
-        found = dict(health.follow(before, {**others, **stopped}))
-        for part in found.keys() & last.keys():
-            if found[part].state is State.UNKNOWN and last[part].is_down:
-                found[part] = replace(found[part], state=last[part].state)
-            elif _has_forgotten_stop(part, last[part], found[part]):
-                found[part] = last[part]
-        for part in (before.keys() & last.keys()) - found.keys():
+        followed = dict(health.follow(before, {**others, **stopped}))
+        for part in followed.keys() & last.keys():
+            if followed[part].state is State.UNKNOWN and last[part].is_down:
+                followed[part] = replace(followed[part], state=last[part].state)
+            elif _has_forgotten_stop(part, last[part], followed[part]):
+                followed[part] = last[part]
+        for part in (before.keys() & last.keys()) - followed.keys():
             if Kind.of(part) is Kind.CONTAINER and not last[part].is_up:
-                found[part] = last[part]  # the engine has forgotten how it ended
-            elif Kind.of(part).is_port and _may_close(last[part], last, found):
-                found[part] = replace(last[part], role=Role.TEMPORARY)
-        self._last = found
-        return found
+                followed[part] = last[part]  # the engine has forgotten how it ended
+            elif Kind.of(part).is_port and _may_close(last[part], last, followed):
+                followed[part] = replace(last[part], role=Role.TEMPORARY)
+        self._last = followed
+        return followed
 
     def failed(self, now: Condition) -> Condition:
         """Return the condition if a new problem makes it pointless to wait, or else nothing."""
@@ -168,7 +168,7 @@ class Watch:
         watched |= worse
         if self._has_hope(watched, worse):
             self._last_hope = elapsed
-        if unsolved := {p: found for p, found in worse.items() if not self._is_final(p, now)}:
+        if unsolved := {p: new for p, new in worse.items() if not self._is_final(p, now)}:
             # A process that has started in time can still prove that it keeps running.
             age = max(finding.age or 0 for finding in unsolved.values())
             has_time = elapsed - age < self._last_hope + 3 * self._stable

@@ -26,9 +26,9 @@ def last_lines(system: System, worse: Iterable[str], before: Condition, after: C
     parts = (before[p].parent if p in before and Kind.of(p).is_port else p for p in worse)
     sections = []
     for part in dict.fromkeys(parts):
-        done = _read(system, part, after)
-        if done is not None and done.code == 0 and done.output.strip():
-            lines = hide_secrets(done.output).strip().splitlines()[-_LINES:]
+        result = _read(system, part, after)
+        if result is not None and result.code == 0 and result.output.strip():
+            lines = hide_secrets(result.output).strip().splitlines()[-_LINES:]
             sections.append([f"Last lines of {part}:", *(line[:_LINE_LENGTH] for line in lines)])
         if len(sections) == _PARTS:
             break
@@ -37,7 +37,7 @@ def last_lines(system: System, worse: Iterable[str], before: Condition, after: C
 
 def hide_secrets(text: str) -> str:
     """Replace passwords in URLs, and values whose names suggest a secret."""
-    return _SECRET.sub(lambda found: f"{found[1] or found[2]}***", text)
+    return _SECRET.sub(lambda match: f"{match[1] or match[2]}***", text)
 
 
 def _read(system: System, part: str, after: Condition) -> Completed | None:

@@ -44,30 +44,32 @@ class Owners:
             return by_id.get(container[1], "")
         if _SESSION.search(group):
             return ""
-        if found := _USER_UNIT.search(group):
-            users = [user for user in self.users if user.uid == int(found[1])]
-            return units.part_of(found[2], users[0]) if users else ""
-        if found := _UNIT.match(group):
+        if match := _USER_UNIT.search(group):
+            users = [user for user in self.users if user.uid == int(match[1])]
+            return units.part_of(match[2], users[0]) if users else ""
+        if match := _UNIT.match(group):
             # Docker opens ports for its containers.
-            return "" if found[1] == "docker.service" else units.part_of(found[1], None)
-        return f"LXC container {found[1]}" if (found := _LXC.match(group)) else ""
+            return "" if match[1] == "docker.service" else units.part_of(match[1], None)
+        return f"LXC container {match[1]}" if (match := _LXC.match(group)) else ""
 
 
 def listeners(system: System) -> list[Listener]:
     """Return the listening ports, or raise :class:`MachineError`."""
     if not system.path(sockets.PROGRAM).exists():
         return []
-    done = system.run(lingering.unconfined([sockets.PROGRAM]), 120)
-    last = checks.last_line(done)
-    if done.code != 0:
+    result = system.run(lingering.unconfined([sockets.PROGRAM]), 120)
+    last = checks.last_line(result)
+    if result.code != 0:
         raise MachineError(Code.UNEXPECTED, last)
     return [Listener(*row) for row in json.loads(last)]
 
 
-def findings(found: Sequence[Listener], owners: Owners, others: Condition) -> dict[str, Finding]:
+def findings(
+    all_listeners: Sequence[Listener], owners: Owners, others: Condition
+) -> dict[str, Finding]:
     """Return the findings for ports. ``others`` has those for units and containers."""
     ports: dict[str, Finding] = {}
-    for listener in found:
+    for listener in all_listeners:
         parent = owners.of(listener)
         if parent in others and others[parent].is_up:
             part, finding = _owned(listener, parent, others[parent], parent in owners.of_release)

@@ -39,9 +39,9 @@ def start_again(system: System, before: Condition, report: Report) -> float:
             longest = max(longest, container.start_period if container.part in ran else 0)
             if container.part in ran and _is_left_behind(system, container, boot.began):
                 report(f"starting {container.part} again")
-                done = engine.run(system, "start", container.inspected["Id"])
-                if done.code != 0:
-                    report(f"cannot start {container.part}: {deploy.last_line(done.output)}")
+                result = engine.run(system, "start", container.inspected["Id"])
+                if result.code != 0:
+                    report(f"cannot start {container.part}: {deploy.last_line(result.output)}")
     return longest
 
 

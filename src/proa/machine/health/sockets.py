@@ -52,9 +52,9 @@ class History(NamedTuple):
 
 def main() -> int:
     """Print the listeners as JSON. With ``--quiet``, only take a sample."""
-    found = listeners(Path("/"))
+    result = listeners(Path("/"))
     if sys.argv[1:] != ["--quiet"]:
-        print(json.dumps(found))
+        print(json.dumps(result))
     return 0
 
 
@@ -73,9 +73,9 @@ def listeners(root: Path) -> list[Listener]:
     groups: dict[str, dict[int, Process]] = {}
     for pid, process in sorted(processes.items(), key=lambda item: (item[1].started, item[0])):
         groups.setdefault(process.group, {})[pid] = process
-    known = _load(root / _HISTORY)
+    saved = _load(root / _HISTORY)
     histories = {}
-    found = set()
+    result = set()
     now = float((proc / "uptime").read_text().split()[0])
     for group, members in groups.items():
         began = next(iter(members.values())).started
@@ -84,21 +84,21 @@ def listeners(root: Path) -> list[Listener]:
         held = [(ports[s], pid) for pid, p in members.items() for s in p.sockets & ports.keys()]
         for port, pid in held:
             opened[port] = opened.get(port, False) or is_from_startup(pid, members)
-        history = histories[key] = sampled(known.get(key), opened, now - began)
+        history = histories[key] = sampled(saved.get(key), opened, now - began)
         for port, pid in held:
             on_host = members[pid].network == processes[1].network
-            found.add(Listener(port, group, on_host, history.ports[port]))
+            result.add(Listener(port, group, on_host, history.ports[port]))
     _save(root / _HISTORY, histories)
-    return sorted(found)
+    return sorted(result)
 
 
 def sampled(earlier: History | None, opened: Mapping[str, bool], age: float) -> History:
     """Add a sample. ``opened`` has the ports, and whether their processes are from the startup."""
-    known = earlier.ports if earlier else {}
+    earlier_ports = earlier.ports if earlier else {}
     is_late = earlier is not None and earlier.age > _STARTUP_SECONDS
     # Later, a port that is not known is not steady anyway.
-    closed = {} if is_late else dict.fromkeys(known, False)
-    ports = {port: known.get(port, early and not is_late) for port, early in opened.items()}
+    closed = {} if is_late else dict.fromkeys(earlier_ports, False)
+    ports = {port: earlier_ports.get(port, early and not is_late) for port, early in opened.items()}
     return History({**closed, **ports}, age)
 
 
@@ -127,25 +127,25 @@ def _processes(proc: Path) -> Iterator[tuple[int, Process]]:
 
 
 def _sockets(descriptors: Path) -> frozenset[str]:
-    found = set()
+    inodes = set()
     for entry in os.scandir(descriptors):
         with contextlib.suppress(FileNotFoundError):
             if (target := os.readlink(entry.path)).startswith("socket:["):  # noqa: PTH115 (speed)
-                found.add(target[8:-1])
-    return frozenset(found)
+                inodes.add(target[8:-1])
+    return frozenset(inodes)
 
 
 def _ports(tables: Path, first_dynamic: int) -> dict[str, str]:
     """Return the listening ports of a network namespace by the inodes of their sockets."""
-    found = {}
+    ports = {}
     for name in ("tcp", "tcp6", "udp", "udp6"):
         if name.endswith("6") and not (tables / name).exists():
             continue
         with (tables / name).open() as table:
             for row in map(str.split, table):
                 if row[3] == _LISTENING[name[:3]] and (port := _port(row, name[:3], first_dynamic)):
-                    found[row[9]] = port
-    return found
+                    ports[row[9]] = port
+    return ports
 
 
 def _port(row: Sequence[str], protocol: str, first_dynamic: int) -> str:

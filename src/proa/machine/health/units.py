@@ -66,9 +66,9 @@ class Unit:
 
     def time(self, event: str) -> float:
         """Return the time of an event such as ``ActiveEnter`` in seconds since 1970, or 0."""
-        if not (found := re.search(r"\d{4}-\S+ \S+", self[f"{event}Timestamp"])):
+        if not (match := re.search(r"\d{4}-\S+ \S+", self[f"{event}Timestamp"])):
             return 0
-        return datetime.fromisoformat(found[0]).replace(tzinfo=UTC).timestamp()
+        return datetime.fromisoformat(match[0]).replace(tzinfo=UTC).timestamp()
 
     def monotonic(self, event: str) -> float:
         return int(self[f"{event}TimestampMonotonic"] or 0) / 1e6
@@ -168,13 +168,13 @@ def survey(system: System, *, with_idle: bool = True) -> Survey:
     units = {unit["Id"]: unit for unit in _show(system, None, with_idle=with_idle)}
     basic = units.pop(_BASIC)
     multi_user = units.pop(_MULTI_USER)
-    found = list(units.values())
-    active = {unit["Id"] for unit in found if unit.is_active}
+    all_units = list(units.values())
+    active = {unit["Id"] for unit in all_units if unit.is_active}
     users = [user for user in lingering.users(system) if user.manager in active]
     errors = {}
     for user in users:
         try:
-            found += _show(system, user)
+            all_units += _show(system, user)
         except MachineError as error:
             errors[part_of(user.manager, None)] = f"{user.manager}: {error.message}"
     began = basic.monotonic("ActiveEnter")
@@ -184,7 +184,7 @@ def survey(system: System, *, with_idle: bool = True) -> Survey:
         logged = []
         errors[JOURNAL] = error.message
     return Survey(
-        units=found,
+        units=all_units,
         users=users,
         logged=logged,
         began=basic.time("ActiveEnter"),
@@ -219,48 +219,48 @@ def _systemctl(system: System, user: User | None, verb: str, *arguments: str) ->
     command = ["systemctl", verb, *arguments]
     if user is not None:
         command = lingering.unconfined(["systemctl", "--user", verb, *arguments], user)
-    done = system.run(command, 60)
-    if done.code != 0:
-        raise MachineError(Code.UNEXPECTED, f"systemctl {verb}: {checks.last_line(done)}")
-    return done.output
+    result = system.run(command, 60)
+    if result.code != 0:
+        raise MachineError(Code.UNEXPECTED, f"systemctl {verb}: {checks.last_line(result)}")
+    return result.output
 
 
 def _properties(block: str) -> dict[str, str]:
-    found: dict[str, str] = {}
+    properties: dict[str, str] = {}
     for key, _, value in (line.partition("=") for line in block.split("\n")):
-        found[key] = found.get(key, "") + value  # each command has a line
-    return found
+        properties[key] = properties.get(key, "") + value  # each command has a line
+    return properties
 
 
 # --- Findings -----------------------------------------------------------------------------------
 
 
-def observe(system: System, found: Survey) -> dict[str, Finding]:
+def observe(system: System, boot: Survey) -> dict[str, Finding]:
     """Return the findings for all units."""
-    findings = dict(_stopped_and_unloaded(found))
-    for unit in found.units:
-        if finding := of_unit(unit, found, system.monotonic()):
+    findings = dict(_stopped_and_unloaded(boot))
+    for unit in boot.units:
+        if finding := of_unit(unit, boot, system.monotonic()):
             edited = _edited(system, unit)
             findings[unit.part] = replace(
                 finding,
                 parent=part_of(unit.user.manager, None) if unit.user else "",
                 run=unit["InvocationID"],
                 definition=str(edited) if edited else _command(unit),
-                defined_after_boot=found.is_after_boot(edited or _started_by_user(unit)),
+                defined_after_boot=boot.is_after_boot(edited or _started_by_user(unit)),
             )
-    for part, problem in found.errors.items():
+    for part, problem in boot.errors.items():
         findings[part] = Finding(State.BROKEN, problem)
     return findings
 
 
-def _stopped_and_unloaded(found: Survey) -> Iterator[tuple[str, Finding]]:
+def _stopped_and_unloaded(boot: Survey) -> Iterator[tuple[str, Finding]]:
     """Yield the units that the owner has stopped, and that systemd has forgotten since."""
-    loaded = {unit.part for unit in found.units}
-    users = {user.uid: user for user in found.users}
+    loaded = {unit.part for unit in boot.units}
+    users = {user.uid: user for user in boot.users}
     stopped = Finding(
         State.STOPPED, role=Role.TEMPORARY, cause=Cause.STOPPED, stopped_by_owner=True
     )
-    for entry in found.logged:
+    for entry in boot.logged:
         is_known = entry.uid is None or entry.uid in users
         if entry.is_stop and is_known and entry.unit.endswith((".service", ".socket", ".timer")):
             part = part_of(entry.unit, None if entry.uid is None else users[entry.uid])
@@ -287,14 +287,14 @@ def _command(unit: Unit) -> str:
     return hashlib.sha256(str(_ARGUMENTS.findall(unit["ExecStart"])).encode()).hexdigest()[:16]
 
 
-def of_unit(unit: Unit, found: Survey, now: float) -> Finding | None:
+def of_unit(unit: Unit, boot: Survey, now: float) -> Finding | None:
     """Return the finding for a unit, or None if it is no part of the workload."""
     is_transient = unit["Transient"] == "yes"
     is_service = unit["Id"].endswith(".service")
     if unit.is_script or (is_transient and (unit["TriggeredBy"] or not is_service)):
         return None  # such as the timer of a health check of Podman
-    logged = found.entries(unit)
-    finding = _by_state(unit, found, now, failures=sum(not entry.is_stop for entry in logged))
+    logged = boot.entries(unit)
+    finding = _by_state(unit, boot, now, failures=sum(not entry.is_stop for entry in logged))
     last_stop = max((entry.monotonic for entry in logged if entry.is_stop), default=0)
     if last_stop > unit.monotonic("InactiveExit") and not unit.is_active:
         if finding is None or not finding.is_down:
@@ -302,11 +302,11 @@ def of_unit(unit: Unit, found: Survey, now: float) -> Finding | None:
         return replace(finding, stopped_by_owner=True)
     has_generated_name = is_transient or ("@" in unit["Id"] and not unit.is_enabled)
     if finding and has_generated_name and not unit.is_of_release:
-        return _with_starter(unit, finding, found)
+        return _with_starter(unit, finding, boot)
     return finding
 
 
-def _by_state(unit: Unit, found: Survey, now: float, failures: int) -> Finding | None:
+def _by_state(unit: Unit, boot: Survey, now: float, failures: int) -> Finding | None:
     state = unit["ActiveState"]
     role = Role.PERMANENT if unit.is_enabled else Role.TEMPORARY
     # Users' units count only if they are in the record, which earlier releases did not put them in.
@@ -327,7 +327,7 @@ def _by_state(unit: Unit, found: Survey, now: float, failures: int) -> Finding |
         return Finding(State.RUNNING if is_working else State.FINISHED, role=role, age=age)
     if state == "failed":
         return Finding(State.FAILED, role=broken_role, cause=Cause.FAILED)
-    has_run = unit.monotonic("InactiveExit") >= found.began_monotonic > 0
+    has_run = unit.monotonic("InactiveExit") >= boot.began_monotonic > 0
     if unit.is_job:
         return _of_job(unit, has_run=has_run)
     if unit.is_active:
@@ -367,9 +367,9 @@ FAILED_EARLIER = Finding(State.STOPPED, role=Role.TEMPORARY, cause=Cause.FAILED)
 _FINISHED = Finding(State.FINISHED, role=Role.TEMPORARY)
 
 
-def _with_starter(unit: Unit, finding: Finding, found: Survey) -> Finding:
+def _with_starter(unit: Unit, finding: Finding, boot: Survey) -> Finding:
     """Identify a unit that may have another name next time by its command and its starter."""
-    starters = [job for job in found.starters(unit.time("InactiveExit")) if job is not unit]
+    starters = [job for job in boot.starters(unit.time("InactiveExit")) if job is not unit]
     template = unit["Id"].partition("@")[0] if "@" in unit["Id"] else ""
     scope = part_of(template, unit.user)
     role = finding.role if template else Role.TEMPORARY
@@ -383,11 +383,11 @@ def _with_starter(unit: Unit, finding: Finding, found: Survey) -> Finding:
     )
 
 
-def failed_earlier(system: System, found: Survey) -> dict[str, Finding]:
+def failed_earlier(system: System, boot: Survey) -> dict[str, Finding]:
     """Return the owner's jobs that run now, or have not run in this boot, and failed last time."""
     return {
         unit.part: FAILED_EARLIER
-        for unit in found.units
+        for unit in boot.units
         if unit["Id"].endswith(".service") and (unit["Type"] == "oneshot" or unit["TriggeredBy"])
         if not (unit.is_of_release or unit.is_script or unit["Transient"] == "yes")
         if unit["ActiveState"] == "activating" or not unit.monotonic("InactiveExit")

@@ -48,38 +48,40 @@ def _findings(
     with_ports: bool = True,
     docker_runs: bool | None = None,
 ) -> Condition:
-    found = {**units.observe(system, boot), **dict(_lxc(system))}
+    condition = {**units.observe(system, boot), **dict(_lxc(system))}
     if with_history:
         try:
-            found |= units.failed_earlier(system, boot)
+            condition |= units.failed_earlier(system, boot)
         except MachineError as error:
-            found[units.JOURNAL] = Finding(State.BROKEN, error.message)
+            condition[units.JOURNAL] = Finding(State.BROKEN, error.message)
     seen: list[Seen] = []
     for engine in engines.available(system, boot.users, docker_runs=docker_runs):
         try:
             inventory = containers.survey(system, engine, boot.began)
         except (MachineError, ValueError, KeyError, TypeError) as error:
             role = Role.SYSTEM if engine == engines.DOCKER else Role.PERMANENT
-            found[engine.name] = Finding(State.BROKEN, f"{engine.name}: {error}", role)
+            condition[engine.name] = Finding(State.BROKEN, f"{engine.name}: {error}", role)
             continue
         seen += inventory.existing
-        found |= _from_events(engine, inventory, boot)
-        found |= _stopped_with_container(boot, inventory, found)
-    declared = _declared(system, seen, found)
+        condition |= _from_events(engine, inventory, boot)
+        condition |= _stopped_with_container(boot, inventory, condition)
+    declared = _declared(system, seen, condition)
     # The finding for the unit of a declared container is also that for the container.
     unit_of = {finding.label: part for part, finding in declared.items()}
-    found = {part: finding for part, finding in (found | declared).items() if part not in unit_of}
+    condition = {
+        part: finding for part, finding in (condition | declared).items() if part not in unit_of
+    }
     others = [container for container in seen if container.part not in unit_of]
-    found |= containers.findings(others, boot, system.now(), quiet=system.updated_quietly)
-    found |= _kubernetes(system)
+    condition |= containers.findings(others, boot, system.now(), quiet=system.updated_quietly)
+    condition |= _kubernetes(system)
     if with_ports:
         parts = [(container, unit_of.get(container.part, container.part)) for container in seen]
-        found |= _ports(system, boot, parts, found)
+        condition |= _ports(system, boot, parts, condition)
     if boot.finished is None:
         slow = ", ".join(unit["Id"] for unit in boot.units if unit["SubState"].startswith("start"))
         problem = f"the boot waits for {slow}" if slow else "the boot has not finished"
-        found["boot"] = Finding(State.UNHEALTHY, problem)
-    return found
+        condition["boot"] = Finding(State.UNHEALTHY, problem)
+    return condition
 
 
 def _ports(
@@ -115,32 +117,32 @@ def _from_events(engine: Engine, inventory: Inventory, boot: Survey) -> Conditio
     return dict(filter(None, removed))
 
 
-def _stopped_with_container(boot: Survey, inventory: Inventory, found: Condition) -> Condition:
+def _stopped_with_container(boot: Survey, inventory: Inventory, condition: Condition) -> Condition:
     """Return the units that have ended because the owner has stopped their container."""
     exits = [*inventory.removed, *filter(None, (seen.last_exit for seen in inventory.existing))]
     return {
-        unit.part: replace(found[unit.part], stopped_by_owner=True)
+        unit.part: replace(condition[unit.part], stopped_by_owner=True)
         for unit in boot.units
-        if unit.part in found and unit["ActiveState"] in ("inactive", "failed", "deactivating")
+        if unit.part in condition and unit["ActiveState"] in ("inactive", "failed", "deactivating")
         for ended in exits
         if ended.requested and str(ended.status) == unit["ExecMainStatus"]
         if abs(unit.time("ExecMainExit") - ended.time) < _SAME_MOMENT
     }
 
 
-def _declared(system: System, seen: Sequence[Seen], found: Condition) -> dict[str, Finding]:
+def _declared(system: System, seen: Sequence[Seen], condition: Condition) -> dict[str, Finding]:
     """Return the findings for the units of declared containers, with the containers' health."""
     by_part = {container.part: container for container in seen}
     declared = {}
-    for name, wanted in deploy.declared(system).items():
-        container = deploy.state(system, name).container or wanted
+    for name, declaration in deploy.declared(system).items():
+        container = deploy.state(system, name).container or declaration
         label = f"container {container.name}"
         part = units.part_of(container.unit, None)
-        if part not in found:
+        if part not in condition:
             continue
         # Proa writes the unit, so only the declaration shows what the owner has changed.
         definition = containers.digest(container.image, container.ports, container.command)
-        finding = replace(found[part], label=label, definition=definition)
+        finding = replace(condition[part], label=label, definition=definition)
         if finding.state is State.RUNNING:
             health = (by_part[label].health, by_part[label].output) if label in by_part else None
             if container.has_init:
@@ -154,12 +156,12 @@ def _kubernetes(system: System) -> Condition:
     """Return the findings for the node and its pods. Asking for them needs the network."""
     if not kubernetes.is_installed(system):
         return {}
-    done = system.run(lingering.unconfined([kubernetes.PROGRAM, "findings"]), 120)
-    found = findings.load(checks.last_line(done)) if done.code == 0 else None
-    if found is None:
-        problem = f"cannot check the node: {checks.last_line(done)}"[:300]
+    result = system.run(lingering.unconfined([kubernetes.PROGRAM, "findings"]), 120)
+    condition = findings.load(checks.last_line(result)) if result.code == 0 else None
+    if condition is None:
+        problem = f"cannot check the node: {checks.last_line(result)}"[:300]
         return {kubernetes.NODE: Finding(State.BROKEN, problem, Role.PERMANENT)}
-    return found
+    return condition
 
 
 def _lxc(system: System) -> Iterator[tuple[str, Finding]]:
@@ -175,7 +177,7 @@ def _lxc(system: System) -> Iterator[tuple[str, Finding]]:
 
 def announced(system: System) -> Condition:
     """Run the checks of the services in ``proa.services``."""
-    found = {}
+    condition = {}
     shell = [*UNCONFINED, "--expand-environment=no", "--property=RuntimeMaxSec=10", "--"]
     for path in listing(system.path(_SERVICES)):
         values = assignments(system.text(f"{_SERVICES}/{path.name}"))
@@ -188,7 +190,7 @@ def announced(system: System) -> Condition:
             cause = Cause.CHECK
         state = State.HEALTHY if cause is Cause.NONE else State.BROKEN
         parent = units.part_of(unit if "." in unit else f"{unit}.service", None) if unit else ""
-        found[f"service {path.name}"] = Finding(
+        condition[f"service {path.name}"] = Finding(
             state, role=Role.PERMANENT, cause=cause, parent=parent
         )
-    return found
+    return condition

@@ -73,6 +73,6 @@ def _docker_roots(system: System) -> list[Path]:
 def _configured(system: System, patterns: tuple[str, ...], setting: str) -> set[Path]:
     """Return the paths that files give as the value of an option, a variable or a JSON key."""
     places = (system.root / pattern for pattern in patterns)
-    found = (file for place in places for file in disk.listing(place.parent, place.name))
-    text = "\n".join(system.text(str(file.relative_to(system.root))) for file in found)
+    files = (file for place in places for file in disk.listing(place.parent, place.name))
+    text = "\n".join(system.text(str(file.relative_to(system.root))) for file in files)
     return {*map(system.path, re.findall(rf"""(?i){setting}["'\s:=]+(/[^"'\s]+)""", text))}

@@ -59,10 +59,10 @@ def recorded(system: System) -> set[str]:
     with contextlib.suppress(ValueError, KeyError, TypeError):
         return {json.loads(system.text(_JOINED))["address"]}
     # Further addresses may move between machines.
-    found = links(system.text(ADDRESSES))
+    recorded_links = links(system.text(ADDRESSES))
     return {
         neighbour.addresses[0]
-        for neighbour in found
+        for neighbour in recorded_links
         if neighbour.addresses and neighbour.name.startswith(_OUTSIDE)
     }
 

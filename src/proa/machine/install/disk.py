@@ -43,12 +43,12 @@ def choose(system: System, name: str, taken: Disk | None = None) -> Disk:
     It must be another disk than ``taken``.
     """
     if name not in RULES:
-        chosen = describe(system, Path(name))
-        if taken and chosen.node == taken.node:
-            raise _unusable(chosen.node, "is named twice", "a mirror needs two disks")
-        check(system, chosen)
-        return chosen
-    found: list[Disk] = []
+        candidate_disk = describe(system, Path(name))
+        if taken and candidate_disk.node == taken.node:
+            raise _unusable(candidate_disk.node, "is named twice", "a mirror needs two disks")
+        check(system, candidate_disk)
+        return candidate_disk
+    disks: list[Disk] = []
     problems: list[str] = []
     for entry in sorted(system.path("/sys/block").glob("*/device")):
         if system.text(f"/sys/block/{entry.parent.name}/removable") == "1":
@@ -61,12 +61,12 @@ def choose(system: System, name: str, taken: Disk | None = None) -> Disk:
         except MachineError as error:
             problems.append(error.message)
         else:
-            found.append(candidate)
-    if not found:
+            disks.append(candidate)
+    if not disks:
         reasons = "; ".join(problems) or f"this machine has no {'other ' if taken else ''}disk"
         raise MachineError(Code.USAGE, f"no disk can be used: {reasons}")
-    found.sort(key=lambda disk: disk.size)
-    return found[0 if name == "smallest" else -1]
+    disks.sort(key=lambda disk: disk.size)
+    return disks[0 if name == "smallest" else -1]
 
 
 def describe(system: System, path: Path) -> Disk:
@@ -74,8 +74,12 @@ def describe(system: System, path: Path) -> Disk:
     node = path.resolve()
     directory = system.path(f"/sys/class/block/{node.name}")
     if node.parent != Path("/dev") or not directory.exists():
-        known = sorted(entry.parent.name for entry in system.path("/sys/block").glob("*/device"))
-        raise _unusable(path, "is not a disk", f"this machine has: {', '.join(known) or 'none'}")
+        disk_names = sorted(
+            entry.parent.name for entry in system.path("/sys/block").glob("*/device")
+        )
+        raise _unusable(
+            path, "is not a disk", f"this machine has: {', '.join(disk_names) or 'none'}"
+        )
     if (directory / "partition").exists():
         raise _unusable(path, "is a partition", "name the whole disk")
     partitions = {}
@@ -88,10 +92,10 @@ def describe(system: System, path: Path) -> Disk:
     return Disk(system.path("/dev") / node.name, size, model, partitions)
 
 
-def others_with_proa(system: System, chosen: Sequence[Disk]) -> list[Disk]:
+def others_with_proa(system: System, targets: Sequence[Disk]) -> list[Disk]:
     """Return the other disks that have Proa's partitions, such as the rest of an old mirror."""
     names = {entry.parent.name for entry in system.path("/sys/block").glob("*/device")}
-    names -= {disk.node.name for disk in chosen}
+    names -= {disk.node.name for disk in targets}
     others = (describe(system, Path("/dev", name)) for name in sorted(names))
     return [disk for disk in others if disk.partitions.keys() >= {"ESP", "usr-a"}]
 
@@ -137,8 +141,8 @@ def content(system: System, disk: Disk) -> str:
     """Say what is on a disk, or return "" if it looks empty."""
     if disk.partitions:
         return f"the partitions {', '.join(disk.partitions)}"
-    found = json.loads(system.output("wipefs", "--json", str(disk.node)) or "{}")
-    if kinds := sorted({signature["type"] for signature in found.get("signatures", ())}):
+    document = json.loads(system.output("wipefs", "--json", str(disk.node)) or "{}")
+    if kinds := sorted({signature["type"] for signature in document.get("signatures", ())}):
         return f"data ({', '.join(kinds)})"
     with disk.node.open("rb") as device:
         return "data" if device.read(1 << 20).strip(b"\0") else ""

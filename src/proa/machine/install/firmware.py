@@ -33,15 +33,15 @@ def doomed(
 
 
 def _signatures(disk: Path, without: Collection[str] = ()) -> list[uefi.Signature]:
-    found: list[uefi.Signature] = []
+    signatures: list[uefi.Signature] = []
     # A drive can be empty, and a disk can lack a GPT.
     with contextlib.suppress(OSError, gpt.GptError), disk.open("rb") as file:
         if any(identifier := file.read(512)[_MBR_ID]):
-            found.append(identifier)
+            signatures.append(identifier)
         size = file.seek(0, os.SEEK_END)
         table = gpt.load(lambda at, count: os.pread(file.fileno(), count, max(at, 0)), size).table
-        found += [entry.uuid for entry in table.entries() if entry.name not in without]
-    return found
+        signatures += [entry.uuid for entry in table.entries() if entry.name not in without]
+    return signatures
 
 
 def remove_entries(system: System, erased: Collection[uefi.Signature], report: Report) -> None:

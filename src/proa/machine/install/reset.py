@@ -37,11 +37,11 @@ def remaining(system: System, keep: Sequence[str]) -> list[str]:
     for pattern in keep:
         if not pattern.startswith("/") or not pattern.strip("/"):
             raise MachineError(Code.USAGE, f"{pattern!r} is not the absolute path of a file")
-        found = list(system.root.glob(pattern.strip("/")))
-        if not found:
+        matches = list(system.root.glob(pattern.strip("/")))
+        if not matches:
             raise MachineError(Code.USAGE, f"there is no {pattern}")
         # If a path leads through a link, keep what it leads to.
-        for path in {*found, *(link.resolve() for link in found)}:
+        for path in {*matches, *(link.resolve() for link in matches)}:
             if path.is_relative_to(system.root):
                 kept.append(Path("/", path.relative_to(system.root)))
     return [_stored(str(path)) for path in kept]

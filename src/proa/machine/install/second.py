@@ -103,7 +103,7 @@ def prepare(system: System, source: Member, disk: Disk) -> Member:
 
 def as_member(system: System, disk: Disk) -> Member:
     """Read a disk that has just got its stamp."""
-    found = member.read(system, disk.node.name)
-    if found is None:
+    mirror_member = member.read(system, disk.node.name)
+    if mirror_member is None:
         raise MachineError(Code.SLOT_FAILED, f"{disk.node} does not contain what was written to it")
-    return found
+    return mirror_member

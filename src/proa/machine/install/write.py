@@ -107,9 +107,9 @@ def install(
     starts = _starts(pieces)
     pieces = _with_table(disk, pieces, keep)
     disks = [disk, *filter(None, [layout.mirror])]
-    for chosen in disks:
-        check_unused(system, chosen)  # again: the download and a question have taken time
-    local = [chosen.node for chosen in disks if not drivers.is_image(chosen)]
+    for target_disk in disks:
+        check_unused(system, target_disk)  # again: the download and a question have taken time
+    local = [target_disk.node for target_disk in disks if not drivers.is_image(target_disk)]
     erased = firmware.doomed(system, local, keep)
     # `proa install` lets a server return to its old system until now.
     system.run(["systemctl", "stop", "proa-return.timer"], 60)
@@ -138,7 +138,7 @@ def install(
         hint = "run proa-install again"
         raise MachineError(Code.DOWNLOAD_FAILED, message, hint) from None
     except OSError as error:
-        nodes = " or ".join(str(chosen.node) for chosen in disks)
+        nodes = " or ".join(str(target_disk.node) for target_disk in disks)
         message = f"cannot write {nodes}: {error.strerror}; it does not boot now"
         hint = "the disk may be failing: look for I/O errors with `journalctl -k`"
         raise MachineError(Code.SLOT_FAILED, message, hint) from None
@@ -210,14 +210,14 @@ def _kept(disk: Disk, names: Sequence[str], end: int) -> Iterator[bytes]:
             old = gpt.load(lambda at, size: os.pread(file.fileno(), size, at), disk.size).table
     except gpt.GptError as error:
         raise MachineError(Code.USAGE, f"{disk.node}: {error}") from None
-    found = {entry.name: entry for entry in old.entries()}
+    by_name = {entry.name: entry for entry in old.entries()}
     for name in names:
-        start = found[name].first_lba * old.sector
+        start = by_name[name].first_lba * old.sector
         if start < end:
             message = f"cannot keep {name}, because it starts at {size_words(start)}"
             hint = f"Proa needs the first {size_words(end)} of the disk"
             raise MachineError(Code.USAGE, message, hint)
-        yield old.entry(found[name].index)
+        yield old.entry(by_name[name].index)
 
 
 def _write(

@@ -112,18 +112,18 @@ def routable(nodes: Iterable[NodeState], networks: Networks) -> list[NodeState]:
     """Return the nodes with an address, and with a subnet for pods that no older node has."""
     network = IPv4Network(networks.pods)
     taken: list[IPv4Network] = []
-    found = []
+    result = []
     for node in sorted(nodes, key=lambda node: (node.created, node.name)):
         with contextlib.suppress(ValueError):
             IPv4Address(node.address)
             if networks.network == "none":  # an add-on may assign the addresses of pods itself
-                found.append(node)
+                result.append(node)
                 continue
             subnet = IPv4Network(node.subnet)
             if subnet.subnet_of(network) and not any(map(subnet.overlaps, taken)):
                 taken.append(subnet)
-                found.append(node)
-    return found
+                result.append(node)
+    return result
 
 
 def open_control_planes(nodes: Iterable[NodeState]) -> set[str]:
@@ -188,7 +188,7 @@ def _number(version: str) -> int:
     return int(minor_of(version).partition(".")[2] or 0)
 
 
-def to_forget(absent: Mapping[str, float], known: Collection[str]) -> list[str]:
+def to_forget(absent: Mapping[str, float], known_names: Collection[str]) -> list[str]:
     """Return the nodes that are not Ready, and whose machines the cluster has dropped."""
     lost = (name for name, seconds in absent.items() if seconds > REPLACE_SECONDS)
-    return sorted(name for name in lost if name not in known)
+    return sorted(name for name in lost if name not in known_names)

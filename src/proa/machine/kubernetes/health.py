@@ -60,12 +60,12 @@ def _node_and_pods(system: System, node: Node) -> Condition:
         state = State.UNHEALTHY if node.is_control_plane or error.status else State.UNREACHABLE
         return {NODE: _node(state, error.message)}
     running = {kubernetes.container_id(group) for group in kubernetes.containers(system)}
-    found = {NODE: of_node(stored, is_current=is_current)}
+    condition = {NODE: of_node(stored, is_current=is_current)}
     now = system.now()
     for pod in pods:
         if finding := of_pod(pod, running, now=now, booted=now - system.uptime):
-            found[part_of(pod)] = finding
-    return found
+            condition[part_of(pod)] = finding
+    return condition
 
 
 def _kubelet_problem() -> str:

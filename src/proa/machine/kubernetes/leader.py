@@ -85,10 +85,10 @@ class Leader:
         return record
 
     async def _planes(self, own: Etcd) -> list[ControlPlane]:
-        found = await members.listed(own)
-        up = await store.answering(own, found)
+        etcd_members = await members.listed(own)
+        up = await store.answering(own, etcd_members)
         now = self._system.monotonic()
-        absent = self._absent_planes.update({member.id for member in found} - up, now)
+        absent = self._absent_planes.update({member.id for member in etcd_members} - up, now)
         return [
             ControlPlane(
                 id=member.id,
@@ -97,7 +97,7 @@ class Leader:
                 is_learner=member.learner,
                 absent=max(absent[member.id], 0.001) if member.id in absent else 0,
             )
-            for member in found
+            for member in etcd_members
         ]
 
     async def _change_planes(
@@ -224,8 +224,8 @@ class Leader:
         absent = self._absent_nodes.update(not_ready, self._system.monotonic())
         if absent:
             entries, _ = await shared.entries(members.KNOWN)
-            known = {model.node_name(key.removeprefix(members.KNOWN)) for key in entries}
-            for name in decide.to_forget(absent, known):
+            known_names = {model.node_name(key.removeprefix(members.KNOWN)) for key in entries}
+            for name in decide.to_forget(absent, known_names):
                 print(f"deleting the lost node {name}", flush=True)
                 admin.delete(f"{api.NODES}/{name}")
 

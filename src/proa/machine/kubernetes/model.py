@@ -97,8 +97,8 @@ def node_name(machine: str) -> str:
 
 def minor_of(version: str) -> str:
     """Return the minor version in a text such as ``v1.34.3``, or ""."""
-    found = re.match(r"v?([0-9]+\.[0-9]+)", version)
-    return found[1] if found else ""
+    match = re.match(r"v?([0-9]+\.[0-9]+)", version)
+    return match[1] if match else ""
 
 
 @functools.cache
@@ -131,8 +131,8 @@ def load_node(system: System) -> Node | None:
 def require_node(system: System) -> Node:
     if node := load_node(system):
         return node
-    done = system.run(["systemctl", "show", "-P", "StatusText", "proa-kubernetes.service"], 60)
-    reason = f": {done.output.strip()}" if done.code == 0 and done.output.strip() else ""
+    result = system.run(["systemctl", "show", "-P", "StatusText", "proa-kubernetes.service"], 60)
+    reason = f": {result.output.strip()}" if result.code == 0 and result.output.strip() else ""
     message = f"this machine has not joined Kubernetes yet{reason}"
     raise MachineError(Code.UNEXPECTED, message, "see `journalctl -u proa-kubernetes`")
 

@@ -44,9 +44,9 @@ def _try_services(system: System, services: str) -> None:
         raise MachineError(Code.UNEXPECTED, f"{network.CNI_FILE} is missing")
     targets = (f"{IPv4Network(services)[1]}:443", f"{settings.dns_address(services)}:53")
     with _pod(system) as namespace:
-        done = system.run(["nsenter", f"--net={namespace}", *_CONNECT, *targets], 30)
-    if done.code != 0:
-        raise MachineError(Code.UNEXPECTED, done.output.strip())
+        result = system.run(["nsenter", f"--net={namespace}", *_CONNECT, *targets], 30)
+    if result.code != 0:
+        raise MachineError(Code.UNEXPECTED, result.output.strip())
 
 
 def connect(targets: list[str]) -> None:
@@ -75,8 +75,12 @@ def _pod(system: System) -> Iterator[str]:
 
 def _call_plugin(system: System, command: str, name: str) -> None:
     """Run the first plugin of the network (https://www.cni.dev/docs/spec/)."""
-    listed = json.loads(system.text(network.CNI_FILE))
-    plugin = {**listed["plugins"][0], "name": listed["name"], "cniVersion": listed["cniVersion"]}
+    network_list = json.loads(system.text(network.CNI_FILE))
+    plugin = {
+        **network_list["plugins"][0],
+        "name": network_list["name"],
+        "cniVersion": network_list["cniVersion"],
+    }
     variables = {
         **programs.ENVIRONMENT,
         "CNI_COMMAND": command,

@@ -27,5 +27,5 @@ def cached_during_shutdown(system: System, name: str, observe: Callable[[], str]
 
 
 def _has_begun(system: System) -> bool:
-    done = system.run(["busctl", "get-property", *_LOGIND, "PreparingForShutdown"], 10)
-    return done.output.strip() == "b true"
+    result = system.run(["busctl", "get-property", *_LOGIND, "PreparingForShutdown"], 10)
+    return result.output.strip() == "b true"

@@ -52,15 +52,15 @@ def address_of(member: Member) -> str:
 
 async def voters(etcd: Etcd) -> dict[str, str]:
     """Return the names of the members that vote, by their addresses."""
-    found = await members.listed(etcd)
-    return {address_of(member): member.name for member in found if not member.learner}
+    etcd_members = await members.listed(etcd)
+    return {address_of(member): member.name for member in etcd_members if not member.learner}
 
 
-async def answering(etcd: Etcd, found: Iterable[Member]) -> set[str]:
+async def answering(etcd: Etcd, etcd_members: Iterable[Member]) -> set[str]:
     """Return the IDs of the members that answer."""
-    listed = list(found)
-    results = await asyncio.gather(*(members.is_up(member, etcd.context) for member in listed))
-    return {member.id for member, is_up in zip(listed, results, strict=True) if is_up}
+    member_list = list(etcd_members)
+    results = await asyncio.gather(*(members.is_up(member, etcd.context) for member in member_list))
+    return {member.id for member, is_up in zip(member_list, results, strict=True) if is_up}
 
 
 async def load(etcd: Etcd) -> Record | None:

@@ -91,5 +91,5 @@ def _is_still_used(system: System, config: Config, turn: _Turn) -> bool:
 def _connect(system: System, turn: _Turn) -> Lock:
     if turn.fleet_lock:
         return FleetLock(turn.fleet_lock, turn.group, system.text("/etc/machine-id"), system)
-    found = replace(access.find(system), member="")  # its etcd keeps running
-    return EtcdLock(Etcd(found.urls, found.context), found, turn.group)
+    etcd_access = replace(access.find(system), member="")  # its etcd keeps running
+    return EtcdLock(Etcd(etcd_access.urls, etcd_access.context), etcd_access, turn.group)

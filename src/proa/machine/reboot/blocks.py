@@ -67,30 +67,30 @@ async def exchange(system: System, version: str, result: TrialOutcome | None = N
     """
     group = settings.read(system).group
     try:
-        found = access.find(system)
-        with contextlib.closing(Etcd(found.urls, found.context)) as etcd:
+        etcd_access = access.find(system)
+        with contextlib.closing(Etcd(etcd_access.urls, etcd_access.context)) as etcd:
             async with asyncio.timeout(_SECONDS):
                 entries, _ = await etcd.entries(turns.scope(group))
                 for key, marked in after_offer(entries, group, version).items():
                     await etcd.replace(key, json.dumps(marked), entries[key].changed)
-                changes = after_outcome(entries, group, found.name, result) if result else {}
+                changes = after_outcome(entries, group, etcd_access.name, result) if result else {}
                 for key, document in changes.items():
                     await (etcd.put(key, json.dumps(document)) if document else etcd.delete(key))
     except (EtcdError, MachineError, OSError):
         return None
-    return turns.failure(entries, group, version, found.name)
+    return turns.failure(entries, group, version, etcd_access.name)
 
 
 async def wait_until_spared(system: System, seconds: float) -> None:
     """Wait until the services of the cluster can spare this machine, as long as it answers."""
     with contextlib.suppress(EtcdError, MachineError, OSError):
-        found = access.find(system)
-        with contextlib.closing(Etcd(found.urls, found.context)) as etcd:
+        etcd_access = access.find(system)
+        with contextlib.closing(Etcd(etcd_access.urls, etcd_access.context)) as etcd:
             async with asyncio.timeout(seconds):
                 while True:
                     started = turns.places((await etcd.entries(turns.STARTED))[0], turns.STARTED)
                     instances, _ = await etcd.entries(services.SERVICES)
                     down = {place.name for place in started}
-                    if not any(turns.missed_services(instances, found.name, down)):
+                    if not any(turns.missed_services(instances, etcd_access.name, down)):
                         return
                     await asyncio.sleep(2)

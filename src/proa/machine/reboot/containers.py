@@ -82,10 +82,10 @@ def check(system: System, root: str) -> None:
     lost = [path for path in ("/tmp",) if system.path(path).is_mount()]  # noqa: S108
     if not system.path(root + _RENEWS_VOLUMES).exists():
         lost.append("/etc")
-    for found in docker.inspected(system) if docker.is_active(system) else ():
-        for volume in volumes.of(found):
+    for container in docker.inspected(system) if docker.is_active(system) else ():
+        for volume in volumes.of(container):
             if any(map(volume.source.is_relative_to, lost)):
-                raise _unsupported(f"{found['Name'].removeprefix('/')} uses {volume.source}")
+                raise _unsupported(f"{container['Name'].removeprefix('/')} uses {volume.source}")
     # Docker would give such a mount to restarted containers, too.
     for mount in mounts(system):
         if mount.endswith("/_data") and _device(system, mount) == _device(system, "/etc"):
@@ -97,8 +97,8 @@ def series(version: str) -> str:
 
     Docker supports ``live-restore`` only between patch releases.
     """
-    found = re.search(r"\s+v?(\d+\.\d+)", version)
-    return found[1] if found else "none"
+    match = re.search(r"\s+v?(\d+\.\d+)", version)
+    return match[1] if match else "none"
 
 
 def _device(system: System, path: str) -> int:
@@ -120,15 +120,15 @@ def units(system: System) -> Iterator[tuple[str, str, str]]:
 
 def name_in(command: Sequence[str], names: Collection[str]) -> str:
     """Return the one of the containers ``names`` that a command waits for, or ""."""
-    found: Sequence[str] = ()
+    candidates: Sequence[str] = ()
     if Path(command[0]).name == "docker":
         if command[1:2] == ["run"]:
             options = itertools.pairwise(command)
-            found = [value for option, value in options if option == "--name"]
-            found += [word[7:] for word in command if word.startswith("--name=")]
+            candidates = [value for option, value in options if option == "--name"]
+            candidates += [word[7:] for word in command if word.startswith("--name=")]
         elif command[1:2] in (["start"], ["attach"]):
-            found = command[-1:]
-    return next((name for name in found if name in names), "")
+            candidates = command[-1:]
+    return next((name for name in candidates if name in names), "")
 
 
 def prepare(system: System) -> bool:
@@ -138,9 +138,9 @@ def prepare(system: System) -> bool:
         return False
     if active:
         info = _info(system)
-        found = (info["Driver"], info["CgroupDriver"], info["DockerRootDir"])
-        if found != ("overlay2", "systemd", "/var/lib/docker"):
-            raise _unsupported(f"Docker uses {', '.join(found)}")
+        setup = (info["Driver"], info["CgroupDriver"], info["DockerRootDir"])
+        if setup != ("overlay2", "systemd", "/var/lib/docker"):
+            raise _unsupported(f"Docker uses {', '.join(setup)}")
         _check_disks(system)
         if info["Swarm"]["LocalNodeState"] != "inactive":
             raise _unsupported("this machine belongs to a Docker swarm")
@@ -154,8 +154,8 @@ def _check_disks(system: System) -> None:
     """Reject mounts of Docker's directory that need a service, because all services stop."""
     for mount in mounts(system):
         if re.fullmatch(_DISKS, mount):
-            found = system.output("findmnt", "-nr", "-o", "FSTYPE,OPTIONS", "--mountpoint", mount)
-            if need := re.search(r"(?m)^(autofs|fuse|nfs|cifs|ceph)|_netdev", found):
+            output = system.output("findmnt", "-nr", "-o", "FSTYPE,OPTIONS", "--mountpoint", mount)
+            if need := re.search(r"(?m)^(autofs|fuse|nfs|cifs|ceph)|_netdev", output):
                 raise _unsupported(f"{mount} is not a plain mount of a local disk ({need[0]})")
 
 
@@ -216,10 +216,10 @@ def _groups(system: System) -> Iterator[Path]:
 def mounts(system: System) -> list[str]:
     """Return the file systems and network namespaces that containers use, parents first."""
     points = {line.split()[4] for line in system.text("/proc/self/mountinfo").splitlines()}
-    found = set(filter(_MOUNTS.fullmatch, points))
+    mount_points = set(filter(_MOUNTS.fullmatch, points))
     if kubernetes.is_enabled(system):
-        found.update(point for point in points if re.fullmatch(pods.MOUNTS, point))
-    return sorted(found)
+        mount_points.update(point for point in points if re.fullmatch(pods.MOUNTS, point))
+    return sorted(mount_points)
 
 
 # --- After the update ---------------------------------------------------------------------------
@@ -246,17 +246,17 @@ def renew_volumes(system: System) -> None:
     if not docker.is_active(system):
         return
     names = [
-        found["Name"].removeprefix("/")
-        for found in docker.inspected(system)
-        if not volumes.renew(system, found["State"]["Pid"], list(volumes.of(found)))
+        container["Name"].removeprefix("/")
+        for container in docker.inspected(system)
+        if not volumes.renew(system, container["State"]["Pid"], list(volumes.of(container)))
     ]
     owners = {name: unit for unit, name, _ in units(system)} if names else {}
     for name in names:
         print(f"restarting {name}: it uses files of the host that the update has replaced")
         unit = owners.get(name)
         command = ["systemctl", "restart", unit] if unit else ["docker", "restart", name]
-        if (done := system.run(command, 120)).code != 0:
-            print(f"cannot restart {name}: {done.output.strip()}")
+        if (result := system.run(command, 120)).code != 0:
+            print(f"cannot restart {name}: {result.output.strip()}")
 
 
 def outdated(system: System) -> tuple[str, ...]:

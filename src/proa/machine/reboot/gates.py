@@ -179,15 +179,15 @@ def blocker(system: System, config: Config, reboot: Reboot) -> Wait | None:
 def _users(system: System, config: Config, what: str) -> Wait | None:
     """Give users and programs time to finish. Each is warned when the machine could reboot."""
     warned = read(system, WARNED)
-    found = {*_logged_in(system), *_inhibitors(system)}
-    if new := found - warned.keys():
+    users = {*_logged_in(system), *_inhibitors(system)}
+    if new := users - warned.keys():
         warned = {**warned, **dict.fromkeys(new, system.uptime)}
         write(system, WARNED, warned)
         _warn(system, f"{what} starts in {_minutes(config.reboot_delay)} and ends your session.")
-    left = max((warned[name] + config.reboot_delay - system.uptime for name in found), default=0)
+    left = max((warned[name] + config.reboot_delay - system.uptime for name in users), default=0)
     if left <= 0:
         return None
-    reason = f"it starts in {_minutes(left)}; in use by {', '.join(sorted(found))}"
+    reason = f"it starts in {_minutes(left)}; in use by {', '.join(sorted(users))}"
     # Check often at first: the session that has started the update may end right away.
     seconds = min(left, 1 + config.reboot_delay - left, 10)
     return Wait(reason, seconds, from_blocker=True, kind=RebootWaitKind.COUNTDOWN)
@@ -230,12 +230,12 @@ def _terminals(system: System) -> dict[Path, int]:
     """Return the pseudo terminals with their owners, except for the console of a container."""
     console = system.path("/dev/console")
     used = console.stat().st_rdev if console.exists() else -1
-    found = {}
+    owners = {}
     for path in system.path("/dev/pts").glob("[0-9]*"):
         with contextlib.suppress(FileNotFoundError):  # its session has just ended
             if (terminal := path.stat()).st_rdev != used:
-                found[path] = terminal.st_uid
-    return found
+                owners[path] = terminal.st_uid
+    return owners
 
 
 def _inhibitors(system: System) -> set[str]:
@@ -254,8 +254,8 @@ def _inhibitors(system: System) -> set[str]:
 
 def _ask_logind(system: System, *command: str) -> Any:
     """Return the JSON that a command prints, or None if it fails."""
-    done = system.run(command, 60)
-    return _parsed(done.output) if done.code == 0 else None
+    result = system.run(command, 60)
+    return _parsed(result.output) if result.code == 0 else None
 
 
 def _warn(system: System, message: str) -> None:

@@ -100,7 +100,7 @@ class EtcdLock:
         if self._mine is not None and self._mine.ticket not in ("", ticket, LOCKED_BY_HAND):
             reason = f"another machine with the name {self._me.name} is rebooting"
             return Wait(reason, _OWN_SECONDS, self._mine.since)
-        wanted = replace(
+        request = replace(
             self._me,
             running=reboot.running,
             next=reboot.next,
@@ -112,33 +112,33 @@ class EtcdLock:
         )
         if self._mine is None or not self._mine.ticket:
             keep = False
-            found = await self._blocker(now, wanted)
-            if await self._enter(wanted, found, again=not renewed):
+            blocker = await self._blocker(now, request)
+            if await self._enter(request, blocker, again=not renewed):
                 now = await self._look()
-                found = await self._blocker(now, wanted)
-            if found:
-                return _wait_for(found)
-            started = replace(wanted, ticket=ticket, since=round(time.time()))
+                blocker = await self._blocker(now, request)
+            if blocker:
+                return _wait_for(blocker)
+            started = replace(request, ticket=ticket, since=round(time.time()))
         else:
             mine = self._mine
             keep = keep or self._mine.ticket == LOCKED_BY_HAND
-            started = replace(wanted, ticket=ticket, since=mine.since, problem=mine.problem)
-            if keep and (found := await self._blocker(now, started)):
-                return _wait_for(found)
+            started = replace(request, ticket=ticket, since=mine.since, problem=mine.problem)
+            if keep and (blocker := await self._blocker(now, started)):
+                return _wait_for(blocker)
         if self._mine is not None and self._mine != started:
             await self._move(STARTED, started)
             now = await self._look()
         # This look decides, and not the answers to requests, which can get lost.
         if self._mine is None or self._mine.ticket != ticket:
             return _LOST
-        if found := await self._blocker(now, self._mine):
+        if blocker := await self._blocker(now, self._mine):
             if keep:
-                return _wait_for(found)
+                return _wait_for(blocker)
             # A machine of another group may have started at the same moment. Next time, one of them
             # shall be faster.
-            await self._enter(wanted, found, again=True)
+            await self._enter(request, blocker, again=True)
             pause = random.uniform(0, _COLLISION_SECONDS)  # noqa: S311 (no secret)
-            return replace(_wait_for(found), seconds=pause)
+            return replace(_wait_for(blocker), seconds=pause)
         if self._member:
             await self._hand_over()
         return None
@@ -154,19 +154,19 @@ class EtcdLock:
         self._lease = await self._etcd.lease(_LEASE_SECONDS)
         return False
 
-    async def _enter(self, wanted: Place, found: Blocker | None, *, again: bool) -> bool:
+    async def _enter(self, request: Place, blocker: Blocker | None, *, again: bool) -> bool:
         """Wait in the queue, or outside of it for a blocker of this machine's own.
 
         Returns whether the place has changed.
         """
-        prefix = f"{QUEUE}{wanted.group}/"
-        if found is not None and found.own:
+        prefix = f"{QUEUE}{request.group}/"
+        if blocker is not None and blocker.own:
             prefix = BLOCKED
-            wanted = replace(wanted, problem=found.reason[: turns.MAX_TEXT])
+            request = replace(request, problem=blocker.reason[: turns.MAX_TEXT])
         mine = self._mine
-        if not again and mine == wanted and mine.key.startswith(prefix):
+        if not again and mine == request and mine.key.startswith(prefix):
             return False
-        await self._move(prefix, wanted)
+        await self._move(prefix, request)
         return True
 
     async def _look(self) -> Situation:
@@ -201,9 +201,9 @@ class EtcdLock:
         return self._now
 
     async def _blocker(self, now: Situation, me: Place) -> Blocker | None:
-        found = turns.blocker(now, me)
-        if found is not None or not self._member:
-            return found
+        blocker = turns.blocker(now, me)
+        if blocker is not None or not self._member:
+            return blocker
         # Without this member and another one, the cluster may have no quorum.
         for machine in (await members.health(self._etcd)).machines:
             if machine.role == "client" or machine.name == self._member:
@@ -216,9 +216,9 @@ class EtcdLock:
     async def _hand_over(self) -> None:
         """Let another member lead, so that the cluster does not pause."""
         with contextlib.suppress(EtcdError):  # then they elect a new leader after the reboot
-            found = await members.listed(self._etcd)
-            mine = next((member for member in found if member.name == self._member), None)
-            voters = (member for member in found if member != mine and not member.learner)
+            etcd_members = await members.listed(self._etcd)
+            mine = next((member for member in etcd_members if member.name == self._member), None)
+            voters = (member for member in etcd_members if member != mine and not member.learner)
             other = next(voters, None)
             if mine is None or other is None:
                 return
@@ -283,8 +283,8 @@ class EtcdLock:
                 return
 
 
-def _wait_for(found: Blocker) -> Wait:
-    return Wait(found.reason, _OWN_SECONDS if found.own else _TURN_SECONDS, found.since)
+def _wait_for(blocker: Blocker) -> Wait:
+    return Wait(blocker.reason, _OWN_SECONDS if blocker.own else _TURN_SECONDS, blocker.since)
 
 
 # --- FleetLock ----------------------------------------------------------------------------------

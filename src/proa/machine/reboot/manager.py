@@ -133,6 +133,6 @@ def prepare_quiet_update(system: System) -> bool:
 
 
 def _systemctl(system: System, command: str) -> None:
-    done = system.run(["systemctl", command, "--no-block", UNIT], 60)
-    if done.code != 0:
-        raise MachineError(Code.UNEXPECTED, f"cannot {command} {UNIT}: {done.output.strip()}")
+    result = system.run(["systemctl", command, "--no-block", UNIT], 60)
+    if result.code != 0:
+        raise MachineError(Code.UNEXPECTED, f"cannot {command} {UNIT}: {result.output.strip()}")

@@ -48,9 +48,9 @@ def stand_in(system: System) -> None:
     file = system.path(_FORWARDING)
     file.write_text(forwarding(system.text(_SERVERS)) if may_forward(system) else "")
     file.chmod(0o644)
-    done = system.run(["systemctl", "restart", _STAND_IN], 120)
-    if done.code != 0:
-        print(f"names will not work during the update: {done.output.strip()}")
+    result = system.run(["systemctl", "restart", _STAND_IN], 120)
+    if result.code != 0:
+        print(f"names will not work during the update: {result.output.strip()}")
 
 
 def may_forward(system: System) -> bool:

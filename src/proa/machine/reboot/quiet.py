@@ -204,9 +204,11 @@ def _next_root(system: System, device: str, *, keep: bool = False) -> Iterator[N
         system.output("mount", "--bind", "/run", f"{root}/run")
         system.output("mount", "--make-private", f"{root}/run")
         for mount in containers.mounts(system):
-            done = system.run(["mount", "--bind", "--make-private", mount, f"{root}{mount}"], 60)
-            if done.code != 0 and mount in containers.mounts(system):  # it has not just ended
-                raise MachineError(Code.UNEXPECTED, f"cannot mount {mount}: {done.output.strip()}")
+            result = system.run(["mount", "--bind", "--make-private", mount, f"{root}{mount}"], 60)
+            if result.code != 0 and mount in containers.mounts(system):  # it has not just ended
+                raise MachineError(
+                    Code.UNEXPECTED, f"cannot mount {mount}: {result.output.strip()}"
+                )
         yield
     except (MachineError, OSError):
         keep = False

@@ -405,10 +405,10 @@ def connect(system: System, config: Config, strategy: str, lock: Lock | None = N
         return FleetLock(config.fleet_lock, config.group, system.text("/etc/machine-id"), system)
     if strategy != "etcd-lock":
         return None
-    found = access.find(system)
+    etcd_access = access.find(system)
     if not isinstance(lock, EtcdLock):
-        lock = EtcdLock(Etcd(found.urls, found.context), found, config.group)
-    lock.update(found, config.group)
+        lock = EtcdLock(Etcd(etcd_access.urls, etcd_access.context), etcd_access, config.group)
+    lock.update(etcd_access, config.group)
     return lock
 
 

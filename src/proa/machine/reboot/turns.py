@@ -80,27 +80,27 @@ class Place:
 
 def places(entries: Mapping[str, KeyValue], prefix: str) -> list[Place]:
     """Return the places under a prefix, the oldest first. Any local user can write to them."""
-    found = [
+    result = [
         _place(key, entry)
         for key, entry in entries.items()
         if key.startswith(prefix) and _NAME.fullmatch(key.rpartition("/")[2])
     ]
-    return sorted(found, key=lambda place: place.created)
+    return sorted(result, key=lambda place: place.created)
 
 
 def _place(key: str, entry: KeyValue) -> Place:
-    found = entry.document
+    document = entry.document
     words = {
-        name: printable(str(found.get(name, "")))[:MAX_TEXT]
+        name: printable(str(document.get(name, "")))[:MAX_TEXT]
         for name in ("group", "running", "next", "by", "ticket", "problem", "app")
     }
-    since = found.get("since")
+    since = document.get("since")
     return Place(
         name=key.rpartition("/")[2],
         since=since if isinstance(since, int) and 0 <= since < 1 << 40 else 0,
-        whole_group=bool(found.get("whole_group")),
-        member=bool(found.get("member")),
-        forced=bool(found.get("forced")),
+        whole_group=bool(document.get("whole_group")),
+        member=bool(document.get("member")),
+        forced=bool(document.get("forced")),
         key=key,
         created=entry.created,
         changed=entry.changed,
@@ -166,25 +166,25 @@ def failed_machines(entry: KeyValue | None) -> dict[str, object]:
     """Return the machines that have judged a version bad, with their reasons."""
     if entry is None or entry.document.get("inconclusive"):
         return {}
-    found = entry.document
+    document = entry.document
     earlier = entry.document.get("earlier")
-    last = {str(found.get("machine", "?")): found.get("reason", "?")}
+    last = {str(document.get("machine", "?")): document.get("reason", "?")}
     return {**earlier, **last} if isinstance(earlier, dict) else last
 
 
 def notices(entries: Mapping[str, KeyValue]) -> list[str]:
     """Return what keeps machines from rebooting: stops and failed updates of all groups."""
-    found = []
+    lines = []
     for key in entries:
         group, _, rest = key.removeprefix(f"{REBOOTS}groups/").partition("/")
         if key == f"{REBOOTS}stopped":
-            found.append(stopped(entries, ""))
+            lines.append(stopped(entries, ""))
         elif rest == "stopped":
-            found.append(stopped(entries, group))
+            lines.append(stopped(entries, group))
         elif rest.startswith("failed/") and not entries[key].document.get("replaced"):
             text = failure(entries, group, rest.removeprefix("failed/"))
-            found.append(f"updates of {printable(group)} are stopped: {text}")
-    return found
+            lines.append(f"updates of {printable(group)} are stopped: {text}")
+    return lines
 
 
 # --- The decision -------------------------------------------------------------------------------

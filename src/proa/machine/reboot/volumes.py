@@ -97,12 +97,12 @@ def _renew(system: System, pid: int, volume: Volume) -> bool:
 
 
 def _mounts(mountinfo: str) -> dict[str, Mount]:
-    found = {}
+    mounts = {}
     for words in map(str.split, mountinfo.splitlines()):
         major, minor = map(int, words[2].split(":"))
         kind = words[words.index("-") + 1]
-        found[words[0]] = Mount(words[0], words[1], os.makedev(major, minor), kind)
-    return found
+        mounts[words[0]] = Mount(words[0], words[1], os.makedev(major, minor), kind)
+    return mounts
 
 
 def _processes(pid: int) -> Iterator[Path]:

@@ -17,9 +17,9 @@ _LINE = r"(?ai)(?:export\s+)?([a-z_][\w-]*)\s*(?:=|:(?!//))(.*)"
 _URL = r"""((?:[^\s"'#]*://|[\w.-]+(?=\\\S*@))(?:[^\s"'\\]|\\\w)*)(\s+#.*)?"""
 
 
-def parse(content: bytes, known: Collection[str]) -> tuple[dict[str, str], list[str]]:
-    """Return the values of the ``known`` keys, and a warning for each line that is ignored."""
-    keys = {key.upper(): key for key in known}
+def parse(content: bytes, valid_keys: Collection[str]) -> tuple[dict[str, str], list[str]]:
+    """Return the values of ``valid_keys``, and a warning for each line that is ignored."""
+    keys = {key.upper(): key for key in valid_keys}
     values = {}
     warnings = []
     for number, line in enumerate(map(str.strip, plain(decode(content)).splitlines()), 1):

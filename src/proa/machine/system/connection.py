@@ -102,14 +102,14 @@ def connect(host: str, port: int, idle: float, end: float, within: float = 0) ->
     The addresses of a host share this time, so that a silent one leaves some for the others.
     """
     # In a URL, the zone of an address follows "%25" (RFC 6874).
-    found = socket.getaddrinfo(host.replace("%25", "%"), port, 0, socket.SOCK_STREAM)
+    addresses = socket.getaddrinfo(host.replace("%25", "%"), port, 0, socket.SOCK_STREAM)
     until = time.monotonic() + _wait(within or idle, end)
     errors: list[OSError] = []
-    for number, (family, kind, protocol, _, address) in enumerate(found):
+    for number, (family, kind, protocol, _, address) in enumerate(addresses):
         try:
             with contextlib.ExitStack() as on_error:
                 sock = on_error.enter_context(socket.socket(family, kind, protocol))
-                sock.settimeout(_wait(math.inf, until) / (len(found) - number))
+                sock.settimeout(_wait(math.inf, until) / (len(addresses) - number))
                 sock.connect(address)
                 sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 on_error.pop_all()

@@ -143,8 +143,8 @@ def _read_file(url: str, start: int, end: int, size: int | None = None) -> Itera
     """Yield a part of a local file. A missing one has the status 404, unless its disk is gone."""
     path = Path(unquote(url.removeprefix(_FILE)))
     try:
-        if size not in (None, found := path.stat().st_size):
-            message = f"the file has {found} bytes instead of the signed {size}"
+        if size not in (None, actual := path.stat().st_size):
+            message = f"the file has {actual} bytes instead of the signed {size}"
             raise WrongSize(message, place=shown(url), temporary=False)
         if not path.is_file():  # a pipe or a device may never end
             raise FetchError("it is not a regular file", place=shown(url), temporary=False)

@@ -69,7 +69,7 @@ def own_etcd(system: System) -> OwnEtcd | None:
     specifiers = {"%m": system.text("/etc/machine-id"), "%H": host, "%l": host.partition(".")[0]}
 
     def expanded(text: str) -> str:
-        return re.sub("%[mHl]", lambda found: specifiers[found[0]], text)
+        return re.sub("%[mHl]", lambda match: specifiers[match[0]], text)
 
     # Many machines cannot reach the public address that they advertise.
     urls = expanded(endpoint or f"{LOCAL},{etcd.get('ETCD_ADVERTISE_CLIENT_URLS', '')}")

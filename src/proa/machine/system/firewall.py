@@ -75,14 +75,14 @@ class Rule:
 
 def parse(text: str) -> Rule:
     """Return the rule in an entry of ``proa.firewall``, or raise ValueError with a reason."""
-    found = _RULE.fullmatch(" ".join(text.split()))
-    if found is None:
+    match = _RULE.fullmatch(" ".join(text.split()))
+    if match is None:
         raise ValueError('is not a port like 80, 53/udp, 8000-8100 or "5432 from 10.0.0.0/8"')
-    if found["first"]:
-        first = int(found["first"])
-        last = int(found["last"] or first)
-        protocol = found["protocol"] or "tcp"
-    elif found["source"] or found["interface"]:
+    if match["first"]:
+        first = int(match["first"])
+        last = int(match["last"] or first)
+        protocol = match["protocol"] or "tcp"
+    elif match["source"] or match["interface"]:
         first = 1
         last = LAST_PORT
         protocol = ALL
@@ -94,9 +94,9 @@ def parse(text: str) -> Rule:
         first=first,
         last=last,
         protocol=protocol,
-        source=_network(found["source"]) if found["source"] else None,
-        interface=found["interface"] or "",
-        immediately=bool(found["immediately"]),
+        source=_network(match["source"]) if match["source"] else None,
+        interface=match["interface"] or "",
+        immediately=bool(match["immediately"]),
     )
 
 

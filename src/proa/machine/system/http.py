@@ -224,15 +224,15 @@ def _open(
 ) -> tuple[Connection, SplitResult | None]:
     """Return a connection that is ready for a request, and the proxy if that receives it."""
     scheme, host, port = _server(parts)
-    chosen, is_optional = _proxy_for(parts) if proxy else ("", False)
+    proxy_url, is_optional = _proxy_for(parts) if proxy else ("", False)
     connection = through = None
-    if not chosen:
+    if not proxy_url:
         connection = connect(host, port, idle, end)
     elif is_optional:
         with contextlib.suppress(OSError):
             connection = connect(host, port, idle, end, _DIRECT_SECONDS)
     if connection is None:
-        connection, through = _open_proxy(chosen, parts, idle, end)
+        connection, through = _open_proxy(proxy_url, parts, idle, end)
     if scheme == "http":
         return connection, through
     with _closed_on_error(connection):

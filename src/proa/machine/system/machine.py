@@ -173,11 +173,11 @@ class System:
 
     def output(self, *command: str) -> str:
         """Run a command and return its output, or raise :class:`MachineError`."""
-        done = self.run(command, 600)
-        if done.code != 0:
-            message = f"`{' '.join(command[:3])}` failed: {done.output.strip()}"
+        result = self.run(command, 600)
+        if result.code != 0:
+            message = f"`{' '.join(command[:3])}` failed: {result.output.strip()}"
             raise MachineError(Code.UNEXPECTED, message)
-        return done.output
+        return result.output
 
     @property
     def _quiet_start(self) -> Sequence[str]:

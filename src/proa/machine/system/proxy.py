@@ -47,19 +47,19 @@ def of_program(root: Path) -> dict[str, str]:
 
 def of_updater(root: Path) -> dict[str, str]:
     """Return the settings in the owner's drop-ins for the updater."""
-    found: dict[str, str] = {}
+    settings: dict[str, str] = {}
     for unit in _UPDATERS:
-        found |= _settings(unitfile.environment(root, unit))
-    return found
+        settings |= _settings(unitfile.environment(root, unit))
+    return settings
 
 
 def _settings(variables: Mapping[str, str]) -> dict[str, str]:
     """Return ``http_proxy``, ``https_proxy`` and ``no_proxy``, as far as they are set."""
     # Lower case sorts last, and wins.
-    found = {name.lower(): variables[name] for name in sorted(variables) if name.lower() in KEYS}
-    if for_all := found.pop("all_proxy", ""):
-        found |= {key: found.get(key) or for_all for key in PROXIES}
-    return found
+    settings = {name.lower(): variables[name] for name in sorted(variables) if name.lower() in KEYS}
+    if for_all := settings.pop("all_proxy", ""):
+        settings |= {key: settings.get(key) or for_all for key in PROXIES}
+    return settings
 
 
 def choose(settings: Mapping[str, str], scheme: str, host: str, port: int) -> str:
@@ -73,9 +73,9 @@ def choose(settings: Mapping[str, str], scheme: str, host: str, port: int) -> st
 
 def exceptions(settings: Mapping[str, str]) -> list[str]:
     """Return the servers that are reached directly, in a form that curl and Docker understand."""
-    listed = settings.get("no_proxy", "").lower().replace(",", " ").split()
-    listed = [re.sub(r"^\*(?=\.)|^\[(.*)\]$", r"\1", entry) for entry in listed]
-    return ["*"] if "*" in listed else list(dict.fromkeys((*listed, *DIRECT)))
+    entries = settings.get("no_proxy", "").lower().replace(",", " ").split()
+    entries = [re.sub(r"^\*(?=\.)|^\[(.*)\]$", r"\1", entry) for entry in entries]
+    return ["*"] if "*" in entries else list(dict.fromkeys((*entries, *DIRECT)))
 
 
 def _matches(entry: str, host: str, port: int) -> bool:

@@ -41,8 +41,8 @@ def read(system: System, since: float, last_lines: str = "") -> BootLog:
     previous = ["--boot=-1"]
     if system.updated_quietly:  # for the journal, it is still the same boot
         previous = ["--boot=0", f"--until=@{system.now() - system.uptime:.0f}"]
-    done = system.run([*_JOURNAL, *_SOURCES, *previous], 60)
-    journal = done.output.strip() if done.code == 0 else ""
+    result = system.run([*_JOURNAL, *_SOURCES, *previous], 60)
+    journal = result.output.strip() if result.code == 0 else ""
     panic = _last_panic(system, since)
     cause = _CAUSE.search(panic)
     log = omaha.end_of_log(f"{journal}\n{panic}")

@@ -52,15 +52,15 @@ _RIGHT_PLACE = {
 
 def parse(path: str, content: bytes) -> tuple[dict[str, str], list[str]]:
     """Return the settings in one of the files, and warnings about its other lines."""
-    found, warnings = conf.parse(content, _RIGHT_PLACE)
-    misplaced = (key for key in found if key not in PLACES[path])
+    values, warnings = conf.parse(content, _RIGHT_PLACE)
+    misplaced = (key for key in values if key not in PLACES[path])
     warnings += (f"{key} has no effect here; set it in {_RIGHT_PLACE[key]}" for key in misplaced)
-    return normalized(path, found), warnings
+    return normalized(path, values), warnings
 
 
-def normalized(place: str, found: Mapping[str, str]) -> dict[str, str]:
+def normalized(place: str, assignments: Mapping[str, str]) -> dict[str, str]:
     """Return the settings that count in a place, with one name and one spelling for each."""
-    values = {key: text.strip() for key, text in found.items() if key in PLACES[place]}
+    values = {key: text.strip() for key, text in assignments.items() if key in PLACES[place]}
     for key in (_START, _LENGTH):
         if text := values.pop(f"LOCKSMITHD_{key}", ""):  # locksmith prefers these names
             values[key] = text
@@ -110,14 +110,14 @@ def windows(values: Mapping[str, str]) -> tuple[list[tuple[str, float]], str]:
     if bool(start) != bool(length):
         return [], f"{_START} and {_LENGTH} need each other"
     texts = [f"{start} +{length}" if start else "", *values.get("REBOOT_WINDOWS", "").split(";")]
-    found = []
+    result = []
     for text in filter(None, map(str.strip, texts)):
         start, _, length = text.rpartition("+")
         seconds = _duration(length.strip().lower())
         if not start or start.startswith("-") or not seconds:
             return [], f"the reboot window {text} is invalid"
-        found.append((" ".join(start.split()), seconds))
-    return found, ""
+        result.append((" ".join(start.split()), seconds))
+    return result, ""
 
 
 def _duration(text: str) -> float:
@@ -148,10 +148,10 @@ def check(path: str, content: bytes) -> list[str]:
 
 def check_windows(values: Mapping[str, str]) -> list[str]:
     """Return warnings about the reboot windows in these settings."""
-    found, invalid = windows(values)
+    parsed, invalid = windows(values)
     if invalid:
         return [invalid]
-    return [never_opens(start) for start, _ in found if not _may_be_event(start)]
+    return [never_opens(start) for start, _ in parsed if not _may_be_event(start)]
 
 
 def _may_be_event(text: str) -> bool:
@@ -162,9 +162,9 @@ def _may_be_event(text: str) -> bool:
     hours = _list_or_range(r"([01]?\d|2[0-3])")
     minutes = _list_or_range(r"[0-5]?\d")
     time = rf"{hours}:{minutes}(:[\d*,./]+)? "
-    named = r"(?i:(minute|hour|dai|week|month|quarter|year|(semi|bi)?-?annual)ly|@\d+) "
+    keywords = r"(?i:(minute|hour|dai|week|month|quarter|year|(semi|bi)?-?annual)ly|@\d+) "
     zone = r"((?i:utc)|GB|NZ|[A-Z]{3}|[A-Z][\w/+-]{3,}) "
-    event = rf"(?a)({named}|({days})?({date})?({time})?)(?<= )({zone})?"
+    event = rf"(?a)({keywords}|({days})?({date})?({time})?)(?<= )({zone})?"
     return re.fullmatch(event, re.sub(r"\b0+(?=\d)", "", f"{text} ")) is not None
 
 

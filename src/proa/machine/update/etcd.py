@@ -57,5 +57,5 @@ def installed(system: System) -> tuple[int, int]:
 
 
 def _minor(text: str) -> tuple[int, int]:
-    found = re.search(r"(\d+)\.(\d+)\.\d", text)
-    return (int(found[1]), int(found[2])) if found else (0, 0)
+    match = re.search(r"(\d+)\.(\d+)\.\d", text)
+    return (int(match[1]), int(match[2])) if match else (0, 0)

@@ -119,12 +119,12 @@ def published(system: System, names: Collection[str]) -> dict[str, bool]:
     """
     base = _repository(system)
     target = f"{running(system).version}/{manifest.MANIFEST}"
-    found = {}
+    availability = {}
     with contextlib.suppress(*_UNREADABLE):
         for name in names:
             part = variant.qualified(name, system.architecture)
-            found[name] = target in _targets(f"{base}{manifest.EXTENSIONS}/{part}/")
-    return found
+            availability[name] = target in _targets(f"{base}{manifest.EXTENSIONS}/{part}/")
+    return availability
 
 
 def _targets(repository: str) -> set[str]:

@@ -100,8 +100,8 @@ def _check(system: System, trial: Trial, report: Report, seconds: float) -> Boot
             trial.disarm()  # the reboot that it was armed for has not started it
             expect_reboot(system)
         _resume_after_plain_reboot(system, report)
-        found = observe.settle(system, None, seconds, report)
-        result = BootResult(trial.version, phase, save(system, trial, found))
+        condition = observe.settle(system, None, seconds, report)
+        result = BootResult(trial.version, phase, save(system, trial, condition))
     outcome = Store(system).load().outcome
     if arguments and not result.reboot:
         arguments.settle()
@@ -257,14 +257,14 @@ def seconds_left(system: System) -> float | None:
 
 def save(system: System, trial: Trial, condition: Condition) -> tuple[str, ...]:
     """Save the problems of this machine for `proactl status`, and return them."""
-    found = health.problems(condition)
-    reasons = tuple(found.values())
+    problems = health.problems(condition)
+    reasons = tuple(problems.values())
     checked = HealthCheck(
         time=system.now(),
         boot_id=system.boot_id,
         version=trial.version,
         reasons=reasons,
-        parts=tuple(found),
+        parts=tuple(problems),
     )
     trial.record(lambda state: replace(state, health=checked))
     return reasons

@@ -23,8 +23,8 @@ def trigger(system: System) -> str:
     $TRIGGER_UNIT does not tell: systemd keeps its first value for all later starts of a service.
     """
     command = ["systemctl", "list-units", "--state=running", "--plain", "--no-legend", "--full"]
-    listed = system.run([*command, f"{_EVERY}*.timer", f"{_ONCE}*.timer"], 60).output
-    return next((word for word in listed.split() if word.startswith((_EVERY, _ONCE))), "")
+    output = system.run([*command, f"{_EVERY}*.timer", f"{_ONCE}*.timer"], 60).output
+    return next((word for word in output.split() if word.startswith((_EVERY, _ONCE))), "")
 
 
 def retry_seconds(system: System) -> int:
@@ -50,8 +50,8 @@ def follow(system: System, interval: int | None, *, once: bool = False) -> None:
     if active:
         system.run(["systemctl", "stop", *active], 60)
     if names:
-        chosen = names[int.from_bytes(os.urandom(4)) % len(names)]
-        system.run(["systemctl", "start", chosen], 60)
+        timer = names[int.from_bytes(os.urandom(4)) % len(names)]
+        system.run(["systemctl", "start", timer], 60)
 
 
 def _timers(system: System) -> tuple[bool, list[str]]:

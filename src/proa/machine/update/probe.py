@@ -54,13 +54,13 @@ class Probe:
     def __init__(self, system: System, before: Condition) -> None:
         self._system = system
         self._parts = [part for part in before if Kind.of(part) is Kind.UPDATER]
-        self._found: Condition = {}
+        self._findings: Condition = {}
 
     def __call__(self) -> Condition:
-        if self._parts and (not self._found or health.problems(self._found)):
-            found = {**prerequisites(self._system), PART: self._ask()}
-            self._found = {part: found[part] for part in self._parts if part in found}
-        return self._found
+        if self._parts and (not self._findings or health.problems(self._findings)):
+            observed = {**prerequisites(self._system), PART: self._ask()}
+            self._findings = {part: observed[part] for part in self._parts if part in observed}
+        return self._findings
 
     def _ask(self) -> Finding:
         system = self._system
@@ -68,11 +68,11 @@ class Probe:
         system.path(_ANSWER).unlink(missing_ok=True)
         system.path(_QUESTION).touch()
         system.run(["systemctl", "reset-failed", UNIT], 60)  # also its limit of starts
-        done = system.run(["systemctl", "start", UNIT], 300)
+        result = system.run(["systemctl", "start", UNIT], 300)
         system.path(_QUESTION).unlink(missing_ok=True)
         if answered := findings.load(system.text(_ANSWER)):
             return answered[PART]
-        return finding(State.BROKEN, f"{UNIT} {'fails' if done.code else 'does not run'}")
+        return finding(State.BROKEN, f"{UNIT} {'fails' if result.code else 'does not run'}")
 
 
 def answer(system: System) -> bool:
@@ -81,14 +81,14 @@ def answer(system: System) -> bool:
         return False
     try:
         _try_update(system)
-        found = Finding(State.HEALTHY)
+        result = Finding(State.HEALTHY)
     except MachineError as error:
-        found = finding(State.FAILED if error.code in _FINAL else State.UNREACHABLE, error.message)
+        result = finding(State.FAILED if error.code in _FINAL else State.UNREACHABLE, error.message)
     except OSError as error:
-        found = finding(State.BROKEN, str(error))
+        result = finding(State.BROKEN, str(error))
     except Exception as error:  # a missing library, or a bug
-        found = finding(State.FAILED, f"{type(error).__name__}: {error}")
-    system.path(_ANSWER).write_text(findings.dump({PART: found}))
+        result = finding(State.FAILED, f"{type(error).__name__}: {error}")
+    system.path(_ANSWER).write_text(findings.dump({PART: result}))
     return True
 
 

@@ -282,8 +282,8 @@ class _Updater:
         if offer and self._config.uses_etcd:
             # The server does not know whether the cluster has ended a block.
             last = self._store.load().blocked
-            known = last.reason if last and last.version == self._offered else ""
-            offer = dataclasses.replace(offer, blocked=known)
+            last_reason = last.reason if last and last.version == self._offered else ""
+            offer = dataclasses.replace(offer, blocked=last_reason)
         blocked = start.blocked(offer, self._options.ask_cluster)
         if not self._options.check_only and start.review(
             self._system, self._offered, blocked, self._report

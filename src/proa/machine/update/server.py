@@ -277,9 +277,9 @@ def _offer(server: str, app: omaha.AppResponse) -> Offer | None:
         raise _unusable(server, str(error)) from None
     bases = []
     for codebase in check.codebases:
-        base, found, rest = codebase.rpartition("/targets/")
+        base, separator, rest = codebase.rpartition("/targets/")
         is_allowed = static.base_of(server) or not base.startswith("file:")
-        if found and is_allowed and rest.strip("/") == str(version):
+        if separator and is_allowed and rest.strip("/") == str(version):
             bases.append(f"{base}/")
     if not bases:
         raise _unusable(

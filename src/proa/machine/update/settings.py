@@ -123,10 +123,10 @@ def _collect(system: System) -> tuple[dict[str, str], dict[str, str], list[str]]
     warnings: list[str] = []
     for place in reversed(conf.PLACES):
         if place == conf.LOCKSMITHD:
-            found = conf.normalized(place, unitfile.environment(system.root, place))
+            assignments = conf.normalized(place, unitfile.environment(system.root, place))
         else:
             try:
-                found, ignored = conf.parse(place, system.path(place).read_bytes())
+                assignments, ignored = conf.parse(place, system.path(place).read_bytes())
             except FileNotFoundError:
                 continue
             except OSError as error:
@@ -135,6 +135,6 @@ def _collect(system: System) -> tuple[dict[str, str], dict[str, str], list[str]]
                 message = f"cannot read {place}: {error.strerror}"
                 raise MachineError(Code.UNEXPECTED, message, hint) from None
             warnings += (f"{place}: {text}" for text in ignored)
-        values |= found
-        places |= dict.fromkeys(found, place)
+        values |= assignments
+        places |= dict.fromkeys(assignments, place)
     return values, places, warnings

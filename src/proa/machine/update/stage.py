@@ -179,13 +179,13 @@ class Staging:
 
     def _free(self, passive: slot.Slot) -> None:
         """Free the other slot: after a quiet update, containers can still use its files."""
-        done = self._system.run([*UNCONFINED, "/usr/lib/proa/quiet", "free"], 1200)
-        if done.code == Code.NO_ROOM:
-            raise MachineError(Code.NO_ROOM, done.output.strip())
+        result = self._system.run([*UNCONFINED, "/usr/lib/proa/quiet", "free"], 1200)
+        if result.code == Code.NO_ROOM:
+            raise MachineError(Code.NO_ROOM, result.output.strip())
         if slot.find(self._system).passive.busy:
             raise MachineError(
                 Code.SLOT_FAILED,
-                f"slot {passive.name} is in use: {done.output.strip() or passive.usr.node}",
+                f"slot {passive.name} is in use: {result.output.strip() or passive.usr.node}",
                 "stop what uses it (`lsblk` shows it)",
             )
 
@@ -226,8 +226,8 @@ class Staging:
         return self._store.load().download or new
 
     def _update_download(self, **changes: object) -> None:
-        done = dataclasses.replace(self._download, **changes)  # type: ignore[arg-type]
-        self._store.update(download=done)
+        download = dataclasses.replace(self._download, **changes)  # type: ignore[arg-type]
+        self._store.update(download=download)
 
     # --- Writing --------------------------------------------------------------------------------
 

@@ -56,15 +56,15 @@ def for_another_attempt(now: Condition, inconclusive: InconclusiveVersion) -> Co
     """
     record = dict(now)
     for part in inconclusive.parts:
-        found = now.get(part)
-        if found is None or found.stopped_by_owner:
+        current = now.get(part)
+        if current is None or current.stopped_by_owner:
             continue
-        if found.is_down or found.cause is Cause.NOT_STARTED:
+        if current.is_down or current.cause is Cause.NOT_STARTED:
             record[part] = dataclasses.replace(
-                found, state=State.HEALTHY, cause=Cause.NONE, detail=""
+                current, state=State.HEALTHY, cause=Cause.NONE, detail=""
             )
     if any(Kind.of(part).is_port for part in inconclusive.parts):
-        return {part: found for part, found in record.items() if not Kind.of(part).is_port}
+        return {part: current for part, current in record.items() if not Kind.of(part).is_port}
     return record
 
 
@@ -87,9 +87,9 @@ def _updater(system: System, is_reachable: Callable[[], bool]) -> Condition:
     if settings.read(system).server == settings.DISABLED or masked:
         return {}
     prerequisites = probe.prerequisites(system)
-    found = {part: finding for part, finding in prerequisites.items() if finding.is_up}
+    working = {part: finding for part, finding in prerequisites.items() if finding.is_up}
     down = probe.finding(State.UNREACHABLE, "the update server does not answer")
-    return {**found, probe.PART: Finding(State.HEALTHY) if is_reachable() else down}
+    return {**working, probe.PART: Finding(State.HEALTHY) if is_reachable() else down}
 
 
 def blocked(offer: Offer | None, ask_cluster: AskCluster) -> str:

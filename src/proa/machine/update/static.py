@@ -60,14 +60,14 @@ def answer(
 def _decide(
     system: System, repository: Repository, channel: str, running: Version
 ) -> omaha.AppResponse:
-    listed = repository.channels().get(channel)
-    if listed is None:
+    channel_offers = repository.channels().get(channel)
+    if channel_offers is None:
         return omaha.AppResponse(omaha.DEFAULT_APP_ID, omaha.UNKNOWN_GROUP)
     now = datetime.fromtimestamp(system.now(), UTC)
     way_back = repository.ways_back().get(str(running))
     allowed_older = way_back.to if way_back and now < way_back.until else ()
     withheld = ""
-    for offer in listed:
+    for offer in channel_offers:
         if not repository.has(offer.version):  # it was withdrawn
             continue
         if parse(offer.version) <= running and offer.version not in allowed_older:

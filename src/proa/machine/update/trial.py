@@ -399,9 +399,9 @@ class Trial:
         that the transition is repeated. If it goes on, it is recorded first, so that no version
         ever boots without a record of its trial.
         """
-        found = self._store.load()
-        candidate = found.candidate
-        transition = TRANSITIONS[self._phase_of(found)].get(trigger)
+        saved = self._store.load()
+        candidate = saved.candidate
+        transition = TRANSITIONS[self._phase_of(saved)].get(trigger)
         if transition is None:
             return True
         system = self._system

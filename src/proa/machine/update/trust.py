@@ -83,8 +83,10 @@ def _read_release(
     version = str(offer.version)
     own = own_variant(system)
     content = _manifest(repository, version, repository.find(f"{version}/{manifest.MANIFEST}"))
-    chosen = variant.choose(own, [content.variant, *content.variants]) if own else content.variant
-    other = chosen if chosen in content.variants else ""
+    variant_name = (
+        variant.choose(own, [content.variant, *content.variants]) if own else content.variant
+    )
+    other = variant_name if variant_name in content.variants else ""
     if other:
         content = _other_manifest(repository, content, other)
     if content.architecture != system.architecture:
@@ -94,7 +96,7 @@ def _read_release(
             f"{system.architecture}",
             f'ship a release whose recipe has "{system.architecture}" in os.architectures',
         )
-    if not chosen:
+    if not variant_name:
         problem = f"{version} has only the cloud kernel, which lacks drivers this machine may need"
         if running:
             hint = 'build a new version with flavours = ["generic"] below [kernel] in its recipe'

@@ -35,17 +35,17 @@ def look(system: System, state: UpdaterState) -> Observation:
         return unknown
     baseline = _baseline(system, state)
     recorded = state.baseline.apps if state.baseline else {}
-    found: Observation | None
+    latest: Observation | None
     try:
-        found = system.apart(lambda: _observe_if_steady(system, baseline, last, recorded))
+        latest = system.apart(lambda: _observe_if_steady(system, baseline, last, recorded))
     except (MachineError, OSError) as error:
         # For a rollout, no sentence would mean that the machine is healthy.
         sentence = "" if baseline is None else f"cannot check the machine's health: {error}"
-        found = replace(unknown, worse=sentence, report="")
-    if found is None:
+        latest = replace(unknown, worse=sentence, report="")
+    if latest is None:
         return unknown
-    observation.save(system, found)
-    return found
+    observation.save(system, latest)
+    return latest
 
 
 def sample_ports(system: System) -> None:
@@ -85,9 +85,9 @@ def _observe_if_steady(
         # The release is not to blame for what the owner has deployed since.
         changed = [name for name in changes if changes[name] != recorded.get(name)]
         baseline = health_keys.without(baseline, changed)
-    found = _observe(system, baseline, last, has_apps=bool(changes))
+    latest = _observe(system, baseline, last, has_apps=bool(changes))
     is_steady = not system.path(apps.BUSY).exists() and health_keys.last_changes(system) == changes
-    return found if is_steady else None
+    return latest if is_steady else None
 
 
 def _observe(
@@ -100,17 +100,17 @@ def _observe(
         system.sleep(_SECOND_LOOK_SECONDS)
         now = _condition(system)
         down_since = {part: down_since[part] for part in _down(baseline, now) if part in down_since}
-    found = assess(now, baseline, down_since, last, system.uptime)
+    assessment = assess(now, baseline, down_since, last, system.uptime)
     report = HealthReport(
-        parts=reported_parts(now, found.problems),
+        parts=reported_parts(now, assessment.problems),
         kernel=system.text("/proc/sys/kernel/osrelease"),
         booted=_booted(system, last),
         addresses=addresses.own(system),
-        apps=_applications(system, now, found.problems) if has_apps else (),
+        apps=_applications(system, now, assessment.problems) if has_apps else (),
     )
     checks = {part: finding for part, finding in now.items() if Kind.of(part).needs_program}
     return replace(
-        found,
+        assessment,
         time=system.now(),
         failed_checks=health.problems(checks),
         report=health_report.dump(report),
@@ -132,8 +132,12 @@ def _applications(
 def _booted(system: System, last: Observation) -> int:
     """Return when the kernel started. The result changes only if the clock is set."""
     booted = max(int(system.now() - system.kernel_uptime), 0)
-    known = health_report.load(last.report)
-    return known.booted if known and abs(known.booted - booted) < _CLOCK_DRIFT else booted
+    last_report = health_report.load(last.report)
+    return (
+        last_report.booted
+        if last_report and abs(last_report.booted - booted) < _CLOCK_DRIFT
+        else booted
+    )
 
 
 # --- Decisions ----------------------------------------------------------------------------------
@@ -174,14 +178,14 @@ def worse(baseline: Condition | None, now: Condition) -> Mapping[str, str]:
     """Return what is worse than in the ``baseline``, without what is still starting."""
     if baseline is None:
         return {}
-    found = health.worse(baseline, now, Change.TIME).items()
-    return health.sentences({part: finding for part, finding in found if finding.is_down})
+    regressions = health.worse(baseline, now, Change.TIME).items()
+    return health.sentences({part: finding for part, finding in regressions if finding.is_down})
 
 
 def _problems(now: Condition) -> dict[str, str]:
     """Return the problems that `proactl status` shows, without what the owner has stopped."""
-    found = health.problems(now).items()
-    return {part: text for part, text in found if not health.is_owners_doing(part, now, now)}
+    problems = health.problems(now).items()
+    return {part: text for part, text in problems if not health.is_owners_doing(part, now, now)}
 
 
 def _down(baseline: Condition | None, now: Condition) -> set[str]:

@@ -18,18 +18,18 @@ def opening(system: System, windows: Sequence[Window]) -> float | None:
 
     It is in the past while a window is open.
     """
-    found = [_opening(system, window) for window in windows]
-    return min((time for time in found if time is not None), default=None)
+    openings = [_opening(system, window) for window in windows]
+    return min((time for time in openings if time is not None), default=None)
 
 
 def _opening(system: System, window: Window) -> float | None:
     # A window that opened less than its length ago is still open.
     since = f"--base-time=@{int(system.now() - window.seconds) - 1}"
     command = ["systemd-analyze", "calendar", "--iterations=1", since, "--", window.start]
-    found = _ELAPSE.findall(system.run(command, 60).output)
-    if not found:
+    elapses = _ELAPSE.findall(system.run(command, 60).output)
+    if not elapses:
         return None
-    return datetime.strptime(found[-1], "%Y-%m-%d %H:%M:%S").replace(tzinfo=UTC).timestamp()
+    return datetime.strptime(elapses[-1], "%Y-%m-%d %H:%M:%S").replace(tzinfo=UTC).timestamp()
 
 
 def seconds_until_open(system: System, windows: Sequence[Window]) -> int | None:

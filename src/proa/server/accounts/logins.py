@@ -55,10 +55,10 @@ def identify(context: RequestContext, cookies: Sequence[str]) -> Visitor | None:
     if not cookies:
         return None
     with context.store.read() as db:
-        found = stored.logged_in(db, list(map(hash_secret, cookies)), context.now)
-    if found is None:
+        login = stored.logged_in(db, list(map(hash_secret, cookies)), context.now)
+    if login is None:
         return None
-    account, session = found
+    account, session = login
     return Visitor(
         name=account.name, role=account.role, session=session, has_password=bool(account.password)
     )
@@ -129,10 +129,10 @@ def change_password(
         raise Denied(403, "the current password is wrong", "The password was not changed.")
     hashed = passwords.hashed(new)
     with context.store.write() as db:
-        if (found := stored.logged_in(db, [visitor.session], context.now)) is None:
+        if (login := stored.logged_in(db, [visitor.session], context.now)) is None:
             raise Denied(403, "your session has ended", "Log in again.")
         return start(
-            context, db, _set_password(context, db, found[0], hashed), browser, "a password"
+            context, db, _set_password(context, db, login[0], hashed), browser, "a password"
         )
 
 

@@ -188,15 +188,17 @@ def revoke_token(context: RequestContext, token: str) -> ListedToken:
     # After a leak, the whole token may be all that one has. Its secret must not be shown.
     shown = whole[1] if (whole := report.TOKEN.fullmatch(token)) else token
     with context.store.write() as db:
-        found = [match for match in tokens.listed(db) if match.id == shown or match.name == token]
-        if not found:
+        matching = [
+            match for match in tokens.listed(db) if match.id == shown or match.name == token
+        ]
+        if not matching:
             message = f"there is no token {printable(shown)}"
             hint = "`proa token list` lists them."
             raise UserError(message, hint=hint, kind=ErrorKind.NOT_FOUND)
-        for match in found:
+        for match in matching:
             tokens.save(db, replace(match, revoked=True))
-        context.log(db, "token", found[-1].name, "revoked")
-    return _listed(replace(found[-1], revoked=True), context.now)
+        context.log(db, "token", matching[-1].name, "revoked")
+    return _listed(replace(matching[-1], revoked=True), context.now)
 
 
 def _listed(token: Token, now: datetime, refused: int = 0) -> ListedToken:

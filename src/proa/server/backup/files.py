@@ -30,8 +30,10 @@ def of_repository(repository: Path, releases: bool) -> Iterator[tuple[str, Path 
     for part in metadata.parts(repository).values():
         prefix = REPOSITORY / part.directory.relative_to(repository)
         yield from ((f"{prefix}/metadata/{name}", data) for name, data in part.files.items())
-        wanted = [path for path in part.targets if releases or variant.file_of(path) == MANIFEST]
-        files = [part.file(path) for path in wanted]
+        target_paths = [
+            path for path in part.targets if releases or variant.file_of(path) == MANIFEST
+        ]
+        files = [part.file(path) for path in target_paths]
         files += [part.file(f"{name}/{MANIFEST}", sha) for name, sha in part.retired.items()]
         records = ("*.lock", f"*.{CHANGELOGS}", f"*.*.{MANIFEST}")  # the last are of variants
         for name in part.retired:

@@ -77,12 +77,12 @@ def _register(
     db: Connection, cluster: Cluster, token: JoinToken, request: Request, now: datetime
 ) -> ClusterMachine:
     """Return the machine with this key, with its current address. Add it if it is new."""
-    known = clusters.machines(db, cluster.name)
-    machine = next((other for other in known if other.public_key == request.public_key), None)
+    registered = clusters.machines(db, cluster.name)
+    machine = next((other for other in registered if other.public_key == request.public_key), None)
     if machine is None:
         if token.uses_left is not None:
             clusters.save_token(db, replace(token, uses_left=token.uses_left - 1))
-        machine = _new_machine(cluster, request, known, now)
+        machine = _new_machine(cluster, request, registered, now)
     elif machine.expelled:
         raise JoinRefused(423, "this machine was expelled")
     elif request.number <= machine.requests:
@@ -129,7 +129,7 @@ def _refusal(
     if not reason:
         return None
     if any(
-        known.public_key == request.public_key for known in clusters.machines(db, token.cluster)
+        machine.public_key == request.public_key for machine in clusters.machines(db, token.cluster)
     ):
         return None  # it only renews its certificate
     clusters.save_token(db, replace(token, refused_at=stamp(now)))
@@ -138,10 +138,10 @@ def _refusal(
 
 
 def _new_machine(
-    cluster: Cluster, request: Request, known: Sequence[ClusterMachine], now: datetime
+    cluster: Cluster, request: Request, registered: Sequence[ClusterMachine], now: datetime
 ) -> ClusterMachine:
     name = request.name
-    if any(other.name == name for other in known):
+    if any(other.name == name for other in registered):
         name = f"{name[:50]}-{hashlib.sha256(request.public_key.encode()).hexdigest()[:6]}"
     return ClusterMachine(
         cluster=cluster.name,

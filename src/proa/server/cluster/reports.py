@@ -59,9 +59,9 @@ def _sender(db: Connection, token_id: str, public_key: str) -> ClusterMachine:
 
 def _news(before: Sequence[GroupState], after: Sequence[GroupState]) -> Iterator[str]:
     """Yield the pushes and the failures of group configurations, for the activity log."""
-    known = {group.name: group for group in before}
+    old_groups = {group.name: group for group in before}
     for group in after:
-        old = known.get(group.name)
+        old = old_groups.get(group.name)
         subject = f"version {group.version} of the configuration of group {group.name}"
         if old is None or old.version != group.version:
             old = None
@@ -82,8 +82,8 @@ def _merge(
         )
     if _is_cut_off(sender, last) and not is_stale(last, now):
         return last
-    known = replace(summary, services=last.summary.services, groups=last.summary.groups)
-    return ClusterReport(at=stamp(now), reporter=sender, summary=known, lost=last.lost)
+    comparable = replace(summary, services=last.summary.services, groups=last.summary.groups)
+    return ClusterReport(at=stamp(now), reporter=sender, summary=comparable, lost=last.lost)
 
 
 def _is_cut_off(sender: str, last: ClusterReport) -> bool:

@@ -129,7 +129,7 @@ def _reported(
     report: ClusterReport,
     now: datetime,
 ) -> ClusterState:
-    known = {machine.name: (machine.address, machine.machine_id) for machine in joined}
+    registered = {machine.name: (machine.address, machine.machine_id) for machine in joined}
     started = {
         reboot.machine: stamp(datetime.fromtimestamp(reboot.since, UTC))
         for reboot in report.summary.reboots or ()
@@ -151,7 +151,7 @@ def _reported(
         members=[
             ClusterMember(
                 machine.name,
-                *known.get(machine.name, ("", "")),
+                *registered.get(machine.name, ("", "")),
                 role=machine.role,
                 healthy=machine.healthy,
                 rebooting=machine.name in rebooting,
@@ -175,8 +175,8 @@ def _rebooting(
         return {reboot.machine for reboot in recent}
     down = {machine.name for machine in summary.machines if not machine.healthy}
     names = {machine.machine_id: machine.name for machine in joined if machine.name in down}
-    known = machines.get(db, names).values()
-    return {names[machine.machine_id] for machine in known if _is_updating(machine, now)}
+    stored = machines.get(db, names).values()
+    return {names[machine.machine_id] for machine in stored if _is_updating(machine, now)}
 
 
 def _is_updating(machine: Machine, now: datetime) -> bool:

@@ -90,8 +90,8 @@ class AppInstancePage:
 def list_apps(context: RequestContext) -> list[ListedApp]:
     """List the applications by name, with the number of machines for each revision and health."""
     with context.store.read() as db:
-        found = by_app(apps.buckets(db))
-    return [_listed(name, buckets) for name, buckets in sorted(found.items())]
+        buckets_by_app = by_app(apps.buckets(db))
+    return [_listed(name, buckets) for name, buckets in sorted(buckets_by_app.items())]
 
 
 def list_app_instances(
@@ -110,31 +110,31 @@ def list_app_instances(
     start = _decode_cursor(after)
     with context.store.read() as db:
         counts = apps.buckets(db, app)
-        chosen = [bucket for bucket in counts if revision in (None, bucket.revision)]
-        found: list[tuple[AppBucket, tuple[str, str]]] = []
-        for bucket in sorted(chosen, key=_rank):
+        selected = [bucket for bucket in counts if revision in (None, bucket.revision)]
+        entries: list[tuple[AppBucket, tuple[str, str]]] = []
+        for bucket in sorted(selected, key=_rank):
             if start and _rank(bucket) < start[0]:
                 continue
             skipped = start[1] if start and _rank(bucket) == start[0] else ("", "")
-            keys = apps.in_bucket(db, bucket, limit + 1 - len(found), skipped)
-            found += [(bucket, key) for key in keys]
-            if len(found) > limit:
+            keys = apps.in_bucket(db, bucket, limit + 1 - len(entries), skipped)
+            entries += [(bucket, key) for key in keys]
+            if len(entries) > limit:
                 break
-        page = found[:limit]
+        page = entries[:limit]
         instances = describe(db, [(bucket.app, machine_id) for bucket, (_, machine_id) in page])
     return AppInstancePage(
         instances=instances,
-        total=sum(counts[bucket] for bucket in chosen),
-        next=_encode_cursor(*page[-1]) if len(found) > limit else None,
+        total=sum(counts[bucket] for bucket in selected),
+        next=_encode_cursor(*page[-1]) if len(entries) > limit else None,
     )
 
 
 def by_app(counts: Mapping[AppBucket, int]) -> dict[str, dict[AppBucket, int]]:
     """Return the buckets of each application."""
-    found = defaultdict[str, dict[AppBucket, int]](dict)
+    grouped = defaultdict[str, dict[AppBucket, int]](dict)
     for bucket, number in counts.items():
-        found[bucket.app][bucket] = number
-    return found
+        grouped[bucket.app][bucket] = number
+    return grouped
 
 
 def warnings_of(bucket: AppBucket) -> list[WarningKind]:
@@ -144,14 +144,14 @@ def warnings_of(bucket: AppBucket) -> list[WarningKind]:
     return [WarningKind(kind) for kind in bucket.warnings.split()]
 
 
-def describe(db: Connection, wanted: Sequence[tuple[str, str]]) -> list[AppInstance]:
+def describe(db: Connection, keys: Sequence[tuple[str, str]]) -> list[AppInstance]:
     """Return the details for pairs of an application's name and a machine's ID."""
-    found = machines.get(db, {machine_id for _, machine_id in wanted})
+    by_id = machines.get(db, {machine_id for _, machine_id in keys})
     by_machine = {
         machine_id: {instance.name: instance for instance in of_machine(db, machine)}
-        for machine_id, machine in found.items()
+        for machine_id, machine in by_id.items()
     }
-    return [by_machine[machine_id][name] for name, machine_id in wanted]
+    return [by_machine[machine_id][name] for name, machine_id in keys]
 
 
 def of_machine(db: Connection, machine: Machine) -> list[AppInstance]:

@@ -79,9 +79,9 @@ _MAX_COMMAND = 300
 def recognize(text: str) -> tuple[ChatService, httpx.URL]:
     """Return the service and the URL of a webhook. The error does not show the secret URL."""
     name, has_name, rest = text.partition("+")
-    named = ChatService(name) if has_name and name in list(ChatService) else None
+    named_service = ChatService(name) if has_name and name in list(ChatService) else None
     try:
-        url = httpx.URL(rest if named else text)
+        url = httpx.URL(rest if named_service else text)
     except httpx.InvalidURL:
         url = httpx.URL()
     if url.scheme not in ("http", "https") or not url.host:
@@ -89,7 +89,7 @@ def recognize(text: str) -> tuple[ChatService, httpx.URL]:
             f"It may begin with {', '.join(f'{service}+' for service in ChatService)} or nothing."
         )
         raise UserError("the webhook is not an http or https URL", hint=hint, kind=ErrorKind.USAGE)
-    return named or _guess(url), url
+    return named_service or _guess(url), url
 
 
 def request(webhook: str, message: ChatMessage) -> WebhookRequest:

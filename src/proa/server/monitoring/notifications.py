@@ -54,23 +54,23 @@ def step(
     after = {}
     due = []
     for key, issue in present.items():
-        known = before.get(key)
-        if known is None:
+        announced = before.get(key)
+        if announced is None:
             after[key] = Announced(issue)
-        elif known.ended_at:
-            after[key] = Announced(issue, relapses=known.relapses + 1)
-        elif _needs_message(known.issue, issue):
-            after[key] = Announced(issue, relapses=known.relapses)
+        elif announced.ended_at:
+            after[key] = Announced(issue, relapses=announced.relapses + 1)
+        elif _needs_message(announced.issue, issue):
+            after[key] = Announced(issue, relapses=announced.relapses)
         else:
-            after[key] = replace(known, gone_since=None)
+            after[key] = replace(announced, gone_since=None)
             continue
         due.append(Notification(issue))
-    for key, known in before.items():
-        if key in present or (known.ended_at and now - known.ended_at >= REMEMBERED):
+    for key, announced in before.items():
+        if key in present or (announced.ended_at and now - announced.ended_at >= REMEMBERED):
             continue
-        after[key] = known if known.ended_at or is_blind else _while_gone(known, now)
-        if after[key].ended_at and not known.ended_at:
-            due.append(Notification(known.issue, has_ended=True))
+        after[key] = announced if announced.ended_at or is_blind else _while_gone(announced, now)
+        if after[key].ended_at and not announced.ended_at:
+            due.append(Notification(announced.issue, has_ended=True))
     return after, due
 
 
@@ -79,9 +79,9 @@ def _needs_message(announced: Issue, issue: Issue) -> bool:
     return is_worse or (announced.kind, announced.occurrence) != (issue.kind, issue.occurrence)
 
 
-def _while_gone(known: Announced, now: datetime) -> Announced:
-    since = known.gone_since or now
+def _while_gone(announced: Announced, now: datetime) -> Announced:
+    since = announced.gone_since or now
     # A problem with an occurrence is ended by a person, so it cannot flap.
-    relapses = 0 if known.issue.occurrence else min(known.relapses, len(QUIET) - 1)
+    relapses = 0 if announced.issue.occurrence else min(announced.relapses, len(QUIET) - 1)
     has_ended = now - since >= QUIET[relapses]
-    return replace(known, gone_since=since, ended_at=now if has_ended else None)
+    return replace(announced, gone_since=since, ended_at=now if has_ended else None)

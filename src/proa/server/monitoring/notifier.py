@@ -129,7 +129,7 @@ def _queue(context: RequestContext) -> None:
                 stamp(context.now),
                 _NOTIFICATION.dump_python(notification, mode="json"),
             )
-        ongoing = [key for key, known in after.items() if not known.ended_at]
+        ongoing = [key for key, announced in after.items() if not announced.ended_at]
         outbox.trim(db, stamp(context.now - _KEPT), ongoing)
 
 

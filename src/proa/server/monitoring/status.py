@@ -83,9 +83,9 @@ def version_history(context: RequestContext, hours: int = 24) -> list[VersionCou
             f"the history has from 1 hour to {history.KEPT.days} days", kind=ErrorKind.USAGE
         )
     with context.store.read() as db:
-        found = history.between(db, context.now - timedelta(hours=hours), context.now)
+        samples = history.between(db, context.now - timedelta(hours=hours), context.now)
         now = VersionCounts(stamp(context.now), history.versions(db))
     if hours > 24:
-        found = [(at, counts) for at, counts in found if at.endswith(":00:00Z")] or found
-    step = len(found) // _MAX_POINTS + 1
-    return [*(VersionCounts(at, counts) for at, counts in found[::step]), now]
+        samples = [(at, counts) for at, counts in samples if at.endswith(":00:00Z")] or samples
+    step = len(samples) // _MAX_POINTS + 1
+    return [*(VersionCounts(at, counts) for at, counts in samples[::step]), now]

@@ -25,16 +25,16 @@ class HistoryEntry:
 def machine_history(context: RequestContext, machine: str) -> list[HistoryEntry]:
     """List the last 50 updates, changes of health and changes by people, the newest first."""
     with context.store.read() as db:
-        found = find_machine(db, machine)
-        logged = activity.of_machine(db, found.machine_id, MAX_ENTRIES)
-        outcomes = events.outcomes(db, found.machine_id)
+        stored = find_machine(db, machine)
+        logged = activity.of_machine(db, stored.machine_id, MAX_ENTRIES)
+        outcomes = events.outcomes(db, stored.machine_id)
     entries = [HistoryEntry(entry.at, entry.text, entry.actor) for entry in logged]
     # A large fleet soon displaces a machine's reports from the activity log, but not its verdicts.
     reported = [entry.at for entry in logged if entry.kind == activity.REPORT]
     for outcome in outcomes:
         if not reported or outcome.at < min(reported):
             entries.append(HistoryEntry(outcome.at, _describe(outcome)))
-    entries.append(HistoryEntry(found.first_seen, "first contacted the server"))
+    entries.append(HistoryEntry(stored.first_seen, "first contacted the server"))
     return sorted(entries, key=lambda entry: entry.at, reverse=True)[:MAX_ENTRIES]
 
 

@@ -129,10 +129,10 @@ def _gather_facts(db: Connection, context: RequestContext, machine: Machine) -> 
         blocked = blocks.reason(
             db, machine.group_name, decision.release.version, machine.machine_id
         )
-    (listed,) = inventory.describe(db, context, [machine])
+    (row,) = inventory.describe(db, context, [machine])
     return _Facts(
         machine=machine,
-        listed=listed,
+        listed=row,
         channel=channel,
         rollout=rollout,
         evidence=membership.evidence(db, rollout) if rollout else None,
@@ -194,13 +194,8 @@ def _next(facts: _Facts, progress: overview.Overview | None) -> tuple[str, float
     if unfit := facts.decision.unfit:
         remedy = variants.remedy(machine, unfit.version, unfit.variants)
         return f"It stays at {machine.version}: {facts.decision.explanation}. {remedy}", None
-    if (
-        rollout
-        and progress
-        and not machine.pin
-        and (found := _in_rollout(facts, rollout, progress))
-    ):
-        return found
+    if rollout and progress and not machine.pin and (step := _in_rollout(facts, rollout, progress)):
+        return step
     if facts.decision.awaited:
         reason = facts.decision.explanation
         return f"{reason[0].upper()}{reason[1:]}.", None

@@ -61,7 +61,7 @@ def present_health(context: RequestContext, machine: str) -> PresentHealth:
     Only the health is known of a machine that is pending, or whose release sends no full report.
     """
     with context.store.read() as db:
-        latest = max(find_machines(db, machine), key=lambda found: found.last_seen)
+        latest = max(find_machines(db, machine), key=lambda candidate: candidate.last_seen)
         stored = health_reports.get(db, latest.machine_id) if latest.health_digest else None
         instances = apps.of_machine(db, latest)
     loaded = health_report.load(stored.report) if stored else None
@@ -88,10 +88,10 @@ def workload(context: RequestContext, machine: str) -> Workload | None:
     """
     with context.store.read() as db:
         latest = max(find_machines(db, machine), key=lambda candidate: candidate.last_seen)
-        found = events.last_comparison(db, latest.machine_id)
-    if found is None:
+        last = events.last_comparison(db, latest.machine_id)
+    if last is None:
         return None
-    outcome, compared = found
+    outcome, compared = last
     if (loaded := comparison.load(compared)) is None:
         return None
     parts, omitted = loaded

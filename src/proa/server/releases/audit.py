@@ -58,9 +58,9 @@ def audit_fleet(
         builds = (Build(release, name) for name in ("", *variant.ALL))
         counts = Counter({build: counts[build] for build in builds})
     with _ASSESSING:
-        found = _assess(_choose(parts, counts), context.feed.tracker)
-    select = AuditFilter(*_parse_name(name, found), release, unimportant, limit)
-    result = audit.summarize(found, counts, context.feed, context.now, select)
+        assessment = _assess(_choose(parts, counts), context.feed.tracker)
+    select = AuditFilter(*_parse_name(name, assessment), release, unimportant, limit)
+    result = audit.summarize(assessment, counts, context.feed, context.now, select)
     if missing := sum(
         number
         for bucket, number in buckets.items()
@@ -85,8 +85,8 @@ class _Releases:
 def _choose(parts: Mapping[str, Current], running: Collection[Build]) -> _Releases:
     """Return the running versions that the repository knows, and those that could replace them."""
     published = contents.versions(parts)
-    known = {*published, *(parts[""].retired if "" in parts else ())}
-    audited = frozenset(build for build in running if build.version in known)
+    known_versions = {*published, *(parts[""].retired if "" in parts else ())}
+    audited = frozenset(build for build in running if build.version in known_versions)
     versions = {build.version for build in audited}
     oldest = min(map(parse, versions), default=None)
     newer = frozenset(version for version in published if oldest and oldest < parse(version))
@@ -124,14 +124,14 @@ def _assess(releases: _Releases, tracker: Tracker | None) -> Exposure:
     return exposure.assess(audited, published, tracker, logs)
 
 
-def _parse_name(name: str, found: Exposure) -> tuple[str, str]:
+def _parse_name(name: str, assessment: Exposure) -> tuple[str, str]:
     """Return the ID or the source package that a name selects. The other is ""."""
     if match := _ID.fullmatch(name):
         kind = match[1].upper()
         return kind + (match[2].lower() if kind == "GHSA" else match[2].upper()), ""
     if not name:
         return "", ""
-    for release in reversed(found.releases):
+    for release in reversed(assessment.releases):
         if name in release.sources:
             return "", release.sources[name]
     hint = "Use the name of a package, such as openssl, or an ID, such as CVE-2026-12345."

@@ -224,7 +224,7 @@ def _variant(name: str, old: Contents, new: Contents, part: Current | None) -> V
     after = has.system if has else None
     root_hash = before.root_hash if before else ""
     version = str(new.system.version)
-    found = download(part.targets, version, root_hash, name) if part else None
+    size = download(part.targets, version, root_hash, name) if part else None
     packages = Packages((), (), ())
     how = None
     if had and has:
@@ -233,7 +233,7 @@ def _variant(name: str, old: Contents, new: Contents, part: Current | None) -> V
     return VariantChanges(
         name=name,
         packages=packages,
-        download=found,
+        download=size,
         start=how,
         usr=Sizes(_size(before), _size(after)),
     )
@@ -310,8 +310,8 @@ def restarts_containers(package: str, old: str, new: str) -> bool:
 
 def _series(version: str) -> str:
     """Return the major and minor version in the version of a Debian package."""
-    found = re.search(r"\d+\.\d+", version)
-    return found[0] if found else version
+    match = re.search(r"\d+\.\d+", version)
+    return match[0] if match else version
 
 
 def _extension(name: str, old: Contents, new: Contents, part: Current | None) -> ExtensionChanges:
@@ -319,9 +319,9 @@ def _extension(name: str, old: Contents, new: Contents, part: Current | None) ->
     after = new.extensions.get(name)
     packages = compare_packages(before.packages if before else (), after.packages if after else ())
     root_hash = before.root_hash if before else ""
-    found = download(part.targets, str(new.system.version), root_hash) if part else None
+    size = download(part.targets, str(new.system.version), root_hash) if part else None
     return ExtensionChanges(
-        name=name, packages=packages, download=found, usr=Sizes(_size(before), _size(after))
+        name=name, packages=packages, download=size, usr=Sizes(_size(before), _size(after))
     )
 
 

@@ -50,8 +50,8 @@ def versions_in_use(context: RequestContext) -> dict[str, list[str]]:
         for name, number in (+counted).items():
             uses[name].append(f"{how} {words.count(number)}")
     # Machines can report any text as their version.
-    known = context.reader.read().versions
-    return {name: reasons for name, reasons in uses.items() if name and name in known}
+    versions = context.reader.read().versions
+    return {name: reasons for name, reasons in uses.items() if name and name in versions}
 
 
 def sweep_repository(context: RequestContext) -> Swept:

@@ -185,21 +185,23 @@ def _check_room(
 
 def _check_manifests(context: RequestContext, candidate: Candidate) -> None:
     try:
-        found = candidates.manifests(candidate, waiting.documents(context.repository, candidate))
+        manifests = candidates.manifests(
+            candidate, waiting.documents(context.repository, candidate)
+        )
     except ValueError as error:
         raise _invalid(error) from None
     with context.store.read() as db:
-        known = list(channels.channels(db))
-    check_channel(candidate.channel, known, candidate.version, found[""].channels)
+        channel_names = list(channels.channels(db))
+    check_channel(candidate.channel, channel_names, candidate.version, manifests[""].channels)
 
 
 def check_channel(
-    channel: str, known: Sequence[str], version: str, built_for: Sequence[str]
+    channel: str, channel_names: Sequence[str], version: str, built_for: Sequence[str]
 ) -> None:
     """Raise :class:`UserError` unless a release can be rolled out on ``channel``."""
-    if channel not in known:
+    if channel not in channel_names:
         message = f"there is no channel {channel}"
-        hint = f"Channels: {', '.join(known)}."
+        hint = f"Channels: {', '.join(channel_names)}."
         raise UserError(printable(message), hint=printable(hint), kind=ErrorKind.NOT_FOUND)
     if built_for and channel not in built_for:
         raise UserError(
@@ -270,18 +272,20 @@ def finish_waiting(context: RequestContext, version: str) -> list[Waiting]:
     with waiting.locked(context.repository):
         entries = waiting.entries(context.repository)
         system = metadata.read(context.repository)
-        named = [entry for entry in entries if entry.candidate.version == version]
-        if any(not (entry.rejected or waiting.describe(system, entry).signed) for entry in named):
+        matching = [entry for entry in entries if entry.candidate.version == version]
+        if any(
+            not (entry.rejected or waiting.describe(system, entry).signed) for entry in matching
+        ):
             hint = f"Run `proa sign {version}`, with --reject to turn it down."
             raise UserError(
                 f"{version} is neither signed nor rejected", hint=hint, kind=ErrorKind.WRONG_STATE
             )
-        rejected = [entry for entry in named if waiting.describe(system, entry).rejected]
+        rejected = [entry for entry in matching if waiting.describe(system, entry).rejected]
         if rejected and context.scope not in ("", Scope.ADMIN):
             hint = "It is deleted when another release for its channel replaces it."
             raise Denied(403, f"removing the rejected {version} needs the scope admin", hint)
         _remember_rejections(context, rejected)
-        waiting.save(context.repository, [entry for entry in entries if entry not in named])
+        waiting.save(context.repository, [entry for entry in entries if entry not in matching])
     if rejected:
         audit(context, "waiting", f"deleted the rejected {version}")
     return list_waiting(context)

@@ -192,12 +192,12 @@ def _start(old: Manifest, new: Manifest) -> Start:
     may_change_options = any(
         old.inputs.get(name) != new.inputs.get(name) for name in _KERNEL_INPUTS
     )
-    found = changes.start(
+    start = changes.start(
         old, new, _kernel(old), _kernel(new), knows_options=not may_change_options
     )
-    if found.kind == "unknown":
+    if start.kind == "unknown":
         return Start("unknown", "a manifest does not list its kernel and initrd")
-    return found
+    return start
 
 
 def _kernel(contents: Manifest) -> pe.Kernel | None:

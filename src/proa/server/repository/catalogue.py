@@ -209,11 +209,11 @@ def _release(repository: Path, name: str, targets: Mapping[str, Any]) -> Release
 
 def _retired(repository: Path, hashes: Mapping[str, str]) -> dict[str, str]:
     """Return the default variants of those retired versions whose manifests are intact."""
-    found = {}
+    retired = {}
     for name, sha256 in hashes.items():
         with contextlib.suppress(FileNotFoundError, ValueError):
-            found[name] = _manifest(repository / "targets" / name / f"{sha256}.{MANIFEST}")[2]
-    return found
+            retired[name] = _manifest(repository / "targets" / name / f"{sha256}.{MANIFEST}")[2]
+    return retired
 
 
 def _file(name: str, target: Mapping[str, Any]) -> ReleaseFile:

@@ -66,12 +66,12 @@ class Contents:
 
 def published(parts: Mapping[str, Current], version: str) -> Contents:
     """Return a release, even a retired one. ``parts`` is the result of ``metadata.parts``."""
-    found = {
+    manifests = {
         name: _load(file, "Publish the release again.", ErrorKind.REPOSITORY)
         for name, part in parts.items()
         if (file := manifest_file(part, version))
     }
-    if "" not in found:
+    if "" not in manifests:
         names = versions(parts)
         hint = (
             f"Published versions: {', '.join(names)}." if names else "Publish it: `proa publish`."
@@ -79,23 +79,23 @@ def published(parts: Mapping[str, Current], version: str) -> Contents:
         raise UserError(
             f"the version {version!r} is not published", hint=hint, kind=ErrorKind.NOT_FOUND
         )
-    system = found.pop("")
+    system = manifests.pop("")
     others = {}
-    for name, listed in system.variants.items():
-        file = parts[""].file(variant.path(version, name, MANIFEST), listed.sha256)
+    for name, entry in system.variants.items():
+        file = parts[""].file(variant.path(version, name, MANIFEST), entry.sha256)
         if paths.exists(file):  # an older Proa publishes only the default variant
             other = _load(file, "Publish the release again.", ErrorKind.REPOSITORY)
             others[name] = Contents(other, {}, _files(parts[""], other, name))
     return Contents(
-        system=system, extensions=found, files=_files(parts[""], system, ""), others=others
+        system=system, extensions=manifests, files=_files(parts[""], system, ""), others=others
     )
 
 
 def _files(part: Current, contents: Manifest, other: str) -> dict[str, Path]:
     version = str(contents.version)
-    listed = contents.files.items()
+    entries = contents.files.items()
     return {
-        name: part.file(variant.path(version, other, name), file.sha256) for name, file in listed
+        name: part.file(variant.path(version, other, name), file.sha256) for name, file in entries
     }
 
 
@@ -103,8 +103,10 @@ def built(directory: Path) -> Contents:
     """Return the release in a directory that ``proa build`` wrote."""
     hint = "Pass the directory that `proa build --out` wrote."
     system = _load(directory / MANIFEST, hint, ErrorKind.NOT_FOUND)
-    found = paths.glob(directory, f"{EXTENSIONS}/*/{MANIFEST}")
-    extensions = {file.parent.name: _load(file, hint, ErrorKind.NOT_FOUND) for file in found}
+    manifest_files = paths.glob(directory, f"{EXTENSIONS}/*/{MANIFEST}")
+    extensions = {
+        file.parent.name: _load(file, hint, ErrorKind.NOT_FOUND) for file in manifest_files
+    }
     others = {name: built(directory / VARIANTS / name) for name in system.variants}
     return Contents(
         system=system,

@@ -106,9 +106,9 @@ def extensions(repository: Path) -> list[str]:
 def parts(repository: Path) -> dict[str, Current]:
     """Return the state of the system's repository, as "", and that of each extension by name."""
     # In this order, no release lacks its extensions, because they are published before it.
-    found = {"": read(repository)}
-    found |= {name: read(repository / EXTENSIONS / name) for name in extensions(repository)}
-    return {name: current for name, current in found.items() if current}
+    by_name = {"": read(repository)}
+    by_name |= {name: read(repository / EXTENSIONS / name) for name in extensions(repository)}
+    return {name: current for name, current in by_name.items() if current}
 
 
 def read(directory: Path) -> Current | None:

@@ -81,7 +81,7 @@ _ENTRIES = pydantic.TypeAdapter(list[WaitingEntry])
 def entries(repository: Path) -> list[WaitingEntry]:
     """Return the entries, the oldest first, except those that can no longer be signed."""
     try:
-        found = _ENTRIES.validate_json((repository / _INDEX).read_bytes())
+        stored = _ENTRIES.validate_json((repository / _INDEX).read_bytes())
     except FileNotFoundError:
         return []
     except OSError as error:
@@ -90,7 +90,7 @@ def entries(repository: Path) -> list[WaitingEntry]:
         hint = "Delete that file, and submit the waiting releases again. Rejections are then lost."
         raise Unreadable(repository, f"{repository / _INDEX} is damaged", hint) from None
     system = metadata.read(repository)
-    return [entry for entry in found if not conflict(system, entry)]
+    return [entry for entry in stored if not conflict(system, entry)]
 
 
 def conflict(system: Current | None, entry: WaitingEntry) -> str:
@@ -120,9 +120,9 @@ def describe(system: Current | None, entry: WaitingEntry) -> Waiting:
 
 def listed(repository: Path) -> list[Waiting]:
     """Return the releases that wait, the oldest first."""
-    found = entries(repository)
-    system = metadata.read(repository) if found else None
-    return [describe(system, entry) for entry in found]
+    candidates = entries(repository)
+    system = metadata.read(repository) if candidates else None
+    return [describe(system, entry) for entry in candidates]
 
 
 def _published(system: Current | None, version: str) -> str | None:
@@ -170,17 +170,17 @@ def _is_intact(path: Path, file: CandidateFile) -> bool:
 
 def documents(repository: Path, candidate: Candidate) -> dict[str, str]:
     """Return the manifests and changelogs of a candidate by sha256, as far as they are here."""
-    found = {}
+    texts = {}
     for file in (file for file in candidate.files if file.is_document):
         for folder in (UPLOADS, _FILES):
             try:
                 with (repository / folder / file.sha256).open("rb") as content:
-                    found[file.sha256] = content.read(file.size).decode(errors="replace")
+                    texts[file.sha256] = content.read(file.size).decode(errors="replace")
             except FileNotFoundError:
                 continue
             except OSError as error:
                 raise Unreadable(repository, error, metadata.REPAIR) from None
-    return found
+    return texts
 
 
 def keep_files(repository: Path, candidate: Candidate) -> None:
@@ -206,15 +206,15 @@ def save(repository: Path, new: Sequence[WaitingEntry]) -> None:
             path.unlink()
 
 
-def provide(repository: Path, wanted: Iterable[Upload]) -> bool:
+def provide(repository: Path, uploads: Iterable[Upload]) -> bool:
     """Turn kept files into uploads, for a signed draft. Return whether there were any."""
-    files = (repository / _FILES / upload.sha256 for upload in wanted)
-    found = [file for file in files if paths.is_file(file)]
-    if not found:
+    files = (repository / _FILES / upload.sha256 for upload in uploads)
+    existing = [file for file in files if paths.is_file(file)]
+    if not existing:
         return False
     with locked(repository):
         (repository / UPLOADS).mkdir(exist_ok=True)
-        for kept in filter(paths.exists, found):
+        for kept in filter(paths.exists, existing):
             upload = repository / UPLOADS / kept.name
             upload.unlink(missing_ok=True)
             try:

@@ -76,8 +76,8 @@ def latest(
     if text:
         has_text = (_columns[name].icontains(text, autoescape=True) for name in _SEARCHED)
         is_named = (machine.c.alias >= text) & (machine.c.alias < f"{text}\U0010ffff")
-        named = sa.select(machine.c.machine_id).where(is_named).limit(_MAX_NAMED)
-        query = query.where(sa.or_(*has_text, _columns.subject.in_(named.correlate(None))))
+        machine_ids = sa.select(machine.c.machine_id).where(is_named).limit(_MAX_NAMED)
+        query = query.where(sa.or_(*has_text, _columns.subject.in_(machine_ids.correlate(None))))
     if before is not None:
         query = query.where(_columns.id < before)
     return [

@@ -112,8 +112,8 @@ def _stored(db: Connection, ids: Collection[str]) -> list[_Instance]:
     return [_Instance._make(row) for row in db.execute(_OF_MACHINES, {"ids": list(ids)})]
 
 
-def _save(db: Connection, old: Sequence[_Instance], wanted: Sequence[_Instance]) -> None:
-    new = _with_machine_states(db, wanted)
+def _save(db: Connection, old: Sequence[_Instance], instances: Sequence[_Instance]) -> None:
+    new = _with_machine_states(db, instances)
     removed = set(old) - new
     added = new - set(old)
     counts = Counter(instance.bucket for instance in added)
@@ -138,7 +138,7 @@ def _with_machine_states(db: Connection, instances: Sequence[_Instance]) -> set[
         return set()
     columns = ("machine_id", "sort_name", "trust", "missing", "health_digest")
     query = sa.select(*(machine.c[name] for name in columns))
-    found = set()
+    result = set()
     for row in db.execute(query.where(machine.c.machine_id.in_(by_machine))):
         for instance in by_machine[row.machine_id]:
             health = instance.reported_health
@@ -148,8 +148,8 @@ def _with_machine_states(db: Connection, instances: Sequence[_Instance]) -> set[
                 health = AppHealth.MISSING
             elif not row.health_digest:  # the report is outdated, for example after a reboot
                 health = AppHealth.UNKNOWN
-            found.add(instance._replace(health=health, sort_name=row.sort_name))
-    return found
+            result.add(instance._replace(health=health, sort_name=row.sort_name))
+    return result
 
 
 def _add_to_counts(db: Connection, counts: Mapping[AppBucket, int]) -> None:

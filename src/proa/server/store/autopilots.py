@@ -45,15 +45,15 @@ class StoredAutopilot:
 
 def listed(db: Connection) -> dict[str, StoredAutopilot]:
     """Return the autopilots by their channel."""
-    found = {}
+    by_channel = {}
     for row in db.execute(autopilot.select().order_by(autopilot.c.channel)).mappings():
         held = (
             HeldPackage(**package | {"fixes": tuple(package["fixes"])})
             for package in json.loads(row["held"])
         )
         flags = {name: bool(row[name]) for name in ("succeeded", "alerted")}
-        found[row["channel"]] = StoredAutopilot(**dict(row, held=tuple(held), **flags))
-    return found
+        by_channel[row["channel"]] = StoredAutopilot(**dict(row, held=tuple(held), **flags))
+    return by_channel
 
 
 def save(db: Connection, new: StoredAutopilot) -> None:

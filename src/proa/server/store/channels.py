@@ -37,8 +37,8 @@ def groups(db: Connection) -> list[Group]:
 
 def followed(db: Connection) -> dict[str, Channel]:
     """Return the channel for each value of a machine's GROUP. Groups come before channels."""
-    known = channels(db)
-    return known | {name: known[target] for name, target, _ in db.execute(_GROUPS)}
+    existing = channels(db)
+    return existing | {name: existing[target] for name, target, _ in db.execute(_GROUPS)}
 
 
 def followers(db: Connection, name: str) -> list[str]:
@@ -61,7 +61,7 @@ def save_group(db: Connection, new: Group, now: datetime) -> None:
 
 def current_rollouts(db: Connection) -> dict[str, Rollout]:
     """Return the rollouts that decide what is offered, by channel, the newest first."""
-    return {found.channel: found for found in map(_rollout, db.execute(_CURRENT).scalars())}
+    return {current.channel: current for current in map(_rollout, db.execute(_CURRENT).scalars())}
 
 
 def deciding_rollouts(db: Connection) -> list[Rollout]:
@@ -71,8 +71,8 @@ def deciding_rollouts(db: Connection) -> list[Rollout]:
 
 def queued_rollouts(db: Connection) -> dict[str, Rollout]:
     """Return the rollouts that wait for another one, by channel."""
-    found = db.execute(_ROLLOUTS.where(rollout.c.state == RolloutState.QUEUED)).scalars()
-    return {queued.channel: queued for queued in map(_rollout, found)}
+    documents = db.execute(_ROLLOUTS.where(rollout.c.state == RolloutState.QUEUED)).scalars()
+    return {queued.channel: queued for queued in map(_rollout, documents)}
 
 
 def last_rollouts(db: Connection, limit: int, of_channel: str = "") -> list[Rollout]:

@@ -69,8 +69,8 @@ def sort_key(text: str) -> str:
 
 def get(db: Connection, ids: Collection[str]) -> dict[str, Machine]:
     """Return those of the machines that the server knows, by ID."""
-    found = (row for part in chunks(ids) for row in db.execute(_BY_IDS, {"ids": part}).all())
-    return {loaded.machine_id: loaded for loaded in map(from_row, found)}
+    rows = (row for part in chunks(ids) for row in db.execute(_BY_IDS, {"ids": part}).all())
+    return {loaded.machine_id: loaded for loaded in map(from_row, rows)}
 
 
 def named(db: Connection, name: str) -> list[Machine]:
@@ -78,12 +78,12 @@ def named(db: Connection, name: str) -> list[Machine]:
 
     Anybody can invent an ID that is another machine's alias, so only a real one hides the aliases.
     """
-    found = get(db, [name])
-    if name and not (found and _MACHINE_ID.fullmatch(name)):
+    by_id = get(db, [name])
+    if name and not (by_id and _MACHINE_ID.fullmatch(name)):
         query = machine.select().where(machine.c.alias == name)
         rows = db.execute(query.order_by(machine.c.trust == Trust.PENDING).limit(20))
-        found |= {loaded.machine_id: loaded for loaded in map(from_row, rows)}
-    return list(found.values())
+        by_id |= {loaded.machine_id: loaded for loaded in map(from_row, rows)}
+    return list(by_id.values())
 
 
 def save(db: Connection, changes: Iterable[Change]) -> None:
@@ -155,13 +155,13 @@ def _move(
 
 def approve(db: Connection, groups: Collection[str] | None) -> int:
     """Trust the machines of some or all groups, unless revoked. Return how many have changed."""
-    chosen: sa.ColumnElement[bool] = machine.c.revoked == 0
+    condition: sa.ColumnElement[bool] = machine.c.revoked == 0
     if groups is not None:
-        chosen &= machine.c.group_name.in_(groups)
+        condition &= machine.c.group_name.in_(groups)
     has_key = machine.c.public_key != ""
     trust = machine.c.trust
-    signed = update(db, chosen & has_key & (trust != Trust.SIGNED), trust=Trust.SIGNED)
-    return signed + update(db, chosen & (trust == Trust.PENDING), trust=Trust.UNSIGNED)
+    signed = update(db, condition & has_key & (trust != Trust.SIGNED), trust=Trust.SIGNED)
+    return signed + update(db, condition & (trust == Trust.PENDING), trust=Trust.UNSIGNED)
 
 
 def remove(db: Connection, gone: Machine) -> None:
@@ -180,8 +180,10 @@ def overdue(db: Connection, seconds: int, limit: int) -> list[str]:
 
 def mark_missing(db: Connection, ids: Collection[str], seconds: int) -> list[Machine]:
     """Mark those of the machines as missing that are still overdue, and return them."""
-    late = [found for found in get(db, ids).values() if found.due < seconds and not found.missing]
-    change(db, [found.machine_id for found in late], missing=1)
+    late = [
+        stored for stored in get(db, ids).values() if stored.due < seconds and not stored.missing
+    ]
+    change(db, [stored.machine_id for stored in late], missing=1)
     return late
 
 
@@ -216,16 +218,16 @@ def last_report(db: Connection, which: sa.ColumnElement[bool]) -> str:
     return db.execute(sa.select(sa.func.max(machine.c.last_seen)).where(which)).scalar() or ""
 
 
-def examples(db: Connection, chosen: Iterable[Bucket], limit: int) -> list[Machine]:
+def examples(db: Connection, selected: Iterable[Bucket], limit: int) -> list[Machine]:
     """Return the first machines of some buckets."""
-    found: list[Machine] = []
-    for values in map(Bucket._asdict, chosen):
-        ids = db.execute(_FIRST_IN_BUCKET, values | {"limit": limit - len(found)}).scalars().all()
+    result: list[Machine] = []
+    for values in map(Bucket._asdict, selected):
+        ids = db.execute(_FIRST_IN_BUCKET, values | {"limit": limit - len(result)}).scalars().all()
         by_id = get(db, ids)
-        found += (by_id[machine_id] for machine_id in ids)
-        if len(found) == limit:
+        result += (by_id[machine_id] for machine_id in ids)
+        if len(result) == limit:
             break
-    return found
+    return result
 
 
 def refused_enrolments(db: Connection) -> dict[str, int]:
@@ -307,11 +309,11 @@ def has_not_staged(version: str) -> sa.ColumnElement[bool]:
 
 def labels(db: Connection, ids: Collection[str]) -> dict[str, dict[str, str]]:
     """Return the labels of machines by ID."""
-    found: dict[str, dict[str, str]] = {machine_id: {} for machine_id in ids}
+    by_machine: dict[str, dict[str, str]] = {machine_id: {} for machine_id in ids}
     query = label.select().where(label.c.machine_id.in_(ids)).order_by(label.c.name)
     for machine_id, name, value in db.execute(query):
-        found[machine_id][name] = value
-    return found
+        by_machine[machine_id][name] = value
+    return by_machine
 
 
 def labelled(db: Connection, name: str) -> list[Machine]:

@@ -106,8 +106,8 @@ def _add_health(op: Operations, db: sa.Connection) -> None:
     for index in tables.activity.indexes:
         index.create(db, checkfirst=True)
     # The results that rollouts have accepted must not halt them now.
-    done = sa.select(tables.rollout.c.id).where(tables.rollout.c.state == RolloutState.DONE)
-    is_accepted = (tables.machine.c.stage == Stage.HEALTHY) | tables.machine.c.rollout.in_(done)
+    finished = sa.select(tables.rollout.c.id).where(tables.rollout.c.state == RolloutState.DONE)
+    is_accepted = (tables.machine.c.stage == Stage.HEALTHY) | tables.machine.c.rollout.in_(finished)
     machines.update(db, is_accepted, settled=1)
 
 

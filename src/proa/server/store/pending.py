@@ -38,8 +38,8 @@ _TOTAL = sa.select(sa.func.sum(_usage.bytes))
 def add_events(db: Connection, entries: Sequence[events.StoredEvent]) -> None:
     """Store events, and count their size for their machines."""
     ids = {entry.machine_id for entry in entries}
-    known = db.execute(sa.select(_usage.machine_id).where(_usage.machine_id.in_(ids))).scalars()
-    if new := ids.difference(known):
+    existing = db.execute(sa.select(_usage.machine_id).where(_usage.machine_id.in_(ids))).scalars()
+    if new := ids.difference(existing):
         last = events.last_id(db)
         rows = [{"machine_id": key, "after_event": last, "bytes": 0} for key in new]
         db.execute(pending_usage.insert(), rows)

@@ -82,18 +82,18 @@ def in_buckets(
     by_rank = defaultdict[str, list[Bucket]](list)
     for bucket in buckets:
         by_rank[order.rank(bucket)].append(bucket)
-    found: list[Position] = []
+    positions: list[Position] = []
     for rank in sorted(by_rank, reverse=order.descending):
         continues = after is not None and rank == after[0]
         if not continues and not order.follows((rank, "", ""), after):
             continue
         start = after if continues else None
-        wanted = limit + 1 - len(found)
-        runs = [_in_bucket(db, bucket, order, start, wanted) for bucket in by_rank[rank]]
-        found += itertools.islice(heapq.merge(*runs, reverse=order.descending), wanted)
-        if len(found) > limit:
+        remaining = limit + 1 - len(positions)
+        runs = [_in_bucket(db, bucket, order, start, remaining) for bucket in by_rank[rank]]
+        positions += itertools.islice(heapq.merge(*runs, reverse=order.descending), remaining)
+        if len(positions) > limit:
             break
-    return _page(db, found, limit, sum(buckets.values()), exact=True)
+    return _page(db, positions, limit, sum(buckets.values()), exact=True)
 
 
 def _in_bucket(
@@ -137,7 +137,7 @@ def matching(
     limit: int,
 ) -> Page:
     """Return a page of those machines in some buckets that have the labels, and match the text."""
-    ids, exact = _found(db, text, buckets) if text else (None, True)
+    ids, exact = _matching_ids(db, text, buckets) if text else (None, True)
     for name, value in labels.items():
         query = sa.select(label.c.machine_id).where(label.c.name == name, label.c.value == value)
         labelled = set(db.execute(query).scalars())
@@ -147,12 +147,12 @@ def matching(
     keys = sa.select(*bucket_columns, _column(order.key), machine.c.machine_id)
     parts = (keys.where(machine.c.machine_id.in_(part)) for part in machines.chunks(ids or ()))
     rows = (row for part in parts for row in db.execute(part).all())
-    found = [
+    positions = [
         (ranks[row[:-2]], _sortable(order.key, row[-2]), row[-1])
         for row in rows
         if row[:-2] in ranks
     ]
-    return _page(db, _first(found, order, after, limit + 1), limit, len(found), exact=exact)
+    return _page(db, _first(positions, order, after, limit + 1), limit, len(positions), exact=exact)
 
 
 def _column(key: SortKey) -> sa.ColumnElement[str]:
@@ -182,14 +182,14 @@ def _page(
 ) -> Page:
     """Return the machines at the first ``limit`` positions."""
     ids = [machine_id for _, _, machine_id in positions[:limit]]
-    found = machines.get(db, ids)
+    by_id = machines.get(db, ids)
     last = positions[limit - 1] if len(positions) > limit else None
     return Page(
-        machines=[found[machine_id] for machine_id in ids], total=total, exact=exact, next=last
+        machines=[by_id[machine_id] for machine_id in ids], total=total, exact=exact, next=last
     )
 
 
-def _found(db: Connection, text: str, buckets: Iterable[Bucket]) -> tuple[set[str], bool]:
+def _matching_ids(db: Connection, text: str, buckets: Iterable[Bucket]) -> tuple[set[str], bool]:
     """Return the IDs of the machines that match a text, and whether these are all."""
     ids = sa.select(machine.c.machine_id)
     queries = [
@@ -210,8 +210,8 @@ def _found(db: Connection, text: str, buckets: Iterable[Bucket]) -> tuple[set[st
             queries.append(ids.where(in_bucket(bucket), reported))
         if bucket.health == Health.UNHEALTHY:
             queries.append(ids.where(in_bucket(bucket), has_problem))
-    found = [db.execute(query.limit(MAX_MATCHES)).scalars().all() for query in queries]
-    return set().union(*found), all(len(some) < MAX_MATCHES for some in found)
+    results = [db.execute(query.limit(MAX_MATCHES)).scalars().all() for query in queries]
+    return set().union(*results), all(len(some) < MAX_MATCHES for some in results)
 
 
 def commonest(

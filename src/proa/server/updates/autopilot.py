@@ -86,12 +86,12 @@ def listed(db: Connection, now: datetime) -> list[Autopilot]:
 def forget_autopilot(context: RequestContext, channel: str) -> Autopilot:
     """Forget an autopilot that was turned off, and end its alerts. Its next run adds it again."""
     with context.store.write() as db:
-        if not (found := autopilots.listed(db).get(channel)):
+        if not (stored := autopilots.listed(db).get(channel)):
             message = f"channel {printable(channel)} has no autopilot"
             raise UserError(message, hint="See `proa status --fleet`.", kind=ErrorKind.NOT_FOUND)
         autopilots.delete(db, channel)
         context.log(db, _KIND, channel, "forgotten")
-    return _shown(found, context.now)
+    return _shown(stored, context.now)
 
 
 def supervise(db: Connection, actor: str, now: datetime) -> None:
@@ -148,9 +148,11 @@ def _log_entries(before: StoredAutopilot, after: StoredAutopilot) -> Iterator[tu
         yield _KIND, "has reported its first run"
     if before.alerted and not after.alerted:
         yield _KIND, "has succeeded again"
-    known = {(package.source, package.available, package.security) for package in before.held}
+    already_held = {
+        (package.source, package.available, package.security) for package in before.held
+    }
     for package in after.held:
-        if (package.source, package.available, package.security) not in known:
+        if (package.source, package.available, package.security) not in already_held:
             text = held_text(package) + (f": {package.reason}" if package.reason else "")
             if package.security:
                 yield activity.ALERT, f"the autopilot {text}"

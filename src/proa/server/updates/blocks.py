@@ -47,9 +47,11 @@ def blocking(reports: Sequence[VerdictReport], machine_id: str = "") -> VerdictR
     return causes[-1]
 
 
-def explain(found: Sequence[VerdictReport], group: str, version: str, machine_id: str = "") -> str:
+def explain(
+    verdicts: Sequence[VerdictReport], group: str, version: str, machine_id: str = ""
+) -> str:
     """Return why a machine of a group must not start a version after these reports, or ""."""
-    cause = blocking(found, machine_id) if found else None
+    cause = blocking(verdicts, machine_id) if verdicts else None
     if cause is None:
         return ""
     command = f"proa reboots resume {group}"

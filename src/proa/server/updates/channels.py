@@ -50,12 +50,12 @@ class ListedGroup:
 def list_channels(context: RequestContext) -> list[ListedChannel]:
     """List all channels."""
     withdrawn = context.last_catalogue().withdrawn
-    listed = []
+    result = []
     with context.store.read() as db:
         current = channels.current_rollouts(db)
         for name, channel in channels.channels(db).items():
             rollout = current.get(name)
-            listed.append(
+            result.append(
                 ListedChannel(
                     name=name,
                     version=channel.version,
@@ -65,7 +65,7 @@ def list_channels(context: RequestContext) -> list[ListedChannel]:
                     rollout_state=rollout.state if rollout else None,
                 )
             )
-    return listed
+    return result
 
 
 def set_channel(
@@ -85,8 +85,8 @@ def set_channel(
     check_name("channel", channel)
     published(context, version, f"set channel {channel}", "" if force else channel)
     with context.store.write() as db:
-        if channel not in (known := channels.channels(db)) and not create:
-            hint = f"Channels: {', '.join(known)}. Add --create to create a new one."
+        if channel not in (existing := channels.channels(db)) and not create:
+            hint = f"Channels: {', '.join(existing)}. Add --create to create a new one."
             raise UserError(f"there is no channel {channel}", hint=hint, kind=ErrorKind.NOT_FOUND)
         warnings = tuple(risks.of(db, context, channel, version))
         rollouts.drop_queued(db, context, channel)
@@ -113,10 +113,10 @@ def set_group(context: RequestContext, group: str, channel: str) -> Group:
     """Make a group follow a channel. The group is created if it does not exist."""
     check_name("group", group)
     with context.store.write() as db:
-        if channel not in (known := channels.channels(db)):
+        if channel not in (existing := channels.channels(db)):
             message = f"cannot set group {group}: there is no channel {printable(channel)}"
             raise UserError(
-                message, hint=f"Channels: {', '.join(known)}.", kind=ErrorKind.NOT_FOUND
+                message, hint=f"Channels: {', '.join(existing)}.", kind=ErrorKind.NOT_FOUND
             )
         channels.save_group(db, Group(group, channel), context.now)
         context.log(db, "group", group, f"now follows {channel}")

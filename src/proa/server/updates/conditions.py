@@ -51,8 +51,8 @@ def concerns(machine: Bucket | Machine, rollout: Rollout | None) -> list[Concern
 
 def urgency(machine: Bucket | Machine, rollout: Rollout | None) -> int:
     """Return a rank: machines with concerns come first, then updating, idle and off ones."""
-    if found := concerns(machine, rollout):
-        return list(Concern).index(found[0])
+    if own_concerns := concerns(machine, rollout):
+        return list(Concern).index(own_concerns[0])
     if machine.off:
         return len(Concern) + 2
     return len(Concern) + (1 if machine.status is Status.CURRENT else 0)

@@ -203,10 +203,10 @@ def _challenge(db: Connection, proof: LockProof, challenge: str, now: datetime) 
 
 def _lack_of_room(db: Connection, group: str) -> str:
     """Return a refusal if the group is unknown, and unknown groups hold too many locks."""
-    named = {lock_group(name) for name in channels.followed(db)}
-    if group in named or settings.get(db, LIMIT_SETTING + group):
+    lock_groups = {lock_group(name) for name in channels.followed(db)}
+    if group in lock_groups or settings.get(db, LIMIT_SETTING + group):
         return ""
-    if sum(lock.group not in named for lock in reboots.listed(db)) < MAX_IN_UNKNOWN_GROUPS:
+    if sum(lock.group not in lock_groups for lock in reboots.listed(db)) < MAX_IN_UNKNOWN_GROUPS:
         return ""
     return f"too many machines of unknown groups reboot; run `proa reboots limit {group} 1`"
 

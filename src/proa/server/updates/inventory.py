@@ -184,20 +184,20 @@ def list_machines(
             )
             is_follower = followers is None or bucket.group_name in followers
             return is_follower and all(
-                wanted in (None, actual) for wanted, actual in wanted_and_actual
+                expected in (None, actual) for expected, actual in wanted_and_actual
             )
 
-        found = machines.buckets(db, [group] if group else None)
-        buckets = {bucket: number for bucket, number in found.items() if matches(bucket)}
+        all_buckets = machines.buckets(db, [group] if group else None)
+        buckets = {bucket: number for bucket, number in all_buckets.items() if matches(bucket)}
         order = _order(sort, rollouts, descending=reverse)
         if query or labels:
             page = search.matching(db, buckets, query, labels, order, start, limit)
         else:
             _check_sortable(sort, sum(buckets.values()))
             page = search.in_buckets(db, buckets, order, start, limit)
-        listed = describe(db, context, page.machines)
+        rows = describe(db, context, page.machines)
     return MachinePage(
-        machines=listed, total=page.total, exact=page.exact, next=_encode_cursor(page.next)
+        machines=rows, total=page.total, exact=page.exact, next=_encode_cursor(page.next)
     )
 
 
@@ -213,10 +213,10 @@ def can_sort(sort: Sort | None, total: int) -> bool:
 
 
 def describe(
-    db: Connection, context: RequestContext, found: Sequence[Machine]
+    db: Connection, context: RequestContext, stored: Sequence[Machine]
 ) -> list[ListedMachine]:
     """Return machines as operations show them."""
-    ids = [machine.machine_id for machine in found]
+    ids = [machine.machine_id for machine in stored]
     rollouts = rollouts_by_group(db)
     failures = events.last_failures(db, ids)
     outcomes = events.last_outcomes(db, ids)
@@ -266,7 +266,7 @@ def describe(
             cluster=joined.get(machine.machine_id, ""),
         )
 
-    return [listed(machine) for machine in found]
+    return [listed(machine) for machine in stored]
 
 
 def rollouts_by_group(db: Connection) -> dict[str, Rollout]:
@@ -283,11 +283,11 @@ def failure_log(context: RequestContext, machine: str) -> FailureLog:
     """Return the last failed update of a machine, with the end of its log."""
     with context.store.read() as db:
         latest = max(find_machines(db, machine), key=lambda candidate: candidate.last_seen)
-        found = events.last_log(db, latest.machine_id)
-    if found is None:
+        last = events.last_log(db, latest.machine_id)
+    if last is None:
         message = f"there is no log of a failed update from {printable(machine)}"
         raise UserError(message, kind=ErrorKind.NOT_FOUND)
-    failure, log = found
+    failure, log = last
     return FailureLog(**vars(failure), log=log)
 
 

@@ -79,8 +79,8 @@ def needs_approval(rollout: Rollout, wave: int) -> bool:
 
     An approval that was requested for a wave beyond the last one applies to the last one.
     """
-    wanted = (number for number in rollout.rules.approvals if number > rollout.approved)
-    return any(min(number, rollout.last_wave) == wave for number in wanted)
+    remaining = (number for number in rollout.rules.approvals if number > rollout.approved)
+    return any(min(number, rollout.last_wave) == wave for number in remaining)
 
 
 def force(rollout: Rollout, evidence: Evidence, now: int) -> Rollout:
@@ -262,10 +262,12 @@ def _find_excess(
         number = among(counts, _stages_that_count(stages, counts, unusual_silence))
         return _is_too_many(evidence.rollout, counts, number)
 
-    found = [(name, counts) for name, counts in _variants(evidence).items() if has_too_many(counts)]
-    if len(found) != 1 and has_too_many(evidence.total):
+    excessive = [
+        (name, counts) for name, counts in _variants(evidence).items() if has_too_many(counts)
+    ]
+    if len(excessive) != 1 and has_too_many(evidence.total):
         return "", evidence.total
-    return found[0] if found else None
+    return excessive[0] if excessive else None
 
 
 def _stages_that_count(

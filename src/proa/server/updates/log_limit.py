@@ -20,11 +20,11 @@ class LogLimit:
         self._lines = float(AT_ONCE)
         self._last = monotonic()
 
-    def take(self, wanted: int) -> int:
-        """Return how many of the ``wanted`` lines may be logged now."""
+    def take(self, requested: int) -> int:
+        """Return how many of the ``requested`` lines may be logged now."""
         now = self._monotonic()
         self._lines = min(self._lines + (now - self._last) * PER_MINUTE / 60, AT_ONCE)
         self._last = now
-        granted = min(wanted, int(self._lines))
+        granted = min(requested, int(self._lines))
         self._lines -= granted
         return granted

@@ -54,9 +54,9 @@ class Approved:
 def remove_machines(context: RequestContext, machines: Sequence[str]) -> list[Removed]:
     """Forget machines and their failures. Each is named by its alias or its ID."""
     with context.store.write() as db:
-        found = _find(db, machines, prefer_approved=False)
-        _remove(db, context, found)
-    return [Removed(machine.machine_id, machine.alias) for machine in found]
+        selected = _find(db, machines, prefer_approved=False)
+        _remove(db, context, selected)
+    return [Removed(machine.machine_id, machine.alias) for machine in selected]
 
 
 def remove_missing(
@@ -82,12 +82,12 @@ def remove_missing(
             missing = {bucket: number for bucket, number in buckets.items() if bucket.missing}
             page = search.in_buckets(db, missing, search.BY_GROUP, after, _MAX_NAMES)
             late = [machine for machine in page.machines if machine.last_seen <= latest]
-            chosen = [machine for machine in late if off or not machine.off]
-            used = uses(db, [machine.machine_id for machine in chosen])
-            gone = [machine for machine in chosen if machine.machine_id not in used]
+            selected = [machine for machine in late if off or not machine.off]
+            used = uses(db, [machine.machine_id for machine in selected])
+            gone = [machine for machine in selected if machine.machine_id not in used]
             _remove(db, context, gone)
         removed += len(gone)
-        kept_off += len(late) - len(chosen)
+        kept_off += len(late) - len(selected)
         kept_in_use += len(used)
         if (after := page.next) is None:
             return RemovedMissing(removed, kept_off, kept_in_use)
@@ -95,21 +95,21 @@ def remove_missing(
 
 def uses(db: Connection, ids: Collection[str]) -> dict[str, str]:
     """Return why machines are still in use, by ID: a cluster or a reboot lock."""
-    found = {
+    by_machine = {
         machine_id: f"belongs to the cluster {cluster}"
         for machine_id, cluster in clusters.of_machines(db, ids).items()
     }
     for reboot in reboots.listed(db):
         if reboot.id in ids:
-            found[reboot.id] = f"holds the reboot lock of {reboot.group}"
-    return found
+            by_machine[reboot.id] = f"holds the reboot lock of {reboot.group}"
+    return by_machine
 
 
 def approve_machines(context: RequestContext, machines: Sequence[str]) -> list[ListedMachine]:
     """Approve machines, so that their reports count. Those with a key must then always sign."""
     with context.store.write() as db:
-        found = _find(db, machines, prefer_approved=False)
-        return _save(db, context, found, list(map(enrolment.approved, found)), "approved")
+        selected = _find(db, machines, prefer_approved=False)
+        return _save(db, context, selected, list(map(enrolment.approved, selected)), "approved")
 
 
 def approve_all(context: RequestContext, group: str = "") -> Approved:
@@ -123,9 +123,9 @@ def approve_all(context: RequestContext, group: str = "") -> Approved:
 def revoke_machines(context: RequestContext, machines: Sequence[str]) -> list[ListedMachine]:
     """Forget the keys and approvals of machines. They can then enrol again."""
     with context.store.write() as db:
-        found = _find(db, machines)
-        new = list(map(enrolment.revoked, found))
-        return _save(db, context, found, new, "no longer trusted")
+        selected = _find(db, machines)
+        new = list(map(enrolment.revoked, selected))
+        return _save(db, context, selected, new, "no longer trusted")
 
 
 def pin_machines(
@@ -135,23 +135,23 @@ def pin_machines(
     if version:
         published(context, version, "pin the machines")
     with context.store.write() as db:
-        found = _find(db, machines)
-        for machine in found:
+        selected = _find(db, machines)
+        for machine in selected:
             if not version and machine.is_on_trial:
                 message = printable(
                     f"{machine.name} is trying {machine.version}, and may roll back"
                 )
                 raise UserError(message, hint="Wait, or add --version.", kind=ErrorKind.WRONG_STATE)
-        new = [machine._replace(pin=version or machine.version) for machine in found]
-        return _save(db, context, found, new, f"pinned to {version or 'its version'}")
+        new = [machine._replace(pin=version or machine.version) for machine in selected]
+        return _save(db, context, selected, new, f"pinned to {version or 'its version'}")
 
 
 def unpin_machines(context: RequestContext, machines: Sequence[str]) -> list[ListedMachine]:
     """Let machines follow their channels again."""
     with context.store.write() as db:
-        found = _find(db, machines)
+        selected = _find(db, machines)
         return _save(
-            db, context, found, [machine._replace(pin="") for machine in found], "unpinned"
+            db, context, selected, [machine._replace(pin="") for machine in selected], "unpinned"
         )
 
 
@@ -174,21 +174,21 @@ def label_machines(
             message = f"the value of {name} must be one line of at most {_MAX_VALUE} characters"
             raise UserError(message, kind=ErrorKind.USAGE)
     with context.store.write() as db:
-        found = _find(db, machines)
-        for machine in found:
+        selected = _find(db, machines)
+        for machine in selected:
             for name, value in labels.items():
                 stored.save_label(db, machine.machine_id, name, value)
         changes = (
             f"{name}-" if value is None else f"{name}={value}" for name, value in labels.items()
         )
-        return _save(db, context, found, found, f"labelled {' '.join(changes)}")
+        return _save(db, context, selected, selected, f"labelled {' '.join(changes)}")
 
 
 def _find(db: Connection, names: Sequence[str], *, prefer_approved: bool = True) -> list[Machine]:
     if len(names) > _MAX_NAMES:
         raise UserError(f"name at most {count(_MAX_NAMES)} at once", kind=ErrorKind.USAGE)
-    found = (find_machine(db, name, prefer_approved=prefer_approved) for name in names)
-    return list(dict.fromkeys(found))
+    selected = (find_machine(db, name, prefer_approved=prefer_approved) for name in names)
+    return list(dict.fromkeys(selected))
 
 
 def _remove(db: Connection, context: RequestContext, gone: Sequence[Machine]) -> None:

@@ -43,10 +43,10 @@ def delay(db: Connection, rollout: Rollout, seconds: int) -> None:
     """
     if rollout.state not in (RolloutState.RUNNING, RolloutState.DONE):
         return
-    found = buckets(db, rollout)
-    holders = [bucket for bucket in found if _has_ordinary_place(bucket, rollout)]
+    counts = buckets(db, rollout)
+    holders = [bucket for bucket in counts if _has_ordinary_place(bucket, rollout)]
     has_delayed = any(bucket.stage is Stage.DELAYED for bucket in holders)
-    others_wait = any(admission.wants_place(bucket, rollout) for bucket in found)
+    others_wait = any(admission.wants_place(bucket, rollout) for bucket in counts)
     age = seconds - rollout.opened + sum(rollout.durations)
     for bucket in holders:
         if waves.stage_of(bucket, rollout) not in (Stage.OFFERED, Stage.STAGED):
@@ -71,18 +71,18 @@ def _start_timeout(bucket: Bucket, rules: Rules, others_wait: bool) -> int:
 
 def _take_places_of_delayed(db: Connection, rollout: Rollout, seconds: int) -> None:
     """Free the places of delayed machines if other machines are waiting for them."""
-    found = buckets(db, rollout)
-    known = Evidence.of(found, rollout)
-    free = admission.free_places(known)
-    for bucket in found:
+    counts = buckets(db, rollout)
+    present = Evidence.of(counts, rollout)
+    free = admission.free_places(present)
+    for bucket in counts:
         if not _has_ordinary_place(bucket, rollout) or bucket.stage is not Stage.DELAYED:
             continue
         which = machines.in_bucket(bucket) & unsigned.needs_offer_to_start(rollout.version)
         variant = waves.variant_of(bucket, rollout)
-        needs_scout = variant in rollout.untried and known.by_variant[variant][Stage.WAITING]
-        if known.waiting > free or needs_scout:
+        needs_scout = variant in rollout.untried and present.by_variant[variant][Stage.WAITING]
+        if present.waiting > free or needs_scout:
             machines.update(db, which, wave=0)
-        elif known.waiting + known.passed_over > free:  # delayed machines take turns
+        elif present.waiting + present.passed_over > free:  # delayed machines take turns
             turn_is_over = machines.in_stage_before(seconds - rollout.rules.patience_seconds)
             machines.update(db, which & turn_is_over, wave=0)
 

@@ -76,8 +76,8 @@ def is_news(event: Event) -> bool:
     That event is "complete after reboot" without a previous version.
     """
     routine = (EventType.UPDATE_COMPLETE, EventResult.SUCCESS_REBOOT)
-    known = event.previous_version not in (None, "", "0.0.0.0")  # noqa: S104 - a version
-    return (event.type, event.result) != routine or known
+    has_previous = event.previous_version not in (None, "", "0.0.0.0")  # noqa: S104 - a version
+    return (event.type, event.result) != routine or has_previous
 
 
 def _versions_left(app: AppRequest) -> list[str | None]:

@@ -50,16 +50,16 @@ def set_limit(context: RequestContext, group: str, limit: int) -> RebootLimit:
 def unlock(context: RequestContext, machine: str) -> list[Reboot]:
     """Continue without a machine that does not return from its reboot."""
     with context.store.write() as db:
-        found = [lock for lock in reboots.listed(db) if machine in (lock.id, lock.name)]
-        for lock in found:
+        locks = [lock for lock in reboots.listed(db) if machine in (lock.id, lock.name)]
+        for lock in locks:
             reboots.remove(db, lock.group, lock.id)
             context.log(db, "machine", lock.id, "no longer keeps others from rebooting")
-    if not found:
+    if not locks:
         hint = "`proa reboots` lists them. After a failed update, run `proa reboots resume GROUP`."
         raise UserError(
             f"{printable(machine)} is not rebooting", hint=hint, kind=ErrorKind.NOT_FOUND
         )
-    return found
+    return locks
 
 
 def resume(context: RequestContext, group: str) -> Resumed:

@@ -26,15 +26,15 @@ _MAX_UNFIT = 3
 
 def unfit(rollout: Rollout, buckets: Mapping[Bucket, int]) -> list[str]:
     """Return a note for each reason why machines cannot get the version in their variant."""
-    found = Counter[str]()
+    counts = Counter[str]()
     for bucket, number in buckets.items():
         if waves.is_left_out(bucket, rollout):
             blocker = variants.blocker(bucket, rollout.version, rollout.variants)
             remedy = variants.remedy(bucket, rollout.version, rollout.variants)
-            found[f"{blocker}. {remedy}"] += number
+            counts[f"{blocker}. {remedy}"] += number
     return [
         printable(f"{count(number)} cannot get this release: {text}")
-        for text, number in found.most_common(_MAX_UNFIT)
+        for text, number in counts.most_common(_MAX_UNFIT)
     ]
 
 
@@ -54,12 +54,12 @@ def about_variants(db: Connection, evidence: Evidence) -> Iterator[str]:
         if old and new and old != new:
             yield f"{count(number)} will change from the variant {old} to {new}, and keep that."
     behind = (bucket for bucket in buckets if waves.is_older(bucket.version, rollout.version))
-    wanted = {waves.variant_of(bucket, rollout) for bucket in behind}
+    needed = {waves.variant_of(bucket, rollout) for bucket in behind}
     if not rollout.current:
         return
     for name in rollout.untried:
         has_scout = among(evidence.by_variant[name], (*waves.PENDING, *waves.TRIED))
-        if name in wanted and not has_scout:
+        if name in needed and not has_scout:
             yield (
                 f"No machine can try the variant {name} now, so the rollout does not wait for it. "
                 f"See `proa machines --variant {name}`."
@@ -71,14 +71,14 @@ def about_way_back(
 ) -> Iterator[str]:
     """Yield notes about the machines that cannot return from a rollout that was taken back."""
     release = catalogue.releases.get(rollout.previous)
-    found = Counter[str]()
+    counts = Counter[str]()
     if rollout.state is not RolloutState.TAKEN_BACK or release is None:
         return
     for bucket, number in buckets.items():
         is_due = bucket.version == rollout.version and not bucket.pin
         if is_due and not variants.fits(bucket, release.variants):
-            found[variants.blocker(bucket, release.version, release.variants)] += number
-    for reason, number in found.most_common(_MAX_UNFIT):
+            counts[variants.blocker(bucket, release.version, release.variants)] += number
+    for reason, number in counts.most_common(_MAX_UNFIT):
         yield (
             f"{count(number)} cannot return: {reason}. Choose another release for them with "
             "`proa repo allow-back` and `proa machines pin --version`."

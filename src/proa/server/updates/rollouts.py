@@ -41,15 +41,15 @@ def list_rollouts(
     with context.store.read() as db:
         _check_channel(db, channel)
         if history:
-            found = channels.last_rollouts(db, _HISTORY_LENGTH, channel)
+            candidates = channels.last_rollouts(db, _HISTORY_LENGTH, channel)
         else:
-            found = [
+            candidates = [
                 *channels.current_rollouts(db).values(),
                 *channels.queued_rollouts(db).values(),
             ]
-        chosen = [rollout for rollout in found if channel in ("", rollout.channel)]
-        chosen.sort(key=lambda rollout: rollout.id, reverse=True)
-        return [overview.of(db, context, rollout) for rollout in chosen]
+        selected = [rollout for rollout in candidates if channel in ("", rollout.channel)]
+        selected.sort(key=lambda rollout: rollout.id, reverse=True)
+        return [overview.of(db, context, rollout) for rollout in selected]
 
 
 def start_rollout(
@@ -209,9 +209,9 @@ def _current(db: Connection, channel: str) -> Rollout:
 
 
 def _check_channel(db: Connection, channel: str) -> None:
-    if channel and channel not in (known := channels.channels(db)):
+    if channel and channel not in (existing := channels.channels(db)):
         message = f"there is no channel {printable(channel)}"
-        hint = f"Channels: {', '.join(known)}."
+        hint = f"Channels: {', '.join(existing)}."
         raise UserError(message, hint=hint, kind=ErrorKind.NOT_FOUND)
 
 
@@ -288,8 +288,8 @@ def _canaries(db: Connection, rollout: Rollout) -> tuple[str, ...]:
     """Return the IDs of the first wave's machines: this server's own, and the owner's choice."""
     hosts = machines.labelled(db, SERVER_LABEL)
     own = [host.machine_id for host in hosts if not _problem_of_canary(db, rollout, host)]
-    named = [_canary(db, rollout, name) for name in rollout.rules.canaries]
-    return tuple(dict.fromkeys([*own, *named]))
+    canaries = [_canary(db, rollout, name) for name in rollout.rules.canaries]
+    return tuple(dict.fromkeys([*own, *canaries]))
 
 
 def _canary(db: Connection, rollout: Rollout, name: str) -> str:

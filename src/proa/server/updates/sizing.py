@@ -14,9 +14,9 @@ def max_unproven(rollout: Rollout, healthy: int) -> int:
     Wave sizes that the owner has chosen or forced take precedence.
     Scouts are admitted beyond it; see ``admission.gets_place``.
     """
-    chosen = _chosen_sizes(rollout.rules)[: rollout.wave]
+    sizes = _chosen_sizes(rollout.rules)[: rollout.wave]
     forced = [rollout.sizes[wave] for wave in rollout.forced if wave < rollout.last_wave]
-    return max(1, FACTOR * healthy, *chosen, *forced)
+    return max(1, FACTOR * healthy, *sizes, *forced)
 
 
 def first_plan(machines: int, rules: Rules, variants: int = 1) -> tuple[int, ...]:
@@ -42,8 +42,8 @@ def next_plan(rollout: Rollout, waiting: int, healthy: int | None) -> tuple[int,
 def latecomers_plan(rollout: Rollout, healthy: int) -> tuple[int, ...]:
     """Return the sizes of the waves so far, and of one for machines that have yet to come."""
     opened = rollout.sizes[: rollout.wave]
-    chosen = _chosen_sizes(rollout.rules)
-    size = chosen[len(opened)] if len(opened) < len(chosen) else max_unproven(rollout, healthy)
+    sizes = _chosen_sizes(rollout.rules)
+    size = sizes[len(opened)] if len(opened) < len(sizes) else max_unproven(rollout, healthy)
     return (*opened, size)
 
 
@@ -61,11 +61,11 @@ def _forecast(sizes: tuple[int, ...], left: int, rules: Rules) -> tuple[int, ...
 
 def _usual_size(rules: Rules, wave: int) -> int:
     """Return the chosen size of a wave, or else the next power of ten after the one before."""
-    chosen = _chosen_sizes(rules) or (1,)
-    if wave <= len(chosen):
-        return chosen[wave - 1]
-    digits = len(str(chosen[-1]))
-    return int(FACTOR ** (digits + wave - len(chosen) - 1))
+    sizes = _chosen_sizes(rules) or (1,)
+    if wave <= len(sizes):
+        return sizes[wave - 1]
+    digits = len(str(sizes[-1]))
+    return int(FACTOR ** (digits + wave - len(sizes) - 1))
 
 
 def _chosen_sizes(rules: Rules) -> tuple[int, ...]:

@@ -101,20 +101,20 @@ class Supervisor:
         if (started := self._monotonic()) < self._next_sweep:
             return []
         with self._store.read() as db:
-            found = machines.overdue(db, settings.clock(db).seconds, _MISSING_AT_ONCE)
-        if len(found) < _MISSING_AT_ONCE:
+            overdue = machines.overdue(db, settings.clock(db).seconds, _MISSING_AT_ONCE)
+        if len(overdue) < _MISSING_AT_ONCE:
             self._next_sweep = started + 50 * (self._monotonic() - started)
-        return found
+        return overdue
 
     def _stale(self) -> list[Machine]:
         """Return the machines to forget. This searches once an hour."""
         if self._last < self._next_forgetting:
             return []
         with self._store.read() as db:
-            found = stale_machines.due(db, settings.clock(db).seconds)
-        if len(found) < stale_machines.AT_ONCE:
+            stale = stale_machines.due(db, settings.clock(db).seconds)
+        if len(stale) < stale_machines.AT_ONCE:
             self._next_forgetting = self._last + _FORGET_EVERY
-        return found
+        return stale
 
 
 def probe(store: Store) -> int:

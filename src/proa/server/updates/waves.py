@@ -136,8 +136,8 @@ def tally(buckets: Mapping[Bucket, int], rollout: Rollout) -> list[Tally]:
     """
     waves = [Tally() for _ in rollout.sizes]
     for bucket, number in buckets.items():
-        if found := place(bucket, rollout):
-            wave, stage = found
+        if position := place(bucket, rollout):
+            wave, stage = position
             waves[wave - 1][stage] += number
     for index in range(max(rollout.wave - 1, 0), len(waves) - 1):
         free = rollout.sizes[index] - among(waves[index], (*REACHABLE, Stage.ABSENT))

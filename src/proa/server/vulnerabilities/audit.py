@@ -188,16 +188,17 @@ def _remedy(finding: OpenVulnerability) -> Remedy:
     return Remedy.NONE
 
 
-def _remedies(found: Iterable[OpenVulnerability]) -> Counter[Remedy]:
+def _remedies(vulnerabilities: Iterable[OpenVulnerability]) -> Counter[Remedy]:
     """Count each ID once, with its best remedy."""
     ordered = sorted(
-        ((finding.id, _remedy(finding)) for finding in found), key=lambda pair: -_ORDER[pair[1]]
+        ((finding.id, _remedy(finding)) for finding in vulnerabilities),
+        key=lambda pair: -_ORDER[pair[1]],
     )
     return Counter(dict(ordered).values())
 
 
-def _builds(found: Iterable[OpenVulnerability]) -> frozenset[Build]:
-    return frozenset().union(*{finding.builds for finding in found})
+def _builds(vulnerabilities: Iterable[OpenVulnerability]) -> frozenset[Build]:
+    return frozenset().union(*{finding.builds for finding in vulnerabilities})
 
 
 @functools.lru_cache(maxsize=256)
@@ -207,7 +208,7 @@ def _versions(builds: tuple[Build, ...]) -> tuple[str, ...]:
 
 def _by_version(
     exposure: Exposure,
-    found: Sequence[OpenVulnerability],
+    vulnerabilities: Sequence[OpenVulnerability],
     machines: Mapping[str, int],
     has_tracker: bool,
 ) -> Iterator[AuditedVersion]:
@@ -215,7 +216,7 @@ def _by_version(
     for release in reversed(by_version.values()):
         version = str(release.version)
         is_complete = has_tracker and release.lists_libraries
-        own = [finding for finding in found if version in _versions(finding.builds)]
+        own = [finding for finding in vulnerabilities if version in _versions(finding.builds)]
         total = len({finding.id for finding in own})
         released = len({finding.id for finding in own if finding.release})
         yield AuditedVersion(
@@ -228,7 +229,7 @@ def _by_version(
 
 
 def _by_architecture(
-    found: Sequence[OpenVulnerability], running: Mapping[Build, int]
+    vulnerabilities: Sequence[OpenVulnerability], running: Mapping[Build, int]
 ) -> Iterator[str]:
     """Yield a note for each architecture, if the fleet has several."""
     builds: dict[str, set[Build]] = {}
@@ -236,16 +237,18 @@ def _by_architecture(
         if build.variant and number:
             builds.setdefault(variant.architecture(build.variant), set()).add(build)
     for name in sorted(builds) if len(builds) > 1 else ():
-        ids = {finding.id for finding in found if not builds[name].isdisjoint(finding.builds)}
+        ids = {
+            finding.id for finding in vulnerabilities if not builds[name].isdisjoint(finding.builds)
+        }
         machines = words.count(sum(running[build] for build in builds[name]))
         yield f"{name}: {len(ids):,} open, {machines}."
 
 
 def _by_source(
-    found: Iterable[OpenVulnerability], count: _Count, limit: int | None
+    vulnerabilities: Iterable[OpenVulnerability], count: _Count, limit: int | None
 ) -> list[AuditedSource]:
     by_place: dict[CodeLocation, list[OpenVulnerability]] = {}
-    for finding in sorted(found, key=_priority):
+    for finding in sorted(vulnerabilities, key=_priority):
         by_place.setdefault(finding.place, []).append(finding)
     sources = [_source(place, own, count, limit) for place, own in by_place.items()]
     return sorted(
@@ -326,14 +329,14 @@ def _breakdown(remedies: Mapping[Remedy, int]) -> str:
 
 
 def _where(
-    affected: int, total: int, found: Sequence[OpenVulnerability], select: AuditFilter
+    affected: int, total: int, vulnerabilities: Sequence[OpenVulnerability], select: AuditFilter
 ) -> str:
     if select.release:
         return f"in {select.release}"
-    if not found:
+    if not vulnerabilities:
         return "on any audited machine"
-    in_system = [finding for finding in found if not finding.place.extension]
-    is_certain = _builds(in_system) == _builds(found)
+    in_system = [finding for finding in vulnerabilities if not finding.place.extension]
+    is_certain = _builds(in_system) == _builds(vulnerabilities)
     return f"on {'' if is_certain else 'up to '}{affected:,} of {words.count(total)}"
 
 

@@ -76,11 +76,11 @@ class Exposure:
 def inventory(release: Contents, name: str | None = None) -> ReleaseInventory:
     """Return the code in a release and its extensions: in all variants, or in the named one."""
     code: dict[CodeLocation, list[SourceCode]] = {}
-    chosen = list(release.variants.values())
+    selected = list(release.variants.values())
     if name is not None:
-        chosen = [release.variants.get(name, release)]
-    architectures = {build.system.architecture for build in chosen}
-    system = dict.fromkeys(package for build in chosen for package in build.system.shipped)
+        selected = [release.variants.get(name, release)]
+    architectures = {build.system.architecture for build in selected}
+    system = dict.fromkeys(package for build in selected for package in build.system.shipped)
     parts = {"": tuple(system)}
     for extension, part in release.extensions.items():
         if part.architecture in architectures:
@@ -118,7 +118,9 @@ def assess(
     """Return what is open in the ``audited`` releases. Both lists start with the oldest."""
     lookup = functools.cache(lambda name, at: findings.open_in(name, at, tracker, changelogs))
     places = sorted({place for release in audited for place in release.code})
-    found = tuple(finding for place in places for finding in _at(place, audited, published, lookup))
+    vulnerabilities = tuple(
+        finding for place in places for finding in _at(place, audited, published, lookup)
+    )
     used = {code[:2] for release in audited for own in release.code.values() for code in own}
     assumed = frozenset(
         name
@@ -126,7 +128,7 @@ def assess(
         for name, entry in (tracker.record(source, version).entries.items() if tracker else ())
         if not entry.fixed and name not in lookup(source, version)
     )
-    return Exposure(tuple(audited), found, assumed)
+    return Exposure(tuple(audited), vulnerabilities, assumed)
 
 
 def _at(

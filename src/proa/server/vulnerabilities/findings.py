@@ -30,15 +30,15 @@ class SourceCode(NamedTuple):
 
 def code_of(packages: Iterable[Package]) -> set[SourceCode]:
     """Return the source packages that these packages were built from."""
-    found = set()
+    codes = set()
     for package in packages:
         owner, version = debian.tracked(package)
-        found.add(SourceCode(owner, version, owner))
+        codes.add(SourceCode(owner, version, owner))
         for name, version in package.built_using:
             # Other programs that name the kernel contain only its headers.
             if name not in (owner, debian.KERNEL):
-                found.add(SourceCode(name, version, owner))
-    return found
+                codes.add(SourceCode(name, version, owner))
+    return codes
 
 
 def lists_libraries(packages: Iterable[Package]) -> bool:
@@ -56,14 +56,14 @@ def open_in(
     has not seen.
     """
     record = tracker.record(source, version) if tracker else SourceRecord()
-    named = changelogs.named(source, version)
-    unseen = named - changelogs.named(source, record.newest)
-    later = changelogs.named(source) - named
-    found = dict.fromkeys(later - record.entries.keys(), UNTRACKED)
+    mentioned = changelogs.named(source, version)
+    unseen = mentioned - changelogs.named(source, record.newest)
+    later = changelogs.named(source) - mentioned
+    vulnerabilities = dict.fromkeys(later - record.entries.keys(), UNTRACKED)
     for name, entry in record.entries.items():
         if entry.affects(version) and (entry.fixed or name not in unseen):
-            found[name] = entry
-    return found
+            vulnerabilities[name] = entry
+    return vulnerabilities
 
 
 def by_urgency(urgency: Urgency, name: str) -> tuple[int, list[int], str]:

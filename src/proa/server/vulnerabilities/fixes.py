@@ -72,20 +72,20 @@ def between(
     after = _by_owner(new, libraries=not is_partial)
     changed = [owner for owner in sorted(after) if before.get(owner, after[owner]) != after[owner]]
     sources = {debian.tracked(package)[0]: package.source for package in new}
-    found = []
+    closed = []
     undone = []
     for owner in changed:
-        found += _closed(sources[owner], before[owner], after[owner], tracker, logs)
+        closed += _closed(sources[owner], before[owner], after[owner], tracker, logs)
         # A library that is new to a program had no fixes to lose.
         origins = {code.origin for code in before[owner]}
         kept = {code for code in after[owner] if code.origin in origins}
         undone += _closed(sources[owner], kept, before[owner], tracker, logs)
     is_different = bool({*old} ^ {*new})
     unread = [owner for owner in changed if owner not in logs.sources]
-    note = _note([*found, *undone], bool(tracker), unread, changed, is_partial)
+    note = _note([*closed, *undone], bool(tracker), unread, changed, is_partial)
     time = stamp(tracker.updated) if tracker else None
     return Fixes(
-        found=_sorted(found),
+        found=_sorted(closed),
         note=note if is_different else "",
         undone=_sorted(undone),
         tracker_time=time,
@@ -106,11 +106,11 @@ def grouped(fixes: Sequence[Fix]) -> list[FixGroup]:
 
 
 def _by_owner(packages: Iterable[Package], *, libraries: bool) -> dict[str, set[SourceCode]]:
-    found: dict[str, set[SourceCode]] = {}
+    by_owner: dict[str, set[SourceCode]] = {}
     for code in findings.code_of(packages):
         if libraries or code.origin == code.owner:
-            found.setdefault(code.owner, set()).add(code)
-    return found
+            by_owner.setdefault(code.owner, set()).add(code)
+    return by_owner
 
 
 def _closed(
@@ -147,9 +147,13 @@ def _open(
     code: SourceCode, tracker: Tracker | None, logs: Changelogs
 ) -> Mapping[str, TrackerEntry]:
     # Between two versions, a changelog counts even if the tracker has seen the upload.
-    named = logs.named(code.origin, code.version)
-    found = findings.open_in(code.origin, code.version, tracker, logs)
-    return {name: entry for name, entry in found.items() if entry.fixed or name not in named}
+    mentioned = logs.named(code.origin, code.version)
+    vulnerabilities = findings.open_in(code.origin, code.version, tracker, logs)
+    return {
+        name: entry
+        for name, entry in vulnerabilities.items()
+        if entry.fixed or name not in mentioned
+    }
 
 
 def _sorted(fixes: Iterable[Fix]) -> tuple[Fix, ...]:

@@ -67,10 +67,10 @@ class _Reader:
                     raise ValueError(_INCOMPLETE) from None
 
     def _take(self, *expected: str) -> str:
-        if (found := self.peek()) not in expected:
+        if (character := self.peek()) not in expected:
             raise ValueError(_INCOMPLETE)
         self._at += 1
-        return found
+        return character
 
     def _fill(self) -> bool:
         chunk = next(self._chunks, "")

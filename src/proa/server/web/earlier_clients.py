@@ -83,9 +83,9 @@ def _dictionary(entries: Mapping[Any, Any]) -> dict[Any, Any]:
     kept: dict[Any, Any] = {}
     for key, value in entries.items():
         with contextlib.suppress(LeftOut):
-            known, item = translate(key), translate(value)
+            key_type, item = translate(key), translate(value)
             # Only counts have an enumeration as their key.
-            kept[known] = kept[known] + item if known in kept else item
+            kept[key_type] = kept[key_type] + item if key_type in kept else item
     return kept
 
 

@@ -154,8 +154,8 @@ def scheme(request: Request, headers: Mapping[str, str]) -> str:
     Anybody can send these headers, but they change only the answer to their sender.
     """
     forwarded = _PROTO.search(headers.get("forwarded", ""))
-    named = forwarded[1] if forwarded else headers.get("x-forwarded-proto", "")
-    return "https" if named.lower().startswith("https") else str(request.scope["scheme"])
+    forwarded_scheme = forwarded[1] if forwarded else headers.get("x-forwarded-proto", "")
+    return "https" if forwarded_scheme.lower().startswith("https") else str(request.scope["scheme"])
 
 
 async def read_body(request: Request, limit: int) -> bytes:

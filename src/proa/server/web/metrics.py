@@ -149,21 +149,21 @@ def _rollouts(counts: MetricCounts) -> Iterator[Metric]:
     yield _gauge("rollout_machines", "Machines in a rollout.", (*labels, "wave", "stage"), members)
 
 
-def _autopilots(found: Sequence[Autopilot]) -> Iterator[Metric]:
+def _autopilots(pilots: Sequence[Autopilot]) -> Iterator[Metric]:
     def seconds(stamp: str) -> float:
         return datetime.fromisoformat(stamp).timestamp()
 
-    runs = {(pilot.channel,): seconds(pilot.last_run_at) for pilot in found}
+    runs = {(pilot.channel,): seconds(pilot.last_run_at) for pilot in pilots}
     text = "When the autopilot has last reported a run."
     yield _gauge("autopilot_last_run_timestamp_seconds", text, ("channel",), runs)
     good = {
-        (pilot.channel,): seconds(pilot.last_success_at or pilot.first_run_at) for pilot in found
+        (pilot.channel,): seconds(pilot.last_success_at or pilot.first_run_at) for pilot in pilots
     }
     text = "When the autopilot has last succeeded, or else when it has first run."
     yield _gauge("autopilot_last_success_timestamp_seconds", text, ("channel",), good)
     held = {
         (pilot.channel, label): sum(package.security == security for package in pilot.held)
-        for pilot in found
+        for pilot in pilots
         for label, security in (("true", True), ("false", False))
     }
     text = "Source packages that the autopilot holds back."

@@ -43,10 +43,10 @@ def choose(emulator: Emulator, kernel: Path, cache: Path) -> Accelerator:
             return Accelerator(result["accelerator"])
     except (OSError, ValueError, KeyError, TypeError):
         pass  # missing, or written by another version
-    chosen = Accelerator.KVM if _kvm_runs(emulator, kernel) else Accelerator.TCG
+    accelerator = Accelerator.KVM if _kvm_runs(emulator, kernel) else Accelerator.TCG
     cached.parent.mkdir(parents=True, exist_ok=True)
-    cached.write_text(json.dumps({"host": host, "accelerator": chosen}) + "\n")
-    return chosen
+    cached.write_text(json.dumps({"host": host, "accelerator": accelerator}) + "\n")
+    return accelerator
 
 
 def expected(cache: Path) -> Accelerator:

@@ -552,11 +552,11 @@ def _indexes(count: int, advice: int, header: int, read: Read) -> tuple[Iterator
 
     def indexes() -> Iterator[_Index]:
         left = count
-        for where, packs, each in parts:
-            size = 8 if each == 2 else 32
+        for where, packs, per_pack in parts:
+            size = 8 if per_pack == 2 else 32
             for data in pieces(read, where, where + packs * size):
                 for at in range(0, len(data), size):
-                    pack = _unpack(data[at : at + size], each, big)
+                    pack = _unpack(data[at : at + size], per_pack, big)
                     yield from pack[:left]
                     left -= len(pack)
 

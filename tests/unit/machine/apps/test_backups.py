@@ -14,7 +14,7 @@ from proa.machine.apps.backup.catalog import Stored
 from proa.machine.apps.backup.record import Record, Restoring
 from proa.machine.apps.backup.restic import Repository, ResticError, Status
 from proa.machine.apps.data import data_paths
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.databases import postgresql, servers
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
@@ -251,7 +251,7 @@ def test_the_machines_own_files_are_not_saved(path):
 
 
 def test_a_repository_must_not_be_among_the_data():
-    found = [Place(kind="path", name="/srv/shop", path="/srv/shop")]
+    found = [DataPath(kind="path", name="/srv/shop", path="/srv/shop")]
     save.check_location("/srv/shop-backups", found)
     with pytest.raises(AppError):
         save.check_location("/srv/shop/backups", found)

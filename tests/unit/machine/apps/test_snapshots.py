@@ -12,7 +12,7 @@ import pytest
 from proa.machine.apps import trial
 from proa.machine.apps.data import snapshots, unshare
 from proa.machine.apps.data.capture import Capture, Limits, TooCostly
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.data.mirror import Signature
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.databases import sqlite
@@ -100,7 +100,7 @@ def test_a_snapshot_leaves_out_what_does_not_fit(app, tmp_path, monkeypatch):
     wanted = []
     for name, megabytes in (("media", 2), ("db", 1)):
         (tmp_path / name).write_bytes(b"x" * (megabytes << 20))
-        wanted.append(Place(kind="path", name=name, path=str(tmp_path / name), is_file=True))
+        wanted.append(DataPath(kind="path", name=name, path=str(tmp_path / name), is_file=True))
     with snapshots.scratch(app) as snapshot_id:
         capture = Capture(app, snapshot_id, wanted, Limits(60, 5))
         assert (capture.places, capture.left_out) == ((wanted[1],), (wanted[0],))
@@ -170,7 +170,7 @@ def test_a_pinned_database_of_sqlite_is_whole_under_writes(tmp_path, journal):
         thread.join()
         writer.close()
     # Only now, because this process loses the writer's locks when it closes the file.
-    assert path in sqlite.find(Place(kind="", name="", path=str(tmp_path)))
+    assert path in sqlite.find(DataPath(kind="", name="", path=str(tmp_path)))
     with path.open("r+b") as file:
         file.seek(4096)
         file.write(b"damage" * 2000)

@@ -68,7 +68,7 @@ def test_a_reboot_waits_if_it_would_cost_a_quorum_that_waiting_can_keep(voters, 
 
 def test_a_node_is_deleted_only_if_the_cluster_has_dropped_its_machine():
     absent = {"dropped": LONG, "known": LONG, "recent": 60}
-    assert decide.to_forget(absent, known={"known"}) == ["dropped"]
+    assert decide.to_forget(absent, known_names={"known"}) == ["dropped"]
 
 
 @pytest.mark.parametrize(

@@ -80,8 +80,8 @@ def _open(choices: Sequence[Repository], *, writable: bool, may_create: bool) ->
 
 def _known(app: App, task: Task, url: str) -> list[Credentials]:
     """Return what this machine, and then the other machines or the workstation, have used."""
-    found = (app_backups.in_keys(keys).get(url) for keys in (app.keys(), task.keys))
-    return [credentials for credentials in found if credentials is not None]
+    candidates = (app_backups.in_keys(keys).get(url) for keys in (app.keys(), task.keys))
+    return [credentials for credentials in candidates if credentials is not None]
 
 
 def _passwords(app: App, task: Task, url: str) -> list[str]:
@@ -92,7 +92,7 @@ def _passwords(app: App, task: Task, url: str) -> list[str]:
         *reversed(app_backups.in_keys(app.keys()).values()),
         *reversed(app_backups.in_keys(task.keys).values()),
         task.credentials,
-        *(known[url] for known in neighbours if url in known),
+        *(credentials[url] for credentials in neighbours if url in credentials),
         {PASSWORD: task.new_password},
     )
     return list(dict.fromkeys(filter(None, (source.get(PASSWORD) for source in sources))))
@@ -101,14 +101,14 @@ def _passwords(app: App, task: Task, url: str) -> list[str]:
 def _logins(app: App, task: Task, url: str) -> list[Credentials]:
     """Return the credentials to try, without the repository's password."""
     logins = [_without_password(credentials) for credentials in _known(app, task, url)]
-    given = _without_password(task.credentials)
+    from_task = _without_password(task.credentials)
     if url.startswith("sftp:"):
         if not logins or _OWN_SSH_KEY in app.keys():  # noqa: SIM118 (no dict)
             logins.append({SSH_KEY: _ssh_key(app)})
-    elif given and task.confirmed:
-        logins = [given]
-    elif given or not logins:
-        logins.append(given)
+    elif from_task and task.confirmed:
+        logins = [from_task]
+    elif from_task or not logins:
+        logins.append(from_task)
     return [login for number, login in enumerate(logins) if login not in logins[:number]]
 
 

@@ -69,7 +69,7 @@ def part_options(app: App, **tags: str) -> list[str]:
 def read(repository: Repository) -> list[Stored]:
     """Return the application's snapshots from all machines, the oldest first."""
     selection = (f"--host={repository.app.name}", f"--tag={MAIN}", f"--tag={PART}")
-    found = [
+    snapshots = [
         Stored(
             id=entry["id"],
             time=datetime.fromisoformat(entry["time"]).timestamp(),
@@ -78,7 +78,7 @@ def read(repository: Repository) -> list[Stored]:
         )
         for entry in json.loads(repository.read("snapshots", "--json", *selection))
     ]
-    return sorted(found, key=lambda snapshot: snapshot.time)
+    return sorted(snapshots, key=lambda snapshot: snapshot.time)
 
 
 def backups(stored: Iterable[Stored], machine_id: str = "") -> list[Stored]:
@@ -89,8 +89,8 @@ def backups(stored: Iterable[Stored], machine_id: str = "") -> list[Stored]:
 
 def usable(mains: Sequence[Stored]) -> list[Stored]:
     """Return the backups that may be chosen by default. Doubtful ones count only without others."""
-    found = [entry for entry in mains if entry.tags.get("reason") != Reason.RESTORE]
-    return [entry for entry in found if not entry.is_doubtful] or found
+    regular = [entry for entry in mains if entry.tags.get("reason") != Reason.RESTORE]
+    return [entry for entry in regular if not entry.is_doubtful] or regular
 
 
 def superseded(stored: Sequence[Stored], machine_id: str) -> list[str]:
@@ -100,13 +100,13 @@ def superseded(stored: Sequence[Stored], machine_id: str) -> list[str]:
     return [entry.id for entry in own if entry.is_doubtful and entry.time < last_good]
 
 
-def named(stored: Sequence[Stored], wanted: str) -> Stored:
+def named(stored: Sequence[Stored], prefix: str) -> Stored:
     """Return the backup whose ID begins like this."""
-    found = [snapshot for snapshot in backups(stored) if snapshot.id.startswith(wanted)]
-    if len(found) != 1:
-        problem = "several backups begin with" if found else "there is no backup"
-        raise AppError(f"{problem} {wanted!r}", hint="`proa apps backup APP --list` shows them")
-    return found[0]
+    matching = [snapshot for snapshot in backups(stored) if snapshot.id.startswith(prefix)]
+    if len(matching) != 1:
+        problem = "several backups begin with" if matching else "there is no backup"
+        raise AppError(f"{problem} {prefix!r}", hint="`proa apps backup APP --list` shows them")
+    return matching[0]
 
 
 def newest(stored: Sequence[Stored], machine_id: str, hostname: str) -> Stored:

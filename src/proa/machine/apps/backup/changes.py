@@ -24,8 +24,8 @@ def follow_setting(app: App, revision: Revision, reporter: Reporter) -> None:
     # After a rollback to a revision from before the setting, its absence does not mean "off".
     if "backup" not in revision.x_proa and not (current and current.settings.backup):
         url = old.repository
-    found, skipped = data_paths.find(app, revision, ())
-    save.check_location(url, found)
+    paths, skipped = data_paths.find(app, revision, ())
+    save.check_location(url, paths)
     if url != old.repository:
         record.change(app, repository=url, success=0, nightly=0, problem="", snapshots={})
         record.change(app, drill=None, drill_began=0, drill_problem="")
@@ -67,9 +67,11 @@ def instead_of_snapshot(app: App, revision: Revision, reporter: Reporter) -> Non
     if revision.verdict or not _has_repository(app):
         return
     current = app.current()
-    found, _ = data_paths.find(app, current or revision, ())
+    paths, _ = data_paths.find(app, current or revision, ())
     # A removed application may have left its volumes.
-    if not any(place.has_data() for place in found) or not (current or record.read(app).success):
+    if not any(data_path.has_data() for data_path in paths) or not (
+        current or record.read(app).success
+    ):
         return
     try:
         lock = contextlib.nullcontext

@@ -70,7 +70,7 @@ def _drill(app: App, reporter: Reporter) -> tuple[str, list[str]]:
     content = manifest.read(repository, backup)
     size = _size(repository, backup)
     size += _LOADED_DUMP * sum(_size(repository, dump.snapshot) for dump in content.dumps)
-    disks = {snapshots.storage_for(app, place, content.places) for place in content.places}
+    disks = {snapshots.storage_for(app, data_path, content.places) for data_path in content.places}
     storage = max({app.directory, *disks}, key=snapshots.room)
     reporter.progress(f"restoring the backup {backup[:8]} into a copy")
     if content.images:
@@ -115,9 +115,9 @@ def _check(
         for dump in content.dumps:
             _read(repository, dump.snapshot)
         return [*omitted, "the machine has too little memory to start a copy"]
-    described = images.provide(app.system, content.revision.images, reporter)
+    image_info = images.provide(app.system, content.revision.images, reporter)
     try:
-        copy = drill_copy.RunningCopy(repository, content, described, root, reporter)
+        copy = drill_copy.RunningCopy(repository, content, image_info, root, reporter)
         return omitted + copy.check(size)
     finally:
         drill_copy.remove(app.system)
@@ -125,17 +125,19 @@ def _check(
 
 def _check_sqlite(content: Manifest, root: Path, reporter: Reporter) -> list[str]:
     omitted = []
-    for place in content.places:
-        for path in sqlite.find(replace(place, path=f"{root}{place.path}")):
-            reporter.progress(f"checking SQLite in {place.title}")
+    for data_path in content.places:
+        for path in sqlite.find(replace(data_path, path=f"{root}{data_path.path}")):
+            reporter.progress(f"checking SQLite in {data_path.title}")
             try:
                 damage = sqlite.damage(path)
             except AppError:
-                omitted.append(f"only the application can check SQLite in {place.title}")
+                omitted.append(f"only the application can check SQLite in {data_path.title}")
                 continue
             if damage:
                 output = f"/{path.relative_to(root)}\n{damage}"
-                raise AppError(f"in the copy, SQLite in {place.title} is damaged", output=output)
+                raise AppError(
+                    f"in the copy, SQLite in {data_path.title} is damaged", output=output
+                )
     return omitted
 
 

@@ -121,15 +121,15 @@ class RunningCopy:
             return self._locate_path(Path(options["device"], below), is_read_only=False)
         unnamed = self._revision.volumes.get(service, {}).get(mount["target"])
         names = (declared.get("name"), unnamed, f"{service}-1:{mount['target']}")
-        for place in self._content.places:
-            if place.kind in (Kind.VOLUME, Kind.ANONYMOUS) and place.name in names:
-                return self._restored(Path(place.path, below))
+        for data_path in self._content.places:
+            if data_path.kind in (Kind.VOLUME, Kind.ANONYMOUS) and data_path.name in names:
+                return self._restored(Path(data_path.path, below))
         return None
 
     def _locate_path(self, source: Path, *, is_read_only: object) -> str | None:
         app = self._repository.app
         path = source.resolve()
-        saved = (Path(place.path) for place in self._content.places)
+        saved = (Path(data_path.path) for data_path in self._content.places)
         if source.is_relative_to(app.directory) or any(map(path.is_relative_to, saved)):
             return self._restored(source if source.is_relative_to(app.trees) else path)
         # Files of the machine, such as certificates. A socket would lead to production.
@@ -144,15 +144,15 @@ class RunningCopy:
     def _with_database(self, project: Model) -> dict[str, set[Path]]:
         """Return the data directories of servers, by the services whose images have the server."""
         dumped = {Path(f"{self._root}{dump.path}") for dump in self._content.dumps}
-        found = {}
+        directories_of = {}
         for name, service in project["services"].items():
             sources = [Path(mount["source"]) for mount in service["volumes"] if "source" in mount]
             sources = [source for source in sources if source.is_relative_to(self._root)]
             directories = {path for source in sources for path in servers.data_directories(source)}
             directories |= {path for path in dumped if any(map(path.is_relative_to, sources))}
             if directories:
-                found[name] = directories
-        return found
+                directories_of[name] = directories
+        return directories_of
 
     # --- Running --------------------------------------------------------------------------------
 
@@ -165,9 +165,9 @@ class RunningCopy:
         system.output("nft", "--file", str(rules))
         bridge = f"--opt=com.docker.network.bridge.name={_BRIDGE}"
         docker.docker(system, "network", "create", "--internal", bridge, NETWORK)
-        done = compose.run(self._project, project, "create", "--no-build", seconds=3600)
-        if done.code != 0:
-            raise AppError("the containers of the copy cannot be created", output=done.output)
+        result = compose.run(self._project, project, "create", "--no-build", seconds=3600)
+        if result.code != 0:
+            raise AppError("the containers of the copy cannot be created", output=result.output)
         created = data_paths.numbered(data_paths.inspect(self._project))
         for dump in self._content.dumps:
             self._reporter.progress(f"loading the database of {dump.container}")
@@ -179,9 +179,11 @@ class RunningCopy:
             if waiting := [ids[name] for name in stage if name in ids]:
                 system.run(["docker", "start", *waiting], 600)  # a failure is retried
 
-    def _check_databases(self, wanted: Mapping[str, set[Path]], expected: Expectation) -> list[str]:
+    def _check_databases(
+        self, directories_of: Mapping[str, set[Path]], expected: Expectation
+    ) -> list[str]:
         omitted = []
-        unchecked = {path for paths in wanted.values() for path in paths}
+        unchecked = {path for paths in directories_of.values() for path in paths}
         began = self._system.monotonic()
         refusal: AppError | None = None
         while unchecked:
@@ -201,7 +203,7 @@ class RunningCopy:
                     )
                 unchecked.remove(server.path)
             if unchecked and self._system.monotonic() - began > expected.grace:
-                names = [name for name, paths in wanted.items() if paths & unchecked]
+                names = [name for name, paths in directories_of.items() if paths & unchecked]
                 self._wait(names, Expectation(), lambda *_: None)
                 reason = refusal.message if refusal else f"no server runs in {names[0]}"
                 omitted.append(f"a database was not checked: {reason}")
@@ -219,9 +221,9 @@ class RunningCopy:
         began = self._system.monotonic()
         while True:
             elapsed = self._system.monotonic() - began
-            found = [entry for entry in containers.find(self._project) if entry.service in names]
+            started = [entry for entry in containers.find(self._project) if entry.service in names]
             is_ready = True
-            for container in found:
+            for container in started:
                 if container.has_finished and model.may_finish(self._revision, container.service):
                     continue
                 problem = readiness.of_container(container, expected, elapsed)
@@ -243,8 +245,8 @@ class RunningCopy:
         for route in revision.routes:
             if model.network_owner(revision.model, route.service) != container.service:
                 continue
-            described = engine.inspect(self._system, f"containers/{container.id}/json")
-            address = described["NetworkSettings"]["Networks"][NETWORK]["IPAddress"]
+            inspected = engine.inspect(self._system, f"containers/{container.id}/json")
+            address = inspected["NetworkSettings"]["Networks"][NETWORK]["IPAddress"]
             path, lowest_error = requests.target(revision, route)
             answer = readiness.Answer(
                 url=f"{route.url}{path}",

@@ -70,9 +70,9 @@ def isolate(
         missing = [key for key in _MAY_BE_NEEDED if original.get(key)]
         missing += _connect(service, original, names)
         missing += _mount(service, name, revision, images[name], locate)
-        wanted = [word.removeprefix("CAP_") for word in original.get("cap_add", ())]
-        service["cap_add"] = [word for word in wanted if word in _HARMLESS_CAPABILITIES]
-        missing += [word for word in wanted if word not in _HARMLESS_CAPABILITIES]
+        capabilities = [word.removeprefix("CAP_") for word in original.get("cap_add", ())]
+        service["cap_add"] = [word for word in capabilities if word in _HARMLESS_CAPABILITIES]
+        missing += [word for word in capabilities if word not in _HARMLESS_CAPABILITIES]
         shared = [entry for entry in original.get("volumes_from", ()) if _first(entry) in names]
         service["volumes_from"] = shared
         if model.health_seconds(original, images[name]):

@@ -8,7 +8,7 @@ from dataclasses import asdict, dataclass, field
 
 from proa.machine.apps import store
 from proa.machine.apps.backup.restic import Repository
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.databases.dumps import Dump
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import Revision
@@ -28,7 +28,7 @@ class Manifest:
     keys: Mapping[str, str] = field(repr=False)
     secret_files: Mapping[str, str] = field(repr=False)
     """The files that a declaration may need, in hexadecimal."""
-    places: tuple[Place, ...]
+    places: tuple[DataPath, ...]
     dumps: tuple[Dump, ...]
     images: str
     """The part with the images that no registry has, or ""."""
@@ -46,7 +46,7 @@ def read(repository: Repository, snapshot: str) -> Manifest:
         revision=store.load_revision(document["revision"]),
         keys=document["keys"],
         secret_files=document.get("secret_files", {}),
-        places=tuple(Place(**known_fields(Place, entry)) for entry in document["places"]),
+        places=tuple(DataPath(**known_fields(DataPath, entry)) for entry in document["places"]),
         dumps=tuple(Dump(**known_fields(Dump, entry)) for entry in document["dumps"]),
         images=document["images"],
     )

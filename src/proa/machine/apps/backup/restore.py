@@ -46,7 +46,7 @@ from proa.machine.apps.data import (
     upgrade,
     volumes,
 )
-from proa.machine.apps.data.data_paths import Kind, Place
+from proa.machine.apps.data.data_paths import DataPath, Kind
 from proa.machine.apps.databases import dumps
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Model, Revision
@@ -69,44 +69,44 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
         task = replace(task, repository=unfinished.repository)
     repository = access.connect(app, replace(task, confirmed=False), reporter, for_writing=False)
     stored = catalog.read(repository)
-    if wanted := task.snapshot or (unfinished.snapshot if unfinished else ""):
-        chosen = catalog.named(stored, wanted)
+    if snapshot_id := task.snapshot or (unfinished.snapshot if unfinished else ""):
+        backup = catalog.named(stored, snapshot_id)
     else:
-        chosen = catalog.newest(stored, restic.machine_id(app.system), socket.gethostname())
-    content = manifest.read(repository, chosen.id)
+        backup = catalog.newest(stored, restic.machine_id(app.system), socket.gethostname())
+    content = manifest.read(repository, backup.id)
     others = ((other.name, other.current()) for other in store.all_apps(app.system) if other != app)
-    validation.check(content.revision, {name: found for name, found in others if found}, {})
+    validation.check(content.revision, {name: running for name, running in others if running}, {})
     existing = _existing(app, content)
     save.check_location(repository.url, [*existing, *content.places])
-    is_resumed = unfinished is not None and unfinished.snapshot == chosen.id
-    replaced = [] if is_resumed else [place for place in existing if place.has_data()]
+    is_resumed = unfinished is not None and unfinished.snapshot == backup.id
+    replaced = [] if is_resumed else [data_path for data_path in existing if data_path.has_data()]
     previous = app.state().current
-    outcome = Outcome(name=app.name, previous=previous, snapshots=(chosen.view(),))
+    outcome = Outcome(name=app.name, previous=previous, snapshots=(backup.view(),))
     if (replaced or previous) and not task.confirmed:
-        return replace(outcome, verdict=None, question=_question(chosen, replaced, previous))
+        return replace(outcome, verdict=None, question=_question(backup, replaced, previous))
 
     if current := app.current():
         mounts.check(app.system, current)
-    if chosen.is_doubtful:
+    if backup.is_doubtful:
         reporter.note("files have changed while this backup read them, so it may be inconsistent")
-    _fetch_revision(repository, chosen.id, content, reporter)
+    _fetch_revision(repository, backup.id, content, reporter)
     pins = _available_images(app, content.revision, reporter)
     content = replace(content, revision=replace(content.revision, images=pins))
     saved = ""
     kept = ""
     if replaced or previous:
         saved, kept = _stop_and_save(repository, content.revision, existing, reporter)
-    revision = _new_revision(app, task, repository.url, chosen, content)
+    revision = _new_revision(app, task, repository.url, backup, content)
     plan = Restoring(
         repository=repository.url,
-        snapshot=chosen.id,
+        snapshot=backup.id,
         revision=revision.number,
         saved=unfinished.saved if unfinished else saved,
         kept=unfinished.kept if unfinished else kept,
         previous=unfinished.previous if unfinished else previous,
     )
-    is_own = chosen.machine_id == restic.machine_id(app.system)
-    record.change(app, restoring=plan, **({} if is_own else {"replaces": chosen.machine_id}))
+    is_own = backup.machine_id == restic.machine_id(app.system)
+    record.change(app, restoring=plan, **({} if is_own else {"replaces": backup.machine_id}))
     app.change_state(current=0, trial=revision.number, highest=revision.number)
     outcome = replace(outcome, revision=revision.number, snapshot=plan.saved[:8])
     if problem := finish(app, reporter):
@@ -147,28 +147,28 @@ def finish(app: App, reporter: Reporter) -> str:
     return problem or (requests.ask_guard(app) if current and current.routes else "")
 
 
-def _existing(app: App, content: Manifest) -> list[Place]:
-    """Return the places of the running revision, and those that the backup would replace."""
-    found = data_paths.inspect(app)
+def _existing(app: App, content: Manifest) -> list[DataPath]:
+    """Return the data paths of the running revision, and those that the backup would replace."""
+    inspected = data_paths.inspect(app)
     # What only the present revision excludes would be replaced, so it is saved, too.
     present = app.current() or replace(content.revision, volumes={})
     exclude = {"exclude": content.revision.settings.exclude}
     with contextlib.suppress(AppError):
         data_paths.excluded_paths(app, replace(present, x_proa=exclude))
         present = replace(present, x_proa=exclude)
-    existing, _ = data_paths.find(app, present, found)
-    for place in content.places:
-        path = data_paths.locate(app, place, present, found)
-        if path is not None and (here := data_paths.describe(place.kind, place.name, path)):
-            existing.append(replace(here, excluded=place.excluded))
+    existing, _ = data_paths.find(app, present, inspected)
+    for data_path in content.places:
+        path = data_paths.locate(app, data_path, present, inspected)
+        if path is not None and (here := data_paths.describe(data_path.kind, data_path.name, path)):
+            existing.append(replace(here, excluded=data_path.excluded))
     return data_paths.outermost(existing)
 
 
-def _question(chosen: Stored, replaced: Sequence[Place], previous: int) -> str:
-    snapshot = chosen.view()
+def _question(backup: Stored, replaced: Sequence[DataPath], previous: int) -> str:
+    snapshot = backup.view()
     when = time.strftime("%Y-%m-%d %H:%M %Z", time.localtime(snapshot.time))
     what = [f"revision {previous}"] if previous else []
-    what += [place.title for place in replaced]
+    what += [data_path.title for data_path in replaced]
     return (
         f"The backup {snapshot.id} of {when} (from {snapshot.machine}, revision"
         f" {snapshot.revision}) replaces {', '.join(what)}. They are backed up first."
@@ -233,7 +233,7 @@ def _available_images(app: App, revision: Revision, reporter: Reporter) -> dict[
 
 
 def _stop_and_save(
-    repository: Repository, fallback: Revision, existing: Sequence[Place], reporter: Reporter
+    repository: Repository, fallback: Revision, existing: Sequence[DataPath], reporter: Reporter
 ) -> tuple[str, str]:
     """Stop the application, and save its data. That works even if a database is damaged.
 
@@ -268,7 +268,7 @@ def _stop_and_save(
         raise AppError(f"its present data cannot be saved: {error}", output=output) from None
 
 
-def _new_revision(app: App, task: Task, url: str, chosen: Stored, content: Manifest) -> Revision:
+def _new_revision(app: App, task: Task, url: str, backup: Stored, content: Manifest) -> Revision:
     """Save the backup's revision as the next one. Backups go on where they went before."""
     old = content.revision
     highest = app.state().highest
@@ -285,7 +285,7 @@ def _new_revision(app: App, task: Task, url: str, chosen: Stored, content: Manif
         declaration="",
         verdict=Verdict.INCONCLUSIVE,
         reason=_UNFINISHED,
-        changes=(f"restored from the backup {chosen.view().id}, with revision {old.number}",),
+        changes=(f"restored from the backup {backup.view().id}, with revision {old.number}",),
         x_proa={**old.x_proa, **setting},
         remembered={**old.remembered, **setting} if "backup" in old.remembered else old.remembered,
     )
@@ -301,9 +301,9 @@ def _unnamed_volumes(app: App, revision: Revision) -> dict[str, dict[str, str]]:
     """Return the present unnamed volumes that a restored revision gets. It gets new ones, too."""
     current = app.current()
     return {
-        name: {target: volume for target, volume in present.items() if target in wanted}
+        name: {target: volume for target, volume in present.items() if target in by_target}
         for name, present in (current.volumes if current else {}).items()
-        if (wanted := revision.volumes.get(name, {}))
+        if (by_target := revision.volumes.get(name, {}))
     }
 
 
@@ -318,12 +318,12 @@ def _put_back(app: App, plan: Restoring, reporter: Reporter) -> None:
     upgrade.stop_helpers(app)
     trial.stop(app)
     # Docker checks the paths of mounts when it creates containers, which then get their volumes.
-    paths = [place for place in content.places if place.kind in (Kind.DATA, Kind.PATH)]
-    targets = _restore_places(repository, plan.snapshot, revision, paths, reporter)
+    paths = [data_path for data_path in content.places if data_path.kind in (Kind.DATA, Kind.PATH)]
+    targets = _restore_paths(repository, plan.snapshot, revision, paths, reporter)
     revision = _create_containers(app, revision, content)
     app.save(revision)
-    others = [place for place in content.places if place not in paths]
-    targets |= _restore_places(repository, plan.snapshot, revision, others, reporter)
+    others = [data_path for data_path in content.places if data_path not in paths]
+    targets |= _restore_paths(repository, plan.snapshot, revision, others, reporter)
     created = data_paths.numbered(data_paths.inspect(app))
     for dump in content.dumps:
         reporter.progress(f"loading the database of {dump.container}")
@@ -348,34 +348,34 @@ def _create_containers(app: App, revision: Revision, content: Manifest) -> Revis
 
     Return the revision with its unnamed volumes.
     """
-    described = {
+    image_info = {
         name: images.describe(app.system, pin.reference) for name, pin in revision.images.items()
     }
     unnamed = {name: dict(mounted) for name, mounted in revision.volumes.items()}
     declared = revision.model.get("volumes", {})
     keys = {volume["name"]: key for key, volume in declared.items() if not volume.get("external")}
-    for place in content.places:
-        container, _, target = place.name.partition(":")
+    for data_path in content.places:
+        container, _, target = data_path.name.partition(":")
         service = container.removesuffix("-1")
-        if place.kind == Kind.VOLUME and not volumes.exists(app, place.name):
-            _create_volume(app, place.name, keys.get(place.name, ""), declared)
-        elif place.kind == Kind.ANONYMOUS and volumes.can_be_recorded(revision, service):
+        if data_path.kind == Kind.VOLUME and not volumes.exists(app, data_path.name):
+            _create_volume(app, data_path.name, keys.get(data_path.name, ""), declared)
+        elif data_path.kind == Kind.ANONYMOUS and volumes.can_be_recorded(revision, service):
             mounted = unnamed.setdefault(service, {})
             if target not in mounted or not volumes.exists(app, mounted[target]):
                 mounted[target] = docker.docker(app.system, "volume", "create").split()[-1]
     revision = replace(revision, volumes=unnamed)
-    lacking = {name for name, image in described.items() if image is None}
+    lacking = {name for name, image in image_info.items() if image is None}
     possible = [
         name
         for name in revision.services
         if lacking.isdisjoint({name, *model.dependencies(revision.model, [name])})
     ]
     if possible:
-        known = {name: image or {} for name, image in described.items()}
-        project = model.complete(revision, known, network.name(app), {})
-        done = compose.run(app, project, "create", "--no-build", *possible, seconds=3600)
-        if done.code != 0:
-            raise AppError("its containers cannot be created", output=done.output)
+        image_details = {name: image or {} for name, image in image_info.items()}
+        project = model.complete(revision, image_details, network.name(app), {})
+        result = compose.run(app, project, "create", "--no-build", *possible, seconds=3600)
+        if result.code != 0:
+            raise AppError("its containers cannot be created", output=result.output)
     return volumes.observed(app, revision)
 
 
@@ -392,37 +392,37 @@ def _create_volume(app: App, name: str, key: str, declared: Model) -> None:
     docker.docker(app.system, "volume", "create", *options, name)
 
 
-def _restore_places(
+def _restore_paths(
     repository: Repository,
     snapshot: str,
     revision: Revision,
-    wanted: Sequence[Place],
+    paths: Sequence[DataPath],
     reporter: Reporter,
 ) -> dict[Path, Path]:
-    """Make places equal to a snapshot. Return where each of its paths is on this machine."""
+    """Make data paths equal to a snapshot. Return where each of its paths is on this machine."""
     app = repository.app
-    found = data_paths.inspect(app)
+    inspected = data_paths.inspect(app)
     targets = {}
-    for place in wanted:
-        target = data_paths.locate(app, place, revision, found)
+    for data_path in paths:
+        target = data_paths.locate(app, data_path, revision, inspected)
         if target is None:
-            reporter.note(f"no container uses {place.title}, so it stays in the backup")
+            reporter.note(f"no container uses {data_path.title}, so it stays in the backup")
             continue
-        reporter.progress(f"restoring {place.title}")
-        failure = f"{place.title} cannot be restored"
-        if place.is_file:
+        reporter.progress(f"restoring {data_path.title}")
+        failure = f"{data_path.title} cannot be restored"
+        if data_path.is_file:
             target.parent.mkdir(parents=True, exist_ok=True)
-            with repository.stream(snapshot, place.path) as content, target.open("wb") as file:
+            with repository.stream(snapshot, data_path.path) as content, target.open("wb") as file:
                 shutil.copyfileobj(content, file)
         else:
-            source = f"{snapshot}:{place.path}"
-            kept = (*place.excluded, mirror.STORAGE)
+            source = f"{snapshot}:{data_path.path}"
+            kept = (*data_path.excluded, mirror.STORAGE)
             options = [f"--exclude=/{restic.literal(path)}" for path in kept]
             options += [f"--target={target}", "--delete"]
             repository.read("restore", source, *options, failure=failure)
             target.mkdir(parents=True, exist_ok=True)
         # Restic restores only what is below the target.
-        os.chown(target, place.uid, place.gid)
-        target.chmod(place.mode)
-        targets[Path(place.path)] = target.resolve()
+        os.chown(target, data_path.uid, data_path.gid)
+        target.chmod(data_path.mode)
+        targets[Path(data_path.path)] = target.resolve()
     return targets

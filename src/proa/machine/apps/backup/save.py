@@ -18,7 +18,7 @@ from proa.machine.apps.backup.manifest import Manifest
 from proa.machine.apps.backup.restic import Repository, ResticError
 from proa.machine.apps.backup.source import Source
 from proa.machine.apps.data import data_paths, mirror, mounts, snapshots
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.databases import dumps, sqlite
 from proa.machine.apps.databases.servers import Engine
@@ -117,14 +117,16 @@ def _record_success(app: App, revision: int, backup: str, taken: float) -> None:
     record.change(app, success=success, problem="", snapshots=last)
 
 
-def check_location(url: str, found: Sequence[Place]) -> None:
+def check_location(url: str, paths: Sequence[DataPath]) -> None:
     """Reject a repository among the data, because a restore would delete it."""
     if not url.startswith("/"):
         return
     directory = Path(url).resolve()
-    for place in found:
-        if directory.is_relative_to(place.path) or Path(place.path).is_relative_to(directory):
-            hint = f"choose a directory apart from {place.path}"
+    for data_path in paths:
+        if directory.is_relative_to(data_path.path) or Path(data_path.path).is_relative_to(
+            directory
+        ):
+            hint = f"choose a directory apart from {data_path.path}"
             raise AppError("the repository and the data are in the same directory", hint=hint)
 
 
@@ -210,7 +212,7 @@ def _save_files(
     app = repository.app
     file = app.directory / manifest.FILE
     paths = [str(file), *(str(app.trees / tree) for tree in content.revision.trees)]
-    paths += [place.path for place in source.places]
+    paths += [data_path.path for data_path in source.places]
     known_files = _known_files(app, source)
     options = [*options, *_excludes(source), *_comparison(app, parent, known_files)]
     if source.snapshot is not None and not source.dumps:
@@ -237,8 +239,8 @@ def _mounts(app: App, source: Source) -> Iterator[tuple[Path, Path]]:
     """Yield what restic must see instead of the application's own paths, in this order."""
     snapshot = source.snapshot
     copies = {
-        Path(place.path): snapshots.copy_of(app, snapshot.id, number)
-        for number, place in enumerate(snapshot.places if snapshot else ())
+        Path(data_path.path): snapshots.copy_of(app, snapshot.id, number)
+        for number, data_path in enumerate(snapshot.places if snapshot else ())
         if snapshot
     }
     for path, stand_in in source.stand_ins.items():
@@ -255,7 +257,11 @@ def _mounts(app: App, source: Source) -> Iterator[tuple[Path, Path]]:
 
 
 def _excludes(source: Source) -> list[str]:
-    paths = [Path(place.path, relative) for place in source.places for relative in place.excluded]
+    paths = [
+        Path(data_path.path, relative)
+        for data_path in source.places
+        for relative in data_path.excluded
+    ]
     paths += [Path(f"{path}{end}") for path in source.stand_ins for end in sqlite.SIDE_FILES]
     options = [f"--exclude={restic.literal(path)}" for path in paths]
     for dump in source.dumps:
@@ -271,10 +277,10 @@ def _known_files(app: App, source: Source) -> dict[str, str] | None:
     if source.snapshot is None or source.in_place or source.stand_ins:
         return None
     return {
-        _short(f"{place.path}/{path} {file.size} {file.mtime}"): _short(
+        _short(f"{data_path.path}/{path} {file.size} {file.mtime}"): _short(
             f"{file.inode} {file.ctime}"
         )
-        for number, place in enumerate(source.snapshot.places)
+        for number, data_path in enumerate(source.snapshot.places)
         for path, file in snapshots.read_index(app, source.snapshot.id, number).items()
         if not file.is_directory
     }

@@ -18,7 +18,7 @@ from proa.machine.apps.backup import catalog, restic
 from proa.machine.apps.backup.restic import Repository
 from proa.machine.apps.data import data_paths, snapshots
 from proa.machine.apps.data.capture import Capture, Limits, TooCostly
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.databases import dumps, servers, sqlite
 from proa.machine.apps.databases.dumps import Dump
@@ -39,22 +39,22 @@ class Source:
     """What restic reads for one backup."""
 
     revision: Revision
-    places: tuple[Place, ...]
+    places: tuple[DataPath, ...]
     snapshot: Snapshot | None = None
-    """Has a copy of some or all places. The others are read in place."""
+    """Has a copy of some or all data paths. The others are read in place."""
     dumps: tuple[Dump, ...] = ()
     stand_ins: Mapping[Path, Path] = field(default_factory=dict)
     """For each database of SQLite, a file that does not change."""
 
     @property
-    def in_place(self) -> list[Place]:
-        copied = {place.path for place in self.snapshot.places} if self.snapshot else set()
-        return [place for place in self.places if place.path not in copied]
+    def in_place(self) -> list[DataPath]:
+        copied = {data_path.path for data_path in self.snapshot.places} if self.snapshot else set()
+        return [data_path for data_path in self.places if data_path.path not in copied]
 
     def replaced_files(self) -> list[Path]:
         """Return the files that a dump or a stand-in makes unnecessary."""
-        found = [path for dump in self.dumps for path in dumps.replaced_files(dump)]
-        return found + [
+        dumped = [path for dump in self.dumps for path in dumps.replaced_files(dump)]
+        return dumped + [
             Path(f"{path}{end}") for path in self.stand_ins for end in sqlite.SIDE_FILES
         ]
 
@@ -65,36 +65,39 @@ def frozen(
 ) -> Iterator[Source]:
     """Yield the data of a revision as it is now."""
     app = repository.app
-    found, _ = data_paths.find(app, revision, data_paths.inspect(app))
-    source = Source(revision=revision, places=tuple(found))
+    paths, _ = data_paths.find(app, revision, data_paths.inspect(app))
+    source = Source(revision=revision, places=tuple(paths))
     with contextlib.ExitStack() as stack:
         reporter.progress("taking a snapshot")
-        snapshot = _take(app, found, _QUICK, lock, stack, is_whole=True)
+        snapshot = _take(app, paths, _QUICK, lock, stack, is_whole=True)
         if snapshot is None:
             # Dumps come first, so that the files which their rows name are in the backup.
             try:
-                source = replace(source, dumps=_save_dumps(repository, found, reporter))
+                source = replace(source, dumps=_save_dumps(repository, paths, reporter))
             finally:
                 servers.end_abandoned_commands(app.system)
             logged = [
-                path for place in found for path in sqlite.find(place) if sqlite.has_log(path)
+                path
+                for data_path in paths
+                for path in sqlite.find(data_path)
+                if sqlite.has_log(path)
             ]
             source = _with_stand_ins(app, source, logged, stack)
-            rest = data_paths.without(found, [*source.replaced_files(), *source.stand_ins])
+            rest = data_paths.without(paths, [*source.replaced_files(), *source.stand_ins])
             reporter.progress("taking a snapshot of the other files")
             snapshot = _take(app, rest, _LAST_RESORT, lock, stack, is_whole=False)
         source = replace(source, snapshot=snapshot)
         journalled = [
             path
-            for place in data_paths.without(source.in_place, list(source.stand_ins))
-            for path in sqlite.find(place)
+            for data_path in data_paths.without(source.in_place, list(source.stand_ins))
+            for path in sqlite.find(data_path)
         ]
         yield _with_stand_ins(app, source, journalled, stack)
 
 
 def _take(
     app: App,
-    wanted: Sequence[Place],
+    paths: Sequence[DataPath],
     limits: Limits,
     lock: Lock,
     stack: contextlib.ExitStack,
@@ -103,8 +106,8 @@ def _take(
 ) -> Snapshot | None:
     """Return a snapshot that lasts as long as the stack, or None if it is too costly."""
     with contextlib.suppress(TooCostly), contextlib.ExitStack() as attempt:
-        capture = Capture(app, attempt.enter_context(snapshots.scratch(app)), wanted, limits)
-        if (is_whole and capture.left_out) or (wanted and not capture.places):
+        capture = Capture(app, attempt.enter_context(snapshots.scratch(app)), paths, limits)
+        if (is_whole and capture.left_out) or (paths and not capture.places):
             return None
         capture.prepare()
         with lock():
@@ -115,12 +118,12 @@ def _take(
 
 
 def _save_dumps(
-    repository: Repository, found: Sequence[Place], reporter: Reporter
+    repository: Repository, paths: Sequence[DataPath], reporter: Reporter
 ) -> tuple[Dump, ...]:
     app = repository.app
     saved = []
     for server in servers.find(app, data_paths.numbered(data_paths.inspect(app))):
-        if not any(place.contains(server.path) for place in found):
+        if not any(data_path.contains(server.path) for data_path in paths):
             continue
         try:
             plan, dump = dumps.plan(server)
@@ -164,8 +167,8 @@ def watch(source: Source) -> Callable[[], Path | None]:
     watched = data_paths.without(source.in_place, [*source.replaced_files(), *copied])
 
     def versions() -> Iterator[tuple[Path, tuple[int, int], tuple[int, int]]]:
-        for place in watched:
-            for path, status in data_paths.files(place):
+        for data_path in watched:
+            for path, status in data_paths.files(data_path):
                 if stat.S_ISREG(status.st_mode) and not _LOG.fullmatch(str(path)):
                     identity = (status.st_ino, hash(path))
                     yield path, identity, (status.st_size, status.st_mtime_ns)

@@ -29,8 +29,8 @@ def perform(app: App, task: Task, reporter: Reporter) -> Outcome:
     outcome = replace(outcome, repository=repository.url, keys=app.keys())
     if for_writing:
         return outcome
-    found = catalog.backups(catalog.read(repository))
-    return replace(outcome, snapshots=tuple(snapshot.view() for snapshot in found))
+    backups = catalog.backups(catalog.read(repository))
+    return replace(outcome, snapshots=tuple(snapshot.view() for snapshot in backups))
 
 
 def _check_backups_are_on(app: App) -> None:

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from proa.machine.apps.data import data_paths, freezer, mirror, mounts, snapshots, unshare
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.data.mirror import Mirror
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.errors import Unavailable
@@ -43,68 +43,74 @@ class Limits:
 class Capture:
     """A snapshot in the making, in the scratch directory ``snapshot_id``.
 
-    It leaves out the places that do not fit. Its methods can raise :class:`TooCostly`.
+    It leaves out the data paths that do not fit. Its methods can raise :class:`TooCostly`.
     """
 
-    def __init__(self, app: App, snapshot_id: str, wanted: Sequence[Place], limits: Limits) -> None:
+    def __init__(
+        self, app: App, snapshot_id: str, paths: Sequence[DataPath], limits: Limits
+    ) -> None:
         self._app = app
         self._id = snapshot_id
         self._limits = limits
-        self._storage = {place: snapshots.storage_for(app, place, wanted) for place in wanted}
+        self._storage = {
+            data_path: snapshots.storage_for(app, data_path, paths) for data_path in paths
+        }
         self._mirrors: list[Mirror] = []
         self._flushed = 0
         """When the last flush began, in nanoseconds since 1970."""
         self._clones = {
-            place for place in wanted if _can_clone(Path(place.path), self._storage[place])
+            data_path
+            for data_path in paths
+            if _can_clone(Path(data_path.path), self._storage[data_path])
         }
         self.missing_bytes = 0
-        """How much more room it would need for the next place that it leaves out."""
-        self.places = self._choose(wanted)
-        self.left_out = tuple(place for place in wanted if place not in self.places)
+        """How much more room it would need for the next data path that it leaves out."""
+        self.places = self._choose(paths)
+        self.left_out = tuple(data_path for data_path in paths if data_path not in self.places)
 
-    def _choose(self, wanted: Sequence[Place]) -> tuple[Place, ...]:
-        """Return the places that fit. Small ones come first, because databases usually are."""
-        local = [p for p in wanted if not mounts.is_shared(self._app.system, Path(p.path))]
+    def _choose(self, paths: Sequence[DataPath]) -> tuple[DataPath, ...]:
+        """Return the data paths that fit. Small ones come first, because databases usually are."""
+        local = [p for p in paths if not mounts.is_shared(self._app.system, Path(p.path))]
         room = {storage: snapshots.room(storage) for storage in self._storage.values()}
-        costs = {place: self._cost(place) for place in local}
+        costs = {data_path: self._cost(data_path) for data_path in local}
         affordable = self._limits.total * _SLOW_DISK
-        chosen = []
-        for place in sorted(local, key=costs.__getitem__):
-            size = costs[place][0]
-            fits = size <= min(room[self._storage[place]], affordable)
-            if self._has_room(place) if place in self._clones else fits:
-                room[self._storage[place]] -= size
+        fitting = []
+        for data_path in sorted(local, key=costs.__getitem__):
+            size = costs[data_path][0]
+            fits = size <= min(room[self._storage[data_path]], affordable)
+            if self._has_room(data_path) if data_path in self._clones else fits:
+                room[self._storage[data_path]] -= size
                 affordable -= size
-                chosen.append(place)
+                fitting.append(data_path)
             elif size <= affordable and not self.missing_bytes:
-                self.missing_bytes = max(size - room[self._storage[place]], 0)
-        if sum(costs[place][1] for place in chosen) > self._limits.frozen * _CACHED_DISK:
+                self.missing_bytes = max(size - room[self._storage[data_path]], 0)
+        if sum(costs[data_path][1] for data_path in fitting) > self._limits.frozen * _CACHED_DISK:
             raise TooCostly("its files change faster than this disk can copy them")
-        return tuple(chosen)
+        return tuple(fitting)
 
-    def _has_room(self, place: Place) -> bool:
+    def _has_room(self, data_path: DataPath) -> bool:
         """Return whether a copy may go on. A clone takes no space, so it may use the reserve."""
-        if place in self._clones:
-            return not snapshots.is_disk_critical(self._storage[place])
-        return snapshots.room(self._storage[place]) >= 0
+        if data_path in self._clones:
+            return not snapshots.is_disk_critical(self._storage[data_path])
+        return snapshots.room(self._storage[data_path]) >= 0
 
-    def _cost(self, place: Place) -> tuple[int, int]:
+    def _cost(self, data_path: DataPath) -> tuple[int, int]:
         """Return the bytes that a copy takes, and those that it must read again while frozen."""
-        if place in self._clones:
+        if data_path in self._clones:
             return 0, 0
         recently = self._app.system.now() - _BUSY_SECONDS
         size = 0
         busy = 0
-        for _, status in data_paths.files(place):
+        for _, status in data_paths.files(data_path):
             size += status.st_blocks * 512
             busy += status.st_blocks * 512 if status.st_mtime > recently else 0
         return size, busy
 
     def prepare(self) -> None:
         """Copy while the application runs, until a further pass would be short."""
-        for number, place in enumerate(self.places):
-            copy = snapshots.make_room(self._app, self._id, number, self._storage[place])
-            self._mirrors.append(Mirror(Path(place.path), copy, place.excluded))
+        for number, data_path in enumerate(self.places):
+            copy = snapshots.make_room(self._app, self._id, number, self._storage[data_path])
+            self._mirrors.append(Mirror(Path(data_path.path), copy, data_path.excluded))
         check = self._guard(self._limits.total)
         seconds = self._live_pass(check)
         for _ in range(_CATCH_UP_PASSES):
@@ -143,8 +149,8 @@ class Capture:
 
     def unshare_logs(self) -> None:
         """Keep a finished snapshot from slowing down the commits of a database."""
-        for number, place in enumerate(self.places):
-            if place in self._clones:
+        for number, data_path in enumerate(self.places):
+            if data_path in self._clones:
                 copy = snapshots.copy_of(self._app, self._id, number)
                 unshare.run(copy, self._mirrors[number].index, self._app.system.now())
 
@@ -164,7 +170,7 @@ class Capture:
             raise TooCostly("its directories are nested too deeply") from None
 
     def _flush(self) -> None:
-        paths = [*(Path(place.path) for place in self.places), *self._storage.values()]
+        paths = [*(Path(data_path.path) for data_path in self.places), *self._storage.values()]
         one_for_each_disk = {path.stat().st_dev: str(path) for path in paths}
         if one_for_each_disk:
             self._app.system.output("sync", "--file-system", *one_for_each_disk.values())

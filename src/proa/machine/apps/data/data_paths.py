@@ -28,7 +28,7 @@ _RELEASE_DEFAULTS = "/usr/share/proa/etc"
 
 
 class Kind(StrEnum):
-    """How a place is found on a machine."""
+    """How a data path is found on a machine."""
 
     DATA = "data"  # all writable mounts with relative paths
     PATH = "path"
@@ -37,7 +37,7 @@ class Kind(StrEnum):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Place:
+class DataPath:
     """A directory or file with data."""
 
     kind: str
@@ -60,7 +60,7 @@ class Place:
         return self.name if self.kind == Kind.PATH else f"the volume {self.name}"
 
     def contains(self, path: Path) -> bool:
-        """Return whether a path is in this place, and not excluded."""
+        """Return whether a path is in this data path, and not excluded."""
         excluded = (Path(self.path, relative) for relative in self.excluded)
         return path.is_relative_to(self.path) and not any(map(path.is_relative_to, excluded))
 
@@ -81,27 +81,29 @@ def is_plain_data(path: PurePath, system_trees: Iterable[str] = ()) -> bool:
 def inspect(app: App) -> list[Model]:
     """Return Docker's description of the containers of an application's services."""
     ids = [container.id for container in containers.find(app) if not container.is_job]
-    found = (engine.inspect(app.system, f"containers/{container}/json") for container in ids)
-    return list(filter(None, found))
+    inspected = (engine.inspect(app.system, f"containers/{container}/json") for container in ids)
+    return list(filter(None, inspected))
 
 
-def numbered(found: Sequence[Model]) -> dict[str, Model]:
+def numbered(inspected: Sequence[Model]) -> dict[str, Model]:
     """Return containers by names that they also get on another machine."""
-    named: dict[str, Model] = {}
+    by_name: dict[str, Model] = {}
     counts: dict[str, int] = {}
-    for container in sorted(found, key=lambda container: container["Name"]):
+    for container in sorted(inspected, key=lambda container: container["Name"]):
         service = container["Config"]["Labels"]["com.docker.compose.service"]
         counts[service] = counts.get(service, 0) + 1
-        named[f"{service}-{counts[service]}"] = container
-    return named
+        by_name[f"{service}-{counts[service]}"] = container
+    return by_name
 
 
-def find(app: App, revision: Revision, found: Sequence[Model]) -> tuple[list[Place], list[str]]:
-    """Return the places that exist and are not excluded, and the mounts that cannot be saved.
+def find(
+    app: App, revision: Revision, inspected: Sequence[Model]
+) -> tuple[list[DataPath], list[str]]:
+    """Return the data paths that exist and are not excluded, and the mounts that cannot be saved.
 
-    ``found`` is the result of :func:`inspect`.
+    ``inspected`` is the result of :func:`inspect`.
     """
-    places = [describe(Kind.DATA, "", app.data)]
+    all_paths = [describe(Kind.DATA, "", app.data)]
     skipped = []
     paths = {
         Path(mount["source"]).resolve()
@@ -122,26 +124,26 @@ def find(app: App, revision: Revision, found: Sequence[Model]) -> tuple[list[Pla
             paths.add(Path(options["device"]).resolve())
         elif _ANONYMOUS.fullmatch(volume["Name"]) and volume["Name"] in recorded:
             title = recorded[volume["Name"]]
-            places.append(describe(Kind.ANONYMOUS, title, Path(volume["Mountpoint"])))
+            all_paths.append(describe(Kind.ANONYMOUS, title, Path(volume["Mountpoint"])))
         elif volume["Driver"] == "local" and "device" not in options:
-            places.append(describe(Kind.VOLUME, volume["Name"], Path(volume["Mountpoint"])))
+            all_paths.append(describe(Kind.VOLUME, volume["Name"], Path(volume["Mountpoint"])))
         elif not _is_excluded(revision, volume["Name"]) and options.get("type") != "tmpfs":
             # it is mounted only while a container runs
             skipped.append(f"the volume {volume['Name']}")
-    for name, container in numbered(found).items():
+    for name, container in numbered(inspected).items():
         for mount in container["Mounts"]:
             if mount["Type"] == "volume" and _ANONYMOUS.fullmatch(mount["Name"]):
                 title = f"{name}:{mount['Destination']}"
-                places.append(describe(Kind.ANONYMOUS, title, Path(mount["Source"])))
+                all_paths.append(describe(Kind.ANONYMOUS, title, Path(mount["Source"])))
     defaults = app.system.path(_RELEASE_DEFAULTS).glob("*")
     system_trees = [f"/etc/{default.name}" for default in defaults]
     for path in sorted(paths):
         is_system_file = path.parent == Path("/etc") and path.is_file()
         if is_plain_data(PurePosixPath(path), system_trees) and not is_system_file:
-            places.append(describe(Kind.PATH, str(path), path))
+            all_paths.append(describe(Kind.PATH, str(path), path))
         elif path.is_dir():
             skipped.append(str(path))
-    return without(outermost(filter(None, places)), excluded_paths(app, revision)), skipped
+    return without(outermost(filter(None, all_paths)), excluded_paths(app, revision)), skipped
 
 
 def _is_excluded(revision: Revision, volume: str) -> bool:
@@ -151,23 +153,23 @@ def _is_excluded(revision: Revision, volume: str) -> bool:
 
 def excluded_paths(app: App, revision: Revision) -> list[Path]:
     """Return the paths that the setting ``exclude`` stands for, or raise :class:`AppError`."""
-    found = []
+    paths = []
     declared = revision.model.get("volumes", {})
     for entry in revision.settings.exclude:
         service, _, target = entry.partition(":")
         first, _, rest = entry.partition("/")
         if entry.startswith("/"):
-            found.append(Path(entry).resolve())
+            paths.append(Path(entry).resolve())
         elif first in (".", ".."):
-            found.append(app.data.resolve() / entry.replace("../", "_parent/"))
+            paths.append(app.data.resolve() / entry.replace("../", "_parent/"))
         elif first in declared:
-            found += _in_volume(app, declared[first]["name"], rest)
+            paths += _in_volume(app, declared[first]["name"], rest)
         elif service in revision.services and target.startswith("/"):
-            found += in_service(app, revision, service, PurePosixPath(target))
+            paths += in_service(app, revision, service, PurePosixPath(target))
         else:
             hint = "write VOLUME, VOLUME/PATH, ./PATH, /PATH or SERVICE:/PATH"
             raise AppError(f"exclude: {entry} is not in a volume or a mount", hint=hint)
-    return found
+    return paths
 
 
 def in_service(app: App, revision: Revision, name: str, path: PurePosixPath) -> list[Path]:
@@ -197,15 +199,17 @@ def directory_of(volume: Model) -> Path:
     return Path(options["device"] if is_bind else volume["Mountpoint"]).resolve()
 
 
-def without(places: Iterable[Place], excluded: Sequence[Path]) -> list[Place]:
-    """Return the places with more paths excluded."""
-    found = []
-    for place in places:
-        top = Path(place.path)
+def without(paths: Iterable[DataPath], excluded: Sequence[Path]) -> list[DataPath]:
+    """Return the data paths with more paths excluded."""
+    result = []
+    for data_path in paths:
+        top = Path(data_path.path)
         if not any(map(top.is_relative_to, excluded)):
             inside = {str(path.relative_to(top)) for path in excluded if path.is_relative_to(top)}
-            found.append(replace(place, excluded=tuple(sorted({*place.excluded, *inside}))))
-    return found
+            result.append(
+                replace(data_path, excluded=tuple(sorted({*data_path.excluded, *inside})))
+            )
+    return result
 
 
 def source_of(app: App, mount: Model) -> Path | None:
@@ -226,10 +230,10 @@ def behind(app: App, container: Model, directory: PurePosixPath) -> Path | None:
     return path if path.is_relative_to(top) else None  # a link must not lead out of it
 
 
-def files(place: Place) -> Iterator[tuple[Path, os.stat_result]]:
-    """Yield everything in a place, also itself. What vanishes meanwhile is left out."""
-    excluded = {Path(place.path, relative) for relative in place.excluded}
-    waiting = [Path(place.path)]
+def files(data_path: DataPath) -> Iterator[tuple[Path, os.stat_result]]:
+    """Yield everything in a data path, also itself. What vanishes meanwhile is left out."""
+    excluded = {Path(data_path.path, relative) for relative in data_path.excluded}
+    waiting = [Path(data_path.path)]
     while waiting:
         path = waiting.pop()
         if path in excluded or path.name == mirror.STORAGE:
@@ -243,36 +247,44 @@ def files(place: Place) -> Iterator[tuple[Path, os.stat_result]]:
         yield path, status
 
 
-def outermost(places: Iterable[Place]) -> list[Place]:
-    """Return the places that no other one contains, each once."""
-    distinct = {Path(place.path): place for place in places}
-    return [place for path, place in distinct.items() if distinct.keys().isdisjoint(path.parents)]
+def outermost(paths: Iterable[DataPath]) -> list[DataPath]:
+    """Return the data paths that no other one contains, each once."""
+    distinct = {Path(data_path.path): data_path for data_path in paths}
+    return [
+        data_path
+        for path, data_path in distinct.items()
+        if distinct.keys().isdisjoint(path.parents)
+    ]
 
 
-def locate(app: App, place: Place, revision: Revision, found: Sequence[Model]) -> Path | None:
-    """Return where a place of a backup is on this machine, or None if its volume is missing."""
-    if place.kind == Kind.DATA:
+def locate(
+    app: App, data_path: DataPath, revision: Revision, inspected: Sequence[Model]
+) -> Path | None:
+    """Return where a data path of a backup is on this machine, or None if its volume is missing."""
+    if data_path.kind == Kind.DATA:
         return app.data
-    if place.kind == Kind.PATH:
-        return Path(place.name).resolve()
-    if place.kind == Kind.VOLUME:
-        return next((Path(volume["Mountpoint"]) for volume in _volumes(app, {place.name})), None)
-    name, _, target = place.name.partition(":")
+    if data_path.kind == Kind.PATH:
+        return Path(data_path.name).resolve()
+    if data_path.kind == Kind.VOLUME:
+        return next(
+            (Path(volume["Mountpoint"]) for volume in _volumes(app, {data_path.name})), None
+        )
+    name, _, target = data_path.name.partition(":")
     if volume := revision.volumes.get(name.removesuffix("-1"), {}).get(target):
         return next((Path(entry["Mountpoint"]) for entry in _volumes(app, {volume})), None)
-    mounts = numbered(found).get(name, {}).get("Mounts", ())
+    mounts = numbered(inspected).get(name, {}).get("Mounts", ())
     return next((Path(mount["Source"]) for mount in mounts if mount["Destination"] == target), None)
 
 
-def describe(kind: str, name: str, path: Path) -> Place | None:
-    """Return a place, or None if there is no directory or regular file."""
+def describe(kind: str, name: str, path: Path) -> DataPath | None:
+    """Return a data path, or None if there is no directory or regular file."""
     try:
         status = path.stat()
     except FileNotFoundError:
         return None
     if not stat.S_ISDIR(status.st_mode) and not stat.S_ISREG(status.st_mode):
         return None
-    return Place(
+    return DataPath(
         kind=kind,
         name=name,
         path=os.path.realpath(path),
@@ -285,5 +297,5 @@ def describe(kind: str, name: str, path: Path) -> Place | None:
 
 def _volumes(app: App, names: set[str]) -> list[Model]:
     """Return Docker's description of those volumes that exist."""
-    found = (engine.inspect(app.system, f"volumes/{name}") for name in sorted(names))
-    return list(filter(None, found))
+    inspected = (engine.inspect(app.system, f"volumes/{name}") for name in sorted(names))
+    return list(filter(None, inspected))

@@ -76,7 +76,7 @@ def wait(system: System) -> bool:
 
 def _running(app: App) -> list[_Running]:
     system = app.system
-    found = []
+    running = []
     for container in containers.find(app):
         # One that the owner has paused must stay so.
         group = control_group(system, container.pid) if container.status == "running" else None
@@ -84,8 +84,8 @@ def _running(app: App) -> list[_Running]:
             status = system.text(f"/proc/{container.pid}/status")
             parent = status.partition("\nPPid:")[2].partition("\n")[0].strip()
             is_shim = system.text(f"/proc/{parent}/comm").startswith("containerd-shim")
-            found.append(_Running(group, int(parent) if is_shim else 0))
-    return found
+            running.append(_Running(group, int(parent) if is_shim else 0))
+    return running
 
 
 def control_group(system: System, pid: int | str) -> Path | None:

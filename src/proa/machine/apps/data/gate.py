@@ -108,8 +108,8 @@ def load(app: App, *, is_closed: bool, is_counting: bool) -> None:
 
 def has_counted(app: App) -> bool:
     """Return whether data waits at the gate, or somebody has removed it."""
-    done = app.system.run(["nft", "list", "counter", "inet", _table(app.name), "crossed"], 60)
-    return "packets 0 " not in done.output
+    result = app.system.run(["nft", "list", "counter", "inet", _table(app.name), "crossed"], 60)
+    return "packets 0 " not in result.output
 
 
 def remove(app: App) -> None:

@@ -132,12 +132,12 @@ class _Pass:
     def _is_unchanged(self, source: os.stat_result, target: _Entry, path: str) -> bool:
         is_return = self._settled is None
         now = os.lstat(target.name, dir_fd=target.directory) if is_return else source
-        known = self._index.get(path)
-        if known is None or not known.is_settled:
+        entry = self._index.get(path)
+        if entry is None or not entry.is_settled:
             return False
-        if known[:4] != (now.st_ino, now.st_size, now.st_mtime_ns, now.st_ctime_ns):
+        if entry[:4] != (now.st_ino, now.st_size, now.st_mtime_ns, now.st_ctime_ns):
             return False
-        self.new_index[path] = known
+        self.new_index[path] = entry
         return True
 
     def _record(self, path: str, status: os.stat_result) -> None:
@@ -166,12 +166,12 @@ class _Pass:
             status = os.fstat(old)
             has_changed = is_new or not self._is_unchanged(status, target, path)
             prefix = f"{path}/" if path else ""
-            wanted = self._names(old, prefix)
+            source_names = self._names(old, prefix)
             present = self._names(new, prefix)
-            for name in present - wanted:
+            for name in present - source_names:
                 self._remove_except_excluded(_Entry(new, name), prefix + name)
                 has_changed = True
-            for name in wanted:
+            for name in source_names:
                 has_changed |= self._follow(
                     _Entry(old, name), _Entry(new, name), prefix + name, exists=name in present
                 )

@@ -19,11 +19,11 @@ _SHARED = re.compile(r"nfs4?|cifs|smb3|ceph|9p|virtiofs|lustre|gfs2|ocfs2|fuse(\
 
 def mounted(system: System) -> dict[Path, str]:
     """Return the type of the file system at each mount point."""
-    found = {}
+    types = {}
     for words in map(str.split, system.text("/proc/self/mountinfo").splitlines()):
         point = re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), words[4])
-        found[Path(point)] = words[words.index("-", 6) + 1]
-    return found
+        types[Path(point)] = words[words.index("-", 6) + 1]
+    return types
 
 
 def point_of(system: System, path: Path) -> Path:

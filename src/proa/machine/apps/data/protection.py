@@ -14,7 +14,7 @@ from pathlib import Path
 from proa.machine.apps import containers, engine
 from proa.machine.apps.data import data_paths, gate, mounts, snapshots, upgrade, volumes
 from proa.machine.apps.data.capture import Capture, Limits, TooCostly
-from proa.machine.apps.data.data_paths import Kind, Place
+from proa.machine.apps.data.data_paths import DataPath, Kind
 from proa.machine.apps.data.snapshots import RETURN_TO, Snapshot
 from proa.machine.apps.data.upgrade import Upgrade
 from proa.machine.apps.errors import FAILURES, AppError, Reporter
@@ -162,27 +162,27 @@ class Protection:
 
 @contextlib.contextmanager
 def prepared(
-    app: App, revision: Revision, described: Mapping[str, Model], reporter: Reporter
+    app: App, revision: Revision, image_info: Mapping[str, Model], reporter: Reporter
 ) -> Iterator[Protection]:
     """Copy the data ahead, for a switch to ``revision``. Nothing that runs changes."""
     current = app.current()
-    upgrades = upgrade.find(app, revision, described)
-    wanted, shares = of_revisions(app, [revision, current])
-    if not any(place.has_data() for place in wanted):
+    upgrades = upgrade.find(app, revision, image_info)
+    paths, shares = of_revisions(app, [revision, current])
+    if not any(data_path.has_data() for data_path in paths):
         yield Protection(app)
         return
     is_rollback = bool(revision.verdict)
     limits = WHILE_STOPPED if upgrades else _ROLLBACK if is_rollback else _DEPLOYMENT
     with snapshots.scratch(app) as snapshot_id:
         try:
-            capture = _copy_ahead(app, snapshot_id, wanted, limits, upgrades, reporter)
+            capture = _copy_ahead(app, snapshot_id, paths, limits, upgrades, reporter)
         except FAILURES as error:
             if upgrades:
                 raise
             protection = Protection(app, blocker=f"it has no snapshot: {error}")
             reporter.note(protection.blocker)
         else:
-            blocker = _blocker(app, [revision, current], wanted, shares)
+            blocker = _blocker(app, [revision, current], paths, shares)
             reason = Reason.ROLLBACK if is_rollback else Reason.DEPLOYMENT
             if app.state().is_incomplete:  # the current revision does not work with this data
                 reason = Reason.FAILURE
@@ -193,47 +193,52 @@ def prepared(
                 capture.unshare_logs()
 
 
-def of_revisions(app: App, revisions: Sequence[Revision | None]) -> tuple[list[Place], list[str]]:
-    """Return the places of several revisions, and the volumes of theirs that cannot be saved.
+def of_revisions(
+    app: App, revisions: Sequence[Revision | None]
+) -> tuple[list[DataPath], list[str]]:
+    """Return the data paths of several revisions, and the volumes of theirs that cannot be saved.
 
     Where they exclude different paths, the first one decides.
     """
     inspected = data_paths.inspect(app)
-    wanted: list[Place] = []
+    all_paths: list[DataPath] = []
     shares: list[str] = []
     for revision in filter(None, reversed(revisions)):
-        found, skipped = data_paths.find(app, revision, inspected)
-        wanted = [*data_paths.without(wanted, data_paths.excluded_paths(app, revision)), *found]
+        paths, skipped = data_paths.find(app, revision, inspected)
+        all_paths = [
+            *data_paths.without(all_paths, data_paths.excluded_paths(app, revision)),
+            *paths,
+        ]
         shares += [title for title in skipped if not title.startswith("/")]
-    return data_paths.outermost(wanted), shares
+    return data_paths.outermost(all_paths), shares
 
 
 def _copy_ahead(
     app: App,
     snapshot_id: str,
-    wanted: Sequence[Place],
+    paths: Sequence[DataPath],
     limits: Limits,
     upgrades: Sequence[Upgrade],
     reporter: Reporter,
 ) -> Capture:
     reporter.progress("copying its data")
-    capture = Capture(app, snapshot_id, wanted, limits)
+    capture = Capture(app, snapshot_id, paths, limits)
     is_urgent = limits is _ROLLBACK  # and its owner may want the last snapshot next
     if capture.missing_bytes and not is_urgent and snapshots.make_way(app, capture.missing_bytes):
-        capture = Capture(app, snapshot_id, wanted, limits)
+        capture = Capture(app, snapshot_id, paths, limits)
     for planned in upgrades:
         upgrade.check_covered(planned, capture.places)
-    if not any(place.has_data() for place in capture.places):
+    if not any(data_path.has_data() for data_path in capture.places):
         raise TooCostly("the disk has no room for a copy of its data, or the copy takes too long")
     if capture.left_out:
-        titles = ", ".join(place.title for place in capture.left_out)
+        titles = ", ".join(data_path.title for data_path in capture.left_out)
         reporter.note(f"its snapshot leaves out what is too large or on a share: {titles}")
     capture.prepare()
     return capture
 
 
 def _blocker(
-    app: App, revisions: Sequence[Revision | None], wanted: Sequence[Place], shares: Sequence[str]
+    app: App, revisions: Sequence[Revision | None], paths: Sequence[DataPath], shares: Sequence[str]
 ) -> str:
     """Return why Proa could not tell whether a write was acknowledged, or ""."""
     for revision in filter(None, revisions):
@@ -241,14 +246,14 @@ def _blocker(
             return f"{blind_spot}, so Proa cannot tell who has written to it"
     if shares:
         return f"{shares[0]} cannot return with it"
-    if other := other_writer(app, wanted):
+    if other := other_writer(app, paths):
         return f"the container {other} writes to it, too"
     return ""
 
 
-def other_writer(app: App, wanted: Sequence[Place]) -> str:
-    """Return the name of a container of another project that can write to a place, or ""."""
-    paths = [Path(place.path) for place in wanted]
+def other_writer(app: App, data: Sequence[DataPath]) -> str:
+    """Return the name of a container of another project that can write to a data path, or ""."""
+    paths = [Path(data_path.path) for data_path in data]
     for container in engine.inspect(app.system, "containers/json"):
         if (container["Labels"] or {}).get("com.docker.compose.project") == app.name:
             continue
@@ -262,21 +267,21 @@ def other_writer(app: App, wanted: Sequence[Place]) -> str:
     return ""
 
 
-def _changed_without_copy(snapshot: Snapshot) -> Place | None:
+def _changed_without_copy(snapshot: Snapshot) -> DataPath | None:
     changed = (
-        place
-        for place in snapshot.left_out
-        if any(status.st_ctime > snapshot.time for _, status in data_paths.files(place))
+        data_path
+        for data_path in snapshot.left_out
+        if any(status.st_ctime > snapshot.time for _, status in data_paths.files(data_path))
     )
     return next(changed, None)
 
 
 def keep_present(
-    app: App, wanted: Sequence[Place], revision: int, reason: Reason, limits: Limits
+    app: App, paths: Sequence[DataPath], revision: int, reason: Reason, limits: Limits
 ) -> Snapshot:
     """Take a snapshot of the data that another one is about to replace."""
     with snapshots.scratch(app) as snapshot_id:
-        capture = Capture(app, snapshot_id, wanted, limits)
+        capture = Capture(app, snapshot_id, paths, limits)
         if capture.left_out:
             raise TooCostly("the disk has no room for a copy of its present data")
         capture.prepare()
@@ -315,7 +320,7 @@ def put_back(app: App, reporter: Reporter) -> None:
 
 def _create_volumes(app: App, revision: Revision, snapshot: Snapshot) -> None:
     """Create the volumes of a snapshot that somebody has deleted since."""
-    saved = {Path(place.path).parent.name for place in snapshot.places}
+    saved = {Path(data_path.path).parent.name for data_path in snapshot.places}
     for volume in sorted(volumes.names(revision) & saved):
         if not volumes.exists(app, volume):
             app.system.output("docker", "volume", "create", volume)
@@ -324,7 +329,7 @@ def _create_volumes(app: App, revision: Revision, snapshot: Snapshot) -> None:
 def _keep_absolute_paths(app: App, snapshot: Snapshot) -> None:
     """Save what a program of the machine may have written during the trial, if that is quick."""
     is_kept = any(other.time > snapshot.time for other in snapshots.read_all(app))
-    paths = [place for place in snapshot.places if place.kind == Kind.PATH]
+    paths = [data_path for data_path in snapshot.places if data_path.kind == Kind.PATH]
     if paths and not is_kept:
         with contextlib.suppress(*FAILURES):
             keep_present(app, paths, 0, Reason.FAILURE, _ROLLBACK)

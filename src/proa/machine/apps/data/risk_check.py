@@ -18,12 +18,12 @@ from proa.wire.apps import Risk
 
 
 def with_data(
-    app: App, revision: Revision, described: Mapping[str, Model], allowed: Collection[str]
+    app: App, revision: Revision, image_info: Mapping[str, Model], allowed: Collection[str]
 ) -> Revision:
     """Return a new revision with the volumes, mounts and directories of the earlier ones."""
     current = app.current()
-    revision = replace(revision, model=upgrade.keeping_directories(app, revision.model, described))
-    revision = volumes.inherited(app, revision, described)
+    revision = replace(revision, model=upgrade.keeping_directories(app, revision.model, image_info))
+    revision = volumes.inherited(app, revision, image_info)
     keeps_mounts = current is not None and Risk.NEW_VOLUMES not in allowed
     return mounts.recorded(app, revision, current.mounts if current and keeps_mounts else ())
 
@@ -31,7 +31,7 @@ def with_data(
 def check(
     app: App,
     revision: Revision,
-    described: Mapping[str, Model],
+    image_info: Mapping[str, Model],
     reporter: Reporter,
     *,
     allowed: Collection[str],
@@ -40,19 +40,19 @@ def check(
     """Raise :class:`AppError` for a risk that is not ``allowed``, and warn about the others."""
     mounts.check(app.system, revision)
     data_paths.excluded_paths(app, revision)
-    findings = list(_findings(app, revision, described, project))
+    findings = list(_findings(app, revision, image_info, project))
     risks.check(findings, allowed)
     for finding in findings:
         reporter.note(finding.sentence)
 
 
 def _findings(
-    app: App, new: Revision, described: Mapping[str, Model], project: Source | None
+    app: App, new: Revision, image_info: Mapping[str, Model], project: Source | None
 ) -> Iterator[Finding]:
     old = app.current()
     if old is None:
         origin = app.state().origin
-        has_leftovers = any(place.has_data() for place in data_paths.find(app, new, ())[0])
+        has_leftovers = any(data_path.has_data() for data_path in data_paths.find(app, new, ())[0])
         if origin and new.origin and origin != new.origin and has_leftovers:
             yield Finding(f"it gets the data that the removed {app.name} from {origin} has left")
         return
@@ -60,25 +60,25 @@ def _findings(
         yield from risks.of_project(app.name, new, old)
         yield from risks.of_secrets(new, old, project.unset)
         yield from _emptied_files(project, old)
-    upgrades = upgrade.find(app, new, described)
+    upgrades = upgrade.find(app, new, image_info)
     yield from (Finding(str(planned)) for planned in upgrades)
     converted = {planned.service for planned in upgrades}
     before = {
         name: images.describe(app.system, pin.reference) or {} for name, pin in old.images.items()
     }
     others = {name: service for name, service in new.services.items() if name not in converted}
-    yield from risks.of_formats(replace(new, model={"services": others}), old, described, before)
-    wanted = risks.storage(new, described)
+    yield from risks.of_formats(replace(new, model={"services": others}), old, image_info, before)
+    new_storage = risks.storage(new, image_info)
     carried = {planned.old.path for planned in upgrades}
     used = risks.storage(old, {})
     seeded = {str(app.data / path) for path in new.seeds}
     has_data = {
         entry.source
-        for entry in (*wanted, *used)
+        for entry in (*new_storage, *used)
         if _has_data(app, entry) and (top := _path(app, entry))
         if not any(path.is_relative_to(top) for path in carried)  # an upgrade moves that data
     }
-    yield from risks.of_volumes(wanted, used, has_data | seeded)
+    yield from risks.of_volumes(new_storage, used, has_data | seeded)
 
 
 def _emptied_files(project: Source, old: Revision) -> Iterator[Finding]:
@@ -115,21 +115,21 @@ def _has_data(app: App, entry: Storage) -> bool:
     return False
 
 
-def databases(app: App, revision: Revision, described: Mapping[str, Model]) -> tuple[str, ...]:
+def databases(app: App, revision: Revision, image_info: Mapping[str, Model]) -> tuple[str, ...]:
     """Return the services that keep a database on this machine, as far as that can be known."""
-    found = set()
+    services = set()
     for name, service in revision.services.items():
-        series = versions.series(service, described.get(name, {}))
+        series = versions.series(service, image_info.get(name, {}))
         has_login = any(
             key.startswith(("POSTGRES_PASSWORD", "MYSQL_ROOT_PASSWORD", "MARIADB_ROOT_PASSWORD"))
             for key in service.get("environment", ())
         )
         is_server = has_login and bool(service.get("volumes")) and not service.get("depends_on")
         if (series and series.engine != versions.REDIS) or is_server:
-            found.add(name)
-    for entry in risks.storage(revision, described):
+            services.add(name)
+    for entry in risks.storage(revision, image_info):
         if entry.is_writable and _has_data(app, entry) and (path := _path(app, entry)):
-            place = data_paths.Place(kind="", name="", path=str(path))
-            if any(servers.data_directories(path)) or any(sqlite.find(place)):
-                found.add(entry.service)
-    return tuple(sorted(found))
+            data_path = data_paths.DataPath(kind="", name="", path=str(path))
+            if any(servers.data_directories(path)) or any(sqlite.find(data_path)):
+                services.add(entry.service)
+    return tuple(sorted(services))

@@ -91,31 +91,31 @@ class Storage:
 def storage(revision: Revision, images: Mapping[str, Model]) -> list[Storage]:
     """Return what the services of a revision mount."""
     declared = revision.model.get("volumes", {})
-    found = []
+    entries = []
     for name, service in revision.services.items():
         for mount in service.get("volumes", ()):
             source = mount.get("source", "")
             is_writable = not mount.get("read_only")
             if mount["type"] == "bind":
                 title = f"the mount at {mount['target']} of {name}"
-                found.append(Storage(name, source, mount["target"], title, is_writable))
+                entries.append(Storage(name, source, mount["target"], title, is_writable))
             elif source in declared:
                 title = f"the volume {source}"
-                found.append(
+                entries.append(
                     Storage(name, declared[source]["name"], mount["target"], title, is_writable)
                 )
         recorded = revision.volumes.get(name, {})
         for target in sorted({*recorded, *volumes.unnamed_targets(service, images.get(name, {}))}):
             title = f"the unnamed volume at {target} of {name}"
-            found.append(Storage(name, recorded.get(target, ""), target, title))
-    return found
+            entries.append(Storage(name, recorded.get(target, ""), target, title))
+    return entries
 
 
 def of_volumes(
     new: Collection[Storage], old: Collection[Storage], with_data: Collection[str]
 ) -> Iterator[Finding]:
     """Yield a finding for each volume that is left behind. ``with_data`` are sources."""
-    known = {entry.service for entry in old}
+    old_services = {entry.service for entry in old}
     empty = [
         entry
         for entry in new
@@ -134,7 +134,7 @@ def of_volumes(
             other
             for other in empty
             if other.service == entry.service
-            or (other.service not in known and other.target == entry.target)
+            or (other.service not in old_services and other.target == entry.target)
         )
         if replacement := next(successors, None):
             yield Finding(
@@ -190,11 +190,11 @@ def of_secrets(new: Revision, old: Revision, unset: Collection[str]) -> Iterator
 
 
 def _values(service: Model) -> dict[str, str]:
-    found = {key: value or "" for key, value in service.get("environment", {}).items()}
+    values = {key: value or "" for key, value in service.get("environment", {}).items()}
     for key in ("command", "entrypoint"):
         if service.get(key):
-            found[key] = " ".join(service[key])
-    return found
+            values[key] = " ".join(service[key])
+    return values
 
 
 def _is_empty(value: str) -> bool:

@@ -1,7 +1,7 @@
 """Keep the snapshots of an application, put them back, and delete them in time.
 
-Each is a directory in ``snapshots``, with a numbered directory for each place. That is a link if
-the copy is on a data disk. Without ``snapshot.json``, it is only scratch space, which is deleted
+Each is a directory in ``snapshots``, with a numbered directory for each data path. That is a link
+if the copy is on a data disk. Without ``snapshot.json``, it is only scratch space, which is deleted
 as soon as no process has its lock.
 """
 
@@ -18,7 +18,7 @@ from pathlib import Path
 
 from proa.machine.apps import store
 from proa.machine.apps.data import mirror, mounts
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.data.mirror import Index, Mirror, Signature
 from proa.machine.apps.store import App
 from proa.machine.system import disk, file_locks
@@ -48,8 +48,8 @@ class Snapshot:
     """The one that ran with this data, or 0."""
     reason: str
     """A value of ``app_backups.Reason``."""
-    places: tuple[Place, ...]
-    left_out: tuple[Place, ...] = ()
+    places: tuple[DataPath, ...]
+    left_out: tuple[DataPath, ...] = ()
     """Those that are too large for a copy, or on a network share."""
     needs_backup: bool = False
     """Whether it waits for its way into the backup repository."""
@@ -60,20 +60,22 @@ def directory(app: App, snapshot_id: str) -> Path:
 
 
 def copy_of(app: App, snapshot_id: str, number: int) -> Path:
-    """Return the copy of the place with this position in a snapshot."""
+    """Return the copy of the data path with this position in a snapshot."""
     return (directory(app, snapshot_id) / str(number)).resolve() / "data"
 
 
 def read_all(app: App) -> list[Snapshot]:
     """Return the kept snapshots, the oldest first."""
-    found = []
+    snapshots = []
     for path in disk.listing(app.directory / "snapshots"):
         if (content := disk.read(path / _FILE)) is not None:
             values = known_fields(Snapshot, json.loads(content))
             for key in ("places", "left_out"):
-                values[key] = tuple(Place(**known_fields(Place, entry)) for entry in values[key])
-            found.append(Snapshot(**values))
-    return sorted(found, key=lambda snapshot: snapshot.time)
+                values[key] = tuple(
+                    DataPath(**known_fields(DataPath, entry)) for entry in values[key]
+                )
+            snapshots.append(Snapshot(**values))
+    return sorted(snapshots, key=lambda snapshot: snapshot.time)
 
 
 def save(app: App, snapshot: Snapshot) -> None:
@@ -126,13 +128,13 @@ def in_use(app: App, snapshot: Snapshot) -> Iterator[None]:
         yield
 
 
-def storage_for(app: App, place: Place, places: Sequence[Place]) -> Path:
-    """Return where copies of a place go: to its own disk, unless a container would see them."""
-    path = Path(place.path)
+def storage_for(app: App, data_path: DataPath, paths: Sequence[DataPath]) -> Path:
+    """Return where copies of a data path go: to its own disk, unless a container would see them."""
+    path = Path(data_path.path)
     if not path.exists() or path.stat().st_dev == app.directory.stat().st_dev:
         return app.directory
     top = mounts.point_of(app.system, path)
-    is_visible = any(top.is_relative_to(other.path) for other in places)
+    is_visible = any(top.is_relative_to(other.path) for other in paths)
     is_usable = not is_visible and not mounts.is_shared(app.system, top) and _is_private(top)
     return top if is_usable else app.directory
 
@@ -160,16 +162,16 @@ def make_room(app: App, snapshot_id: str, number: int, storage: Path) -> Path:
 
 def to_return_to(app: App) -> Snapshot | None:
     """Return the snapshot that must be put back before the current revision runs again."""
-    wanted = disk.read(app.directory / RETURN_TO)
-    return next((entry for entry in read_all(app) if entry.id.encode() == wanted), None)
+    snapshot_id = disk.read(app.directory / RETURN_TO)
+    return next((entry for entry in read_all(app) if entry.id.encode() == snapshot_id), None)
 
 
 def put_back(app: App, snapshot: Snapshot) -> None:
     """Make the data equal to a snapshot. The application must be stopped."""
-    for number, place in enumerate(snapshot.places):
+    for number, data_path in enumerate(snapshot.places):
         copy = copy_of(app, snapshot.id, number)
         index = read_index(app, snapshot.id, number)
-        Mirror(Path(place.path), copy, place.excluded, index).put_back()
+        Mirror(Path(data_path.path), copy, data_path.excluded, index).put_back()
     app.system.output("sync")
 
 
@@ -217,13 +219,13 @@ def make_way(app: App, size: int) -> bool:
 
     Those with the only copy of replaced data stay. Return whether any was deleted.
     """
-    chosen = []
+    selected = []
     for snapshot in sorted(read_all(app), key=_importance):
         if size > 0 and snapshot.reason != Reason.RESTORE:
-            chosen.append(snapshot)
+            selected.append(snapshot)
             indexes = (read_index(app, snapshot.id, n) for n in range(len(snapshot.places)))
             size -= sum(file.size for index in indexes for file in index.values())
-    deleted = [delete(app, snapshot) for snapshot in chosen if size <= 0]
+    deleted = [delete(app, snapshot) for snapshot in selected if size <= 0]
     return any(deleted)
 
 

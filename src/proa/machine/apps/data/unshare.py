@@ -33,8 +33,8 @@ def logs(index: Index, now: float) -> list[str]:
         for path, file in candidates.items()
         if now - file.mtime / 1e9 < _ACTIVE_SECONDS
     }
-    found = (path for path in candidates if posixpath.dirname(path) in active)
-    return sorted(found, key=lambda path: candidates[path].size)
+    log_files = (path for path in candidates if posixpath.dirname(path) in active)
+    return sorted(log_files, key=lambda path: candidates[path].size)
 
 
 def run(copy: Path, index: Index, now: float) -> None:

@@ -15,7 +15,7 @@ from typing import IO, Any, cast
 
 from proa.machine.apps import engine, trees
 from proa.machine.apps.data import data_paths, snapshots
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.databases import dumps, servers, versions
 from proa.machine.apps.databases.dumps import Dump
 from proa.machine.apps.databases.servers import Server
@@ -58,15 +58,15 @@ class Upgrade:
 
 def clusters(app: App) -> dict[str, Cluster]:
     """Return the data directories of PostgreSQL's images, by service."""
-    found = {}
+    by_service = {}
     for container in data_paths.inspect(app):
         variables = versions.variables(container)
         directory = variables.get("PGDATA", "") if "PG_MAJOR" in variables else ""
         path = data_paths.behind(app, container, PurePosixPath(directory)) if directory else None
         if path is not None and (major := _major_of(path)):
             service = container["Config"]["Labels"]["com.docker.compose.service"]
-            found[service] = Cluster(container, directory, path, major)
-    return found
+            by_service[service] = Cluster(container, directory, path, major)
+    return by_service
 
 
 def _major_of(path: Path) -> int:
@@ -108,17 +108,17 @@ def _is_mounted(service: Model, directory: str) -> bool:
 
 def find(app: App, revision: Revision, images: Mapping[str, Model]) -> list[Upgrade]:
     """Return the upgrades that a revision needs. Raise :class:`AppError` for a downgrade."""
-    found = []
+    upgrades = []
     for name, cluster in clusters(app).items():
         major = _major_in(images.get(name, {})) if name in revision.services else 0
         if major > cluster.major:
-            found.append(Upgrade(name, cluster, major))
+            upgrades.append(Upgrade(name, cluster, major))
         elif 0 < major < cluster.major and _own_major(app, revision, name, images[name]) != major:
             raise AppError(
                 f"PostgreSQL {major} cannot read the data of {name}, which is from {cluster.major}",
                 hint=f"`proa apps rollback {app.name} --with-data` returns to the earlier data",
             )
-    return found
+    return upgrades
 
 
 def _own_major(app: App, revision: Revision, name: str, image: Model) -> int:
@@ -130,12 +130,12 @@ def _own_major(app: App, revision: Revision, name: str, image: Model) -> int:
     return _major_of(paths[0]) if paths else 0
 
 
-def check_covered(upgrade: Upgrade, saved: Sequence[Place]) -> None:
-    """Raise :class:`Unavailable` unless a snapshot with these places could undo an upgrade."""
-    for place in saved:
-        excluded = (Path(place.path, relative) for relative in place.excluded)
+def check_covered(upgrade: Upgrade, saved: Sequence[DataPath]) -> None:
+    """Raise :class:`Unavailable` unless a snapshot with these data paths could undo an upgrade."""
+    for data_path in saved:
+        excluded = (Path(data_path.path, relative) for relative in data_path.excluded)
         overlaps = any(_overlap(path, upgrade.old.path) for path in excluded)
-        if upgrade.old.path.is_relative_to(place.path) and not overlaps:
+        if upgrade.old.path.is_relative_to(data_path.path) and not overlaps:
             return
     raise Unavailable(
         f"PostgreSQL {upgrade.major} needs a snapshot of the data of {upgrade.service} first",

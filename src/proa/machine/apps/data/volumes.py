@@ -43,7 +43,7 @@ def can_be_recorded(revision: Revision, name: str) -> bool:
 def observed(app: App, revision: Revision) -> Revision:
     """Return a revision with the unnamed volumes that its containers have."""
     definitions = model.definitions(revision)
-    found = dict(revision.volumes)
+    by_service = dict(revision.volumes)
     for container in containers.find(app):
         name = container.service
         is_own = not container.is_job and container.definition == definitions.get(name)
@@ -51,46 +51,48 @@ def observed(app: App, revision: Revision) -> Revision:
             others = _other_targets(revision.services[name])
             volumes = container.volumes.items()
             if unnamed := {target: volume for target, volume in volumes if target not in others}:
-                found[name] = unnamed
-    return replace(revision, volumes=found)
+                by_service[name] = unnamed
+    return replace(revision, volumes=by_service)
 
 
 def adopt(app: App) -> None:
     """Record what the current revision uses. An earlier release has not done that."""
     current = app.current()
     if current is not None and not app.state().trial:
-        known = mounts.recorded(app, observed(app, current), current.mounts)
-        if known != current:
-            app.save(known)
+        recorded = mounts.recorded(app, observed(app, current), current.mounts)
+        if recorded != current:
+            app.save(recorded)
 
 
 def inherited(app: App, revision: Revision, images: Mapping[str, Model]) -> Revision:
     """Return a new revision with the unnamed volumes that earlier ones had at the same paths."""
-    known: dict[tuple[str, str], str] = {}
+    volume_at: dict[tuple[str, str], str] = {}
     for earlier in filter(None, (*app.revisions(), app.current())):
         for name, volumes in earlier.volumes.items():
-            known |= {(name, target): volume for target, volume in volumes.items()}
-    found: dict[str, dict[str, str]] = {}
-    for (name, target), volume in known.items():
+            volume_at |= {(name, target): volume for target, volume in volumes.items()}
+    by_service: dict[str, dict[str, str]] = {}
+    for (name, target), volume in volume_at.items():
         if not can_be_recorded(revision, name):
             continue
         image = images.get(name, {"Config": {"Volumes": [target]}})  # a dry run may lack it
         if target in unnamed_targets(revision.services[name], image) and exists(app, volume):
-            found.setdefault(name, {})[target] = volume
-    return replace(revision, volumes=found)
+            by_service.setdefault(name, {})[target] = volume
+    return replace(revision, volumes=by_service)
 
 
 def names(revision: Revision) -> set[str]:
     """Return Docker's names of all volumes that the services of a revision mount."""
     declared = revision.model.get("volumes", {})
-    named = {
+    named_volumes = {
         declared[mount["source"]]["name"]
         for name in revision.services.keys() - model.jobs(revision.model)
         for mount in revision.services[name].get("volumes", ())
         if mount["type"] == "volume" and mount.get("source") in declared
         if model.replicas(revision.services[name])
     }
-    return named | {volume for volumes in revision.volumes.values() for volume in volumes.values()}
+    return named_volumes | {
+        volume for volumes in revision.volumes.values() for volume in volumes.values()
+    }
 
 
 def exists(app: App, volume: str) -> bool:
@@ -113,8 +115,8 @@ def discard_new(app: App, failed: Revision) -> Revision:
     needed = {volume for revision in kept for volume in names(revision)}
     own = {volume for volumes in failed.volumes.values() for volume in volumes.values()}
     for volume in own - needed:
-        described = engine.inspect(app.system, f"volumes/{volume}") or {}
-        if _UNNAMED in (described.get("Labels") or {}) and _created(described) >= int(failed.time):
+        inspected = engine.inspect(app.system, f"volumes/{volume}") or {}
+        if _UNNAMED in (inspected.get("Labels") or {}) and _created(inspected) >= int(failed.time):
             app.system.run(["docker", "volume", "rm", volume], 600)
     return replace(failed, volumes={})
 

@@ -24,7 +24,7 @@ def find(
     entrances = {route.service for route in revision.routes}
     entrances |= {name for name, service in revision.services.items() if service.get("ports")}
     needed = entrances | model.dependencies(revision.model, revision.services)
-    found = set()
+    workers = set()
     for name in revision.services.keys() - needed:
         own = [entry for entry in present if entry.service == name and not entry.is_job]
         if own:
@@ -33,8 +33,8 @@ def find(
         else:
             is_worker = _looks_like_worker(revision, images, name, entrances)
         if is_worker:
-            found.add(name)
-    return found
+            workers.add(name)
+    return workers
 
 
 def _looks_like_worker(

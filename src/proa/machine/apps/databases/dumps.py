@@ -49,8 +49,16 @@ class Dump:
 
 def plan(server: Server) -> tuple[Plan, Dump]:
     """Return how to dump a server. The command fails unless it prints the whole dump."""
-    found = ENGINES[server.engine].plan(server)
-    command = ("bash", "-o", "pipefail", "-c", _IF_COMPLETE, found.last_words, *found.command)
+    dump_plan = ENGINES[server.engine].plan(server)
+    command = (
+        "bash",
+        "-o",
+        "pipefail",
+        "-c",
+        _IF_COMPLETE,
+        dump_plan.last_words,
+        *dump_plan.command,
+    )
     dump = Dump(
         engine=server.engine,
         path=str(server.path),
@@ -59,24 +67,24 @@ def plan(server: Server) -> tuple[Plan, Dump]:
         directory=server.directory,
         uid=server.uid,
         gid=server.gid,
-        facts=found.facts,
+        facts=dump_plan.facts,
     )
-    return replace(found, command=command), dump
+    return replace(dump_plan, command=command), dump
 
 
 def write(server: Server, file: Path) -> Dump:
     """Dump a server into a compressed file, or raise :class:`AppError`."""
-    found, dump = plan(server)
+    dump_plan, dump = plan(server)
     compressed = ("bash", "-o", "pipefail", "-c", '"$@" | zstd -q -1 > "$0"', str(file))
-    done = subprocess.run(
-        [*compressed, *found.command],
+    result = subprocess.run(
+        [*compressed, *dump_plan.command],
         stdin=subprocess.DEVNULL,
         capture_output=True,
-        env={**os.environ, **found.variables},
+        env={**os.environ, **dump_plan.variables},
         check=False,
     )
-    if done.returncode != 0:
-        output = done.stderr.decode(errors="replace")
+    if result.returncode != 0:
+        output = result.stderr.decode(errors="replace")
         raise AppError(f"the database in {server.container} cannot be dumped", output=output)
     return dump
 

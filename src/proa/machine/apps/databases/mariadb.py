@@ -57,12 +57,12 @@ class _Login:
         """Return the rows of an answer."""
         options = ("--batch", "--raw", "--skip-column-names", "--default-character-set=utf8mb4")
         words = (*self.words("mariadb", "mysql"), *options, f"--execute={query}")
-        done = self.server.run(*words, variables=self.variables, user="0")
-        if done.returncode != 0:
+        result = self.server.run(*words, variables=self.variables, user="0")
+        if result.returncode != 0:
             hint = "MARIADB_ROOT_PASSWORD or MYSQL_ROOT_PASSWORD must be the password of root"
             message = f"cannot log in to the database in {self.server.container}"
-            raise AppError(message, hint=hint, output=done.stderr)
-        return done.stdout.splitlines()
+            raise AppError(message, hint=hint, output=result.stderr)
+        return result.stdout.splitlines()
 
 
 def plan(server: Server) -> Plan:
@@ -78,12 +78,12 @@ def damage(server: Server) -> str:
     words = (*login.words("mariadb", "mysql"), "--batch", "--default-character-set=utf8mb4")
     for start in range(0, len(statements), _CHECKS_AT_ONCE):
         option = "--execute=" + ";".join(statements[start : start + _CHECKS_AT_ONCE])
-        done = server.run(
+        result = server.run(
             *words, option, variables=login.variables, user="0", seconds=CHECK_SECONDS
         )
-        errors = [row for row in done.stdout.splitlines() if "\terror\t" in row.lower()]
-        if errors or done.returncode != 0:
-            return "\n".join([*errors, done.stderr]).strip() or "CHECK TABLE has failed"
+        errors = [row for row in result.stdout.splitlines() if "\terror\t" in row.lower()]
+        if errors or result.returncode != 0:
+            return "\n".join([*errors, result.stderr]).strip() or "CHECK TABLE has failed"
     return ""
 
 

@@ -62,12 +62,12 @@ class _Login:
     def ask(self, query: str, database: str = "template1") -> Any:
         """Return the answer to a query for JSON, or raise :class:`AppError`."""
         words = ("psql", *self.address, "-XAt", f"--command={query}")
-        done = self.server.run(*words, variables={**self.variables, "PGDATABASE": database})
-        if done.returncode != 0:
+        result = self.server.run(*words, variables={**self.variables, "PGDATABASE": database})
+        if result.returncode != 0:
             hint = "POSTGRES_USER and POSTGRES_PASSWORD must be a superuser's login"
             message = f"cannot log in to PostgreSQL in {self.server.container}"
-            raise AppError(message, hint=hint, output=done.stderr)
-        return json.loads(done.stdout.strip() or "null")
+            raise AppError(message, hint=hint, output=result.stderr)
+        return json.loads(result.stdout.strip() or "null")
 
 
 def _log_in(server: Server) -> tuple[_Login, Mapping[str, Any]]:
@@ -137,9 +137,11 @@ def damage(server: Server) -> str:
     if has_program and answer["is_superuser"] and login.ask(available):
         checks.append(("pg_amcheck", "--all", "--install-missing"))
     for words in checks:
-        done = server.run(*words, *login.address, variables=login.variables, seconds=CHECK_SECONDS)
-        if done.returncode != 0:
-            return (done.stdout + done.stderr).strip() or f"{words[0]} has failed"
+        result = server.run(
+            *words, *login.address, variables=login.variables, seconds=CHECK_SECONDS
+        )
+        if result.returncode != 0:
+            return (result.stdout + result.stderr).strip() or f"{words[0]} has failed"
     return ""
 
 

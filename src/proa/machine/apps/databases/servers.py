@@ -128,7 +128,7 @@ def engine_of(directory: Path) -> Engine | None:
 
 def find(app: App, containers: Mapping[str, Model]) -> list[Server]:
     """Return the servers whose data is in a mount."""
-    found: dict[Path, Server] = {}
+    servers: dict[Path, Server] = {}
     for name, container in containers.items():
         if container["State"]["Status"] != "running" or not container["Mounts"]:
             continue
@@ -137,8 +137,8 @@ def find(app: App, containers: Mapping[str, Model]) -> list[Server]:
             continue  # it has just stopped; if its files change meanwhile, the backup fails
         for row in map(str.split, listing.output.strip().splitlines()):
             if _PROGRAMS.search(row[-1]) and (server := _server(app, name, container, row[0])):
-                found.setdefault(server.path, server)
-    return list(found.values())
+                servers.setdefault(server.path, server)
+    return list(servers.values())
 
 
 def _server(app: App, name: str, container: Model, pid: str) -> Server | None:

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import IO, cast
 
 from proa.machine.apps.data import data_paths
-from proa.machine.apps.data.data_paths import Place
+from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.errors import AppError
 
 SIDE_FILES = ("-wal", "-shm", "-journal")
@@ -26,11 +26,11 @@ _CHECKPOINTS = 20
 _PINNED = "pinned"
 
 
-def find(place: Place) -> list[Path]:
-    """Return the databases in a place, whatever their names."""
+def find(data_path: DataPath) -> list[Path]:
+    """Return the databases in a data path, whatever their names."""
     return [
         path
-        for path, status in data_paths.files(place)
+        for path, status in data_paths.files(data_path)
         if stat.S_ISREG(status.st_mode) and status.st_size and not status.st_size % _SMALLEST_PAGE
         if _header(path).startswith(_HEADER)
     ]

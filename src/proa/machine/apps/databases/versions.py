@@ -45,10 +45,12 @@ def variables(description: Model) -> dict[str, str]:
 def series(service: Model, image: Model) -> Series | None:
     """Return the database of a service. ``image`` is Docker's description, or else empty."""
     name, _, tag = service.get("image", "").partition("@")[0].rpartition("/")[2].partition(":")
-    known = variables(image)
+    environment = variables(image)
     for engine, (official, variable, length) in _KNOWN.items():
-        if variable in known or name == official:
-            version = known.get(variable, tag).rpartition(":")[2]  # Debian's can have an epoch
+        if variable in environment or name == official:
+            version = environment.get(variable, tag).rpartition(":")[
+                2
+            ]  # Debian's can have an epoch
             numbers = re.match(r"[0-9]+(\.[0-9]+)*|", version)
             parts = numbers[0].split(".") if numbers and numbers[0] else []
             return Series(engine, tuple(map(int, parts[:length])))

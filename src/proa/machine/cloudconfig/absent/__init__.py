@@ -147,8 +147,8 @@ class Survey:
         """Warn about everything that is used, and that neither Proa nor the document has."""
         # A script that nothing here runs may be meant for a container.
         while self._executed:
-            if found := self._scripts.pop(self._executed.pop(), None):
-                self.script(found[0], found[1].decode(errors="replace"))
+            if script := self._scripts.pop(self._executed.pop(), None):
+                self.script(script[0], script[1].decode(errors="replace"))
         for (warn, name), (message, advice) in self._missing.items():
             if not self._is_brought(name) and advice not in self._extensions:
                 warn(f"{message}: {advice}")

@@ -77,39 +77,41 @@ def _run_all(machine: Machine, commands: Iterable[Sequence[str]]) -> list[str]:
 def ensure_user(machine: Machine, change: EnsureUser, context: Context) -> tuple[Status, str]:
     user = change.user
     exists = find_account(machine, user.name) is not None
-    known = database(machine, "/etc/group")
+    existing_groups = database(machine, "/etc/group")
     notes = []
     errors = []
     if user.create_groups and not (exists and context.same):
-        wanted = dict.fromkeys((*user.groups, user.primary_group))
-        new = [group for group in wanted if group and group not in known]
+        group_names = dict.fromkeys((*user.groups, user.primary_group))
+        new = [group for group in group_names if group and group not in existing_groups]
         errors = _run_all(machine, (("groupadd", "--", group) for group in new))
-        known = database(machine, "/etc/group")
-        notes = [f"created the group {group}" for group in new if group in known]
-    groups = [group for group in user.groups if group in known]
-    if missing := [group for group in user.groups if group not in known]:
+        existing_groups = database(machine, "/etc/group")
+        notes = [f"created the group {group}" for group in new if group in existing_groups]
+    groups = [group for group in user.groups if group in existing_groups]
+    if missing := [group for group in user.groups if group not in existing_groups]:
         notes.append(f"there is no group {', '.join(missing)}")
     if exists and context.same:
         return "unchanged", "; ".join(notes)
     if not exists:
         _create_user(machine, user, groups, context)
-    done = _set_password(machine, user) or not exists
+    changed = _set_password(machine, user) or not exists
     if exists:
         if staying := _ignored_properties(machine, user):
             notes.append(f"the user exists already and keeps its {', '.join(staying)}")
-        if absent := [g for g in groups if user.name not in known[g][-1].strip().split(",")]:
+        if absent := [
+            g for g in groups if user.name not in existing_groups[g][-1].strip().split(",")
+        ]:
             machine.run(("usermod", "--append", "--groups", ",".join(absent), "--", user.name), b"")
-            done = True
+            changed = True
         if user.expiredate:  # an invalid date has created the user without one
             machine.run(("usermod", "--expiredate", user.expiredate, "--", user.name), b"")
-            done = True
-    return "failed" if errors else "done" if done else "unchanged", "; ".join((*errors, *notes))
+            changed = True
+    return "failed" if errors else "done" if changed else "unchanged", "; ".join((*errors, *notes))
 
 
 def _create_user(machine: Machine, user: User, groups: Sequence[str], context: Context) -> None:
     # useradd fails if a group has the user's name. Use that group only if the document names it.
-    named = user.name in groups or f"group:{user.name}" in context.record
-    if named and not (user.primary_group or user.no_user_group):
+    has_group = user.name in groups or f"group:{user.name}" in context.record
+    if has_group and not (user.primary_group or user.no_user_group):
         user = replace(user, primary_group=user.name)
     # useradd adds lines to these files, which the document may still replace.
     ranges = ("/etc/subuid", "/etc/subgid")
@@ -159,7 +161,7 @@ def set_password(machine: Machine, password: Password, context: Context) -> tupl
         raise FileProblem(f"there is no user {user}")
     if context.same:
         return "unchanged", ""
-    done = True
+    changed = True
     if password.kind == "random":
         secret = "".join(_LETTERS[byte & 31] for byte in os.urandom(RANDOM_LENGTH))
         _chpasswd(machine, user, secret, hashed=False)
@@ -171,11 +173,11 @@ def set_password(machine: Machine, password: Password, context: Context) -> tupl
     elif _password_field(machine, user) != password.text:
         _chpasswd(machine, user, password.text, hashed=True)
     else:
-        done = False
-    if password.expire and (done or not _is_expired(machine, user)):
+        changed = False
+    if password.expire and (changed or not _is_expired(machine, user)):
         machine.run(("passwd", "--quiet", "--expire", "--", user), b"")
-        done = True
-    return ("done" if done else "unchanged"), ""
+        changed = True
+    return ("done" if changed else "unchanged"), ""
 
 
 def revoke_password(machine: Machine, password: Password, context: Context) -> tuple[Status, str]:

@@ -27,27 +27,27 @@ def set_up(devices: Devices, array: Array, first_time: bool) -> str:
     devices.aliases |= dict.fromkeys(array.aliases, array.path)
     if not first_time and devices.exists(array.path):
         return f"kept the array {array.name} as it is; change it with mdadm"
-    listed = []
+    member_devices = []
     missing = []
     for path in array.devices:
         try:
-            listed.append(devices.look(path))
+            member_devices.append(devices.look(path))
         except FileProblem as problem:  # an existing array may do without it
             missing.append(problem)
-    for device in listed:
+    for device in member_devices:
         devices.claim(device)
-    if members := [device for device in listed if _is_member(devices, array, device)]:
+    if members := [device for device in member_devices if _is_member(devices, array, device)]:
         _reuse(devices, array, members)
         return f"reused the array {array.name}"
     if missing:
         raise missing[0]
-    _check(devices, array, listed, first_time)
+    _check(devices, array, member_devices, first_time)
     if devices.checking:
-        least = min(device.size for device in listed)
-        at_most = least if array.level == "raid1" else least * len(listed)
+        least = min(device.size for device in member_devices)
+        at_most = least if array.level == "raid1" else least * len(member_devices)
         devices.expect(Device(array.path, at_most - MIB, {}))
     else:
-        _create(devices, array, listed)
+        _create(devices, array, member_devices)
     return f"created the array {array.name}"
 
 
@@ -57,32 +57,32 @@ def _is_member(devices: Devices, array: Array, device: Device) -> bool:
         return False
     if device.block is None:
         return True
-    _, found = devices.machine.ask(("mdadm", "--examine", "--export", str(device.block.path)), b"")
-    return f"MD_LEVEL={array.level}" in found.split()
+    _, output = devices.machine.ask(("mdadm", "--examine", "--export", str(device.block.path)), b"")
+    return f"MD_LEVEL={array.level}" in output.split()
 
 
-def _holders(devices: Devices, listed: Sequence[Device]) -> set[str]:
+def _holders(devices: Devices, members: Sequence[Device]) -> set[str]:
     """Return the kernel's names of the arrays that have these devices."""
-    existing = (device.block for device in listed if device.block)
+    existing = (device.block for device in members if device.block)
     return {array.name for block in existing for array in blocks.arrays_on(devices.machine, block)}
 
 
-def _reject_other(devices: Devices, array: Array, listed: Sequence[Device]) -> None:
+def _reject_other(devices: Devices, array: Array, members: Sequence[Device]) -> None:
     if devices.exists(array.path):
         running = blocks.find(devices.machine, array.path)
         going = devices.repartitioned & blocks.below(devices.machine, running.name)
-        if running.name not in _holders(devices, listed) and not going:
+        if running.name not in _holders(devices, members) and not going:
             raise FileProblem(f"other devices already have the array {array.path}")
 
 
-def _check(devices: Devices, array: Array, listed: Sequence[Device], first_time: bool) -> None:
-    _reject_other(devices, array, listed)
-    for device in listed:
+def _check(devices: Devices, array: Array, members: Sequence[Device], first_time: bool) -> None:
+    _reject_other(devices, array, members)
+    for device in members:
         allowed = first_time and (array.overwrite or device.path in devices.expendable)
         if not device.is_empty and (not allowed or devices.is_own(device)):
             key = "overwrite (wipe_table in Ignition)"
             raise devices.occupied(device, key, first_time)
-    for device in listed:
+    for device in members:
         devices.free(device)
 
 
@@ -106,22 +106,22 @@ def _reuse(devices: Devices, array: Array, members: Sequence[Device]) -> None:
         _register(devices, array, members[0].path)
 
 
-def _create(devices: Devices, array: Array, listed: Sequence[Device]) -> None:
-    for device in listed:
+def _create(devices: Devices, array: Array, members: Sequence[Device]) -> None:
+    for device in members:
         devices.erase(device)
-    options = [f"--level={array.level}", f"--raid-devices={len(listed) - array.spares}"]
+    options = [f"--level={array.level}", f"--raid-devices={len(members) - array.spares}"]
     options += [f"--spare-devices={array.spares}"] if array.spares else []
-    chosen = ("--bitmap=", "--bitmap ", "-b", "--consistency-policy", "-k")
-    has_chosen = any(f"{option} ".startswith(chosen) for option in array.options)
+    bitmap_options = ("--bitmap=", "--bitmap ", "-b", "--consistency-policy", "-k")
+    has_chosen = any(f"{option} ".startswith(bitmap_options) for option in array.options)
     if array.level != "raid0" and not has_chosen:
         options.append("--bitmap=internal")  # after a power cut, only recent writes are compared
-    paths = (devices.node(device.path) for device in listed)
+    paths = (devices.node(device.path) for device in members)
     # With "any", the array keeps its name when the hostname changes.
     create = ("mdadm", "--create", array.path, "--run", "--homehost=any")
     devices.run(*create, *options, *array.options, *paths)
     devices.wait(array.path)
     devices.erase(devices.look(array.path))  # old data can show through
-    _register(devices, array, listed[0].path)
+    _register(devices, array, members[0].path)
 
 
 def _register(devices: Devices, array: Array, member: str) -> None:

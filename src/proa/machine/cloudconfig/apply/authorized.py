@@ -133,8 +133,8 @@ def with_keys(text: str, change: AuthorizeKeys, part: Part = _DOCUMENT) -> str:
     outside = _outside(text)
     revoked = {word for key in change.revoked for word in key.split() if word.startswith("AAAA")}
     kept = (key for key in existing if change.keep or key in change.tolerated)
-    listed = dict.fromkeys((*(k for k in kept if revoked.isdisjoint(k.split())), *change.keys))
-    return with_section(text, *part, [key for key in listed if key not in outside])
+    keys = dict.fromkeys((*(k for k in kept if revoked.isdisjoint(k.split())), *change.keys))
+    return with_section(text, *part, [key for key in keys if key not in outside])
 
 
 def _outside(text: str) -> set[str]:

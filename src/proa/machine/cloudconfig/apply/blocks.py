@@ -195,8 +195,8 @@ def _is_claimed(block: Block) -> bool:
 def arrays_on(machine: Machine, block: Block) -> list[Block]:
     """Return the RAID arrays that have the device or one of its partitions."""
     names = {name for _, holders in _holders(machine, block) for name in holders}
-    found = (_by_name(machine, name) for name in sorted(names) if name.startswith("md"))
-    return [array for array in found if array]
+    arrays = (_by_name(machine, name) for name in sorted(names) if name.startswith("md"))
+    return [array for array in arrays if array]
 
 
 def _holders(machine: Machine, block: Block) -> Iterator[tuple[Block, set[str]]]:

@@ -101,11 +101,11 @@ class Devices:
 
     def is_own(self, device: Device) -> bool:
         """Return whether an earlier document has set up the device or one of its partitions."""
-        found = [device.tags]
+        tag_sets = [device.tags]
         if device.block and "PTTYPE" in device.tags:
             parts = blocks.partitions(self.machine, device.block)
-            found += (blocks.probe(self.machine, part) for part in parts)
-        return any(_uuid(tags) in self._own for tags in found)
+            tag_sets += (blocks.probe(self.machine, part) for part in parts)
+        return any(_uuid(tags) in self._own for tags in tag_sets)
 
     def adopt(self, path: str) -> None:
         """Protect what is on a device now from later documents."""

@@ -86,18 +86,20 @@ def _earlier_forms(change: Change, plan: Iterable[Change]) -> Iterator[tuple[str
 def _earlier_files(file: WriteFile) -> Iterator[tuple[str, Any]]:
     path = file.path
     content = file.content
-    given = {"mode": file.mode, "owner": file.owner}
-    unusual = {name: None if v in (0o644, "root:root") else v for name, v in given.items()}
+    attributes = {"mode": file.mode, "owner": file.owner}
+    unusual = {name: None if v in (0o644, "root:root") else v for name, v in attributes.items()}
     if file.source:
         origin = {"path": path, "source": values_of(file.source)}
         yield "", _record("DownloadFile", **origin, **unusual, overwrite=file.overwrite or None)
         origin = {"path": path, "url": file.source.url, "headers": file.source.headers or None}
         how = {"append": file.append or None, "defer": file.defer or None}
-        yield "", _record("FetchFile", **origin, content=content or None, **given, **how)
+        yield "", _record("FetchFile", **origin, content=content or None, **attributes, **how)
     elif file.append:
         yield (
             "",
-            _record("AppendFile", path=path, content=content, **given, defer=file.defer or None),
+            _record(
+                "AppendFile", path=path, content=content, **attributes, defer=file.defer or None
+            ),
         )
     elif not file.overwrite:
         yield "", _record("CreateFile", path=path, content=content, **unusual)

@@ -63,7 +63,7 @@ def _matches(part: Partition, entry: TableEntry) -> bool:
         (part.type_guid.upper(), entry.kind),
         (part.guid.upper(), entry.guid),
     )
-    return all(not wanted or wanted == found for wanted, found in pairs)
+    return all(not expected or expected == actual for expected, actual in pairs)
 
 
 def _place(part: Partition, others: Iterable[TableEntry], size: int) -> tuple[int, int]:
@@ -183,7 +183,7 @@ def _announce(
     if expendable:
         devices.expendable.add(path)
     if is_new and devices.checking and disk.block:
-        found = blocks.probe(devices.machine, disk.block, entry.start, entry.size)
-        devices.expect(Device(path, entry.size, found))
+        probed = blocks.probe(devices.machine, disk.block, entry.start, entry.size)
+        devices.expect(Device(path, entry.size, probed))
     elif is_new:
         devices.wait(path)

@@ -130,8 +130,8 @@ def _check_overwrite(machine: Machine, path: str, overwrite: bool, context: Cont
 
 def is_untouched(machine: Machine, path: str, context: Context) -> bool:
     """Return whether the file is the image's default, apart from our own side effects."""
-    known = context.record.get(f"untouched:{path}")
-    return known == _digest_of(machine, path) if known else _is_shipped(machine, path)
+    recorded = context.record.get(f"untouched:{path}")
+    return recorded == _digest_of(machine, path) if recorded else _is_shipped(machine, path)
 
 
 def mark_untouched(machine: Machine, path: str, context: Context) -> None:

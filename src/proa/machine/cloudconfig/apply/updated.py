@@ -79,10 +79,12 @@ def _replaces_file(
     if change.identity in record or grants_access(change.identity) or change.path[:5] == "/run/":
         return False
     try:
-        found = files.read(machine.root, change.path, MAX_FILE)
+        existing = files.read(machine.root, change.path, MAX_FILE)
     except files.FileProblem:  # too large to compare, or a link
         return files.exists(machine.root, change.path)
-    return bool(found and found.content != change.content and not has_made(change, plan, record))
+    return bool(
+        existing and existing.content != change.content and not has_made(change, plan, record)
+    )
 
 
 def _overwrites(part: Part) -> bool:

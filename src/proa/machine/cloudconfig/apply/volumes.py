@@ -69,8 +69,8 @@ def set_up(devices: Devices, volume: Volume, first_time: bool) -> str:
 
 
 def _matches(volume: Volume, device: Device) -> bool:
-    wanted = {"TYPE": "crypto_LUKS", "LABEL": volume.label, "UUID": volume.uuid.lower()}
-    return all(not text or device.tags.get(name) == text for name, text in wanted.items())
+    expected = {"TYPE": "crypto_LUKS", "LABEL": volume.label, "UUID": volume.uuid.lower()}
+    return all(not text or device.tags.get(name) == text for name, text in expected.items())
 
 
 def _reuse(devices: Devices, volume: Volume, device: Device) -> None:

@@ -86,9 +86,9 @@ def _how(value: Node) -> tuple[How, list[str]]:
         if name not in _SETTINGS:
             complaints.append(f'"{printable(name)}" is unknown; use dict, list or str')
             continue
-        known = (*_SETTINGS[name], *_RECURSING)
+        valid_words = (*_SETTINGS[name], *_RECURSING)
         for setting in settings:
-            if setting not in known:
+            if setting not in valid_words:
                 complaints.append(f'{name} has no setting "{printable(setting)}"; ignored')
         how.setdefault(name, settings)
     if not how:

@@ -26,17 +26,17 @@ def lookalikes(text: str) -> Iterator[Problem]:
     from unicodedata import name  # a large module, which templates do not need
 
     for pattern, advice in _LOOKALIKES:
-        if found := _first(pattern, text):
-            character, line, column = found
+        if match := _first(pattern, text):
+            character, line, column = match
             what = f"{name(character).lower()} (U+{ord(character):04X})"
             yield Problem("warning", f"{what}, as in copied text; {advice}", line, column)
 
 
 def unrendered(text: str) -> Iterator[Problem]:
     """Yield a warning if a text that is not a template uses the variables of one."""
-    if found := _first(_VARIABLE, text):
+    if match := _first(_VARIABLE, text):
         message = '{{ … }} is not replaced: the first line must be "## template: jinja"'
-        yield Problem("warning", message, *found[1:])
+        yield Problem("warning", message, *match[1:])
 
 
 def _first(pattern: str, text: str) -> tuple[str, int, int] | None:

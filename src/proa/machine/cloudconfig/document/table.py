@@ -191,9 +191,11 @@ def look_up(mapping: Value, *sections: type[Section]) -> dict[str, Value]:
                 _report_duplicate(key, word, written in JOINED and not isinstance(node, Text))
         elif section := next((s for s in sections if written in s.ignored), None):
             key.advise(f"is ignored: {section.ignored[written]}")
-        elif (meant := _report_unknown(key, written, sections)) and meant not in entries:
-            entries[meant] = mapping.below(node, shown)
-            entries[meant].misspelt = True
+        elif (
+            intended_key := _report_unknown(key, written, sections)
+        ) and intended_key not in entries:
+            entries[intended_key] = mapping.below(node, shown)
+            entries[intended_key].misspelt = True
     return entries
 
 
@@ -214,8 +216,8 @@ def _report_unknown(key: Value, written: str, sections: Collection[type[Section]
         if row.safe or not key.problems.omitted  # guessing is slow, and nobody would see it
         for spelling in (name, *row.old, *row.mistaken)
     }
-    meant = names.get(nearest(written.strip().lower(), names) or "", "")
-    guess = meant.rstrip("_")
+    intended_key = names.get(nearest(written.strip().lower(), names) or "", "")
+    guess = intended_key.rstrip("_")
     closed = any(section.closed for section in sections)
     message = f"{key.key} is not a known key{'' if closed else '; ignored'}"
     if not written.isprintable():
@@ -228,10 +230,10 @@ def _report_unknown(key: Value, written: str, sections: Collection[type[Section]
         key.error(message)
     else:
         key.warn(message, guess)
-    return meant
+    return intended_key
 
 
-def nearest(word: str, known: Collection[str]) -> str | None:
+def nearest(word: str, candidates: Collection[str]) -> str | None:
     from difflib import get_close_matches  # only needed for mistakes
 
-    return next(iter(get_close_matches(word[:60], known, n=1, cutoff=0.7)), None)
+    return next(iter(get_close_matches(word[:60], candidates, n=1, cutoff=0.7)), None)

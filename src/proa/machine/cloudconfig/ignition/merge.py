@@ -40,9 +40,9 @@ def merge(parent: ConfigEntry, child: ConfigEntry) -> None:
             e for e in parent.each(kind) if kinds.get(e.text("path"), kind) == kind
         ]
     for name, items in child.lists.items():
-        known = {key: item for item in parent.each(name) if (key := _identity(name, item))}
+        by_identity = {key: item for item in parent.each(name) if (key := _identity(name, item))}
         for item in items:
-            if same := known.get(_identity(name, item)):
+            if same := by_identity.get(_identity(name, item)):
                 merge(same, item)
             else:
                 parent.each(name).append(item)
@@ -86,5 +86,5 @@ def _other_options(old: list[Value], new: list[Value]) -> list[Value]:
         if word.word.startswith("-"):
             options.append([])
         options[-1].append(word)
-    known = {word.text() for word in old}
-    return [word for words in options if {w.text() for w in words} - known for word in words]
+    old_words = {word.text() for word in old}
+    return [word for words in options if {w.text() for w in words} - old_words for word in words]

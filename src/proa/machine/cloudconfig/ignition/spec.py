@@ -138,16 +138,16 @@ def entry_of(value: Value, form: str, under: str = "", above: str = "") -> Confi
     section, words = _section(keys, form, top=not under)
     entry = ConfigEntry(value)
     entries = look_up(value, section)
-    found = {k: v for k, v in entries.items() if not (v.null or v.misspelt)}
+    fields = {k: v for k, v in entries.items() if not (v.null or v.misspelt)}
     for name, item in entries.items():
         row = _RESTRICTIONS.get((under, name))
         if row and item.misspelt and (restriction := row.read(item)) is not None:
-            found[name] = made(item, restriction)
-    if "source" in words and not found.keys() & {"source", "inline", "local"}:
-        if not all(is_empty(item.node) for name, item in found.items() if name != "compression"):
+            fields[name] = made(item, restriction)
+    if "source" in words and not fields.keys() & {"source", "inline", "local"}:
+        if not all(is_empty(item.node) for name, item in fields.items() if name != "compression"):
             value.advise("has no source; ignored")
         return entry
-    for written, item in found.items():
+    for written, item in fields.items():
         word = words[written]
         name = word.rstrip("[]{}")
         if word.endswith("[]"):

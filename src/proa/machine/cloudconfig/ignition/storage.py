@@ -39,8 +39,8 @@ def translate_storage(config: ConfigEntry) -> dict[str, object]:
         for link in config.each("storage.links")
     ]
     proa = {"directories": directories, "links": links} if directories or links else None
-    listed = made(config.values.get("storage", config.at), files or None)
-    return {"hostname": hostname, "write_files": listed, "proa": proa}
+    file_list = made(config.values.get("storage", config.at), files or None)
+    return {"hostname": hostname, "write_files": file_list, "proa": proa}
 
 
 def _common(entry: ConfigEntry) -> dict[str, object]:
@@ -133,9 +133,9 @@ def check_modes(config: ConfigEntry, *, butane: bool, special_bits: bool) -> Non
             value = entry["mode"]
             mode = number(Value(Problems(), value.node), 0o7777) or 0  # a child may correct it
             if mistake := _wrong_base(value.word, mode, butane):
-                meant, warning = mistake
-                if mode & ~meant & 0o077:  # others get only what both readings allow
-                    mode &= meant | 0o7700
+                intended, warning = mistake
+                if mode & ~intended & 0o077:  # others get only what both readings allow
+                    mode &= intended | 0o7700
                     entry.values["mode"] = made(value, mode)
                     warning += f"; 0{mode:o} is used"
                 value.advise(warning)
@@ -155,11 +155,11 @@ def _wrong_base(text: str, mode: int, butane: bool) -> tuple[int, str] | None:
     if not match or not mode or is_usual(mode):
         return None
     digits = match[2]
-    meant = int(digits, 10 if match[1] else 8)
-    if meant > 0o7777 or not is_usual(meant):
+    intended = int(digits, 10 if match[1] else 8)
+    if intended > 0o7777 or not is_usual(intended):
         return None
     if match[1]:
         reason = f"{text} is octal, but looks like the decimal {digits}"
-        return meant, f"{reason}; for that write 0{meant:o}"
-    instead = f"0{digits}" if butane else meant
-    return meant, f"{digits} is decimal and means 0{mode:o}; for 0{digits} write {instead}"
+        return intended, f"{reason}; for that write 0{intended:o}"
+    instead = f"0{digits}" if butane else intended
+    return intended, f"{digits} is decimal and means 0{mode:o}; for 0{digits} write {instead}"

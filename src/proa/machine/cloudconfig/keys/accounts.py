@@ -159,9 +159,9 @@ class AccountKeys(Section):
             node = next((value for key, value in entries if canonical(key.text) == name), None)
         # A name in the cloud's vendor-data says nothing about what the owner meant.
         place = password.place if (password := self.at("password").node) else None
-        named = isinstance(node, Text) and node.text != CORE and node.place == place
+        is_named = isinstance(node, Text) and node.text != CORE and node.place == place
         unfilled = isinstance(self.at("user").node, Text)
-        return self.user is None and (named or unfilled or self.is_wrong("user"))
+        return self.user is None and (is_named or unfilled or self.is_wrong("user"))
 
 
 def check_owners(value: Value, files: Iterable[WriteFile], users: Iterable[User]) -> None:

@@ -72,13 +72,13 @@ def _compose(value: Value) -> str | None:
 def _setting(key: str, form: Type[T]) -> Type[T]:
     """Accept what this key of ``x-proa`` accepts."""
 
-    def check(value: Value, given: T) -> T | None:
+    def check(value: Value, setting: T) -> T | None:
         try:
-            app_settings.read({key: given})
+            app_settings.read({key: setting})
         except UserError as error:
             value.reject(f"is not valid: {error.message.removeprefix(f'{key}: ')}")
             return None
-        return given
+        return setting
 
     return form.then(check)
 

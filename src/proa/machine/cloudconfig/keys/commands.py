@@ -35,8 +35,8 @@ def _command(value: Value) -> Command | None:
     if words and len(words) == 1 and " " in words[0]:
         hint = "separate arguments with commas, or quote a command that starts with ["
         value.advise(f"is a list with one item, which is the name of the program; {hint}")
-    if words and words[0] != "eval" and (found := _OPERATORS.intersection(words[1:-1])):
-        reason = f'passes "{min(found)}" to the program as an argument'
+    if words and words[0] != "eval" and (operators := _OPERATORS.intersection(words[1:-1])):
+        reason = f'passes "{min(operators)}" to the program as an argument'
         value.advise(f"{reason}; for the shell, write the command as one string")
     return words
 

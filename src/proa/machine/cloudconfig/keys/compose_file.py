@@ -35,13 +35,13 @@ def problems(declaration: Declaration) -> list[str]:
         return []
     if not _mapping(project.get("services")):
         return ["has no services"]
-    found = (
+    messages = (
         *_services(project),
         *_settings(declaration, project),
         *_files(declaration, project),
         *_variables(declaration),
     )
-    return list(dict.fromkeys(found))
+    return list(dict.fromkeys(messages))
 
 
 def _services(project: Mapping[str, Any]) -> Iterator[str]:
@@ -56,9 +56,9 @@ def _services(project: Mapping[str, Any]) -> Iterator[str]:
 
 def _settings(declaration: Declaration, project: Mapping[str, Any]) -> Iterator[str]:
     x_proa = _mapping(project.get("x-proa"))
-    known = {key: value for key, value in x_proa.items() if not _has_variable(value)}
+    literal_settings = {key: value for key, value in x_proa.items() if not _has_variable(value)}
     try:
-        settings = app_settings.read({**known, **declaration.settings})
+        settings = app_settings.read({**literal_settings, **declaration.settings})
     except UserError as error:
         yield f"will be refused: {error.message}" + (f"; {error.hint}" if error.hint else "")
         return
@@ -73,9 +73,9 @@ def _has_variable(value: object) -> bool:
 
 
 def _files(declaration: Declaration, project: Mapping[str, Any]) -> Iterator[str]:
-    given = [*declaration.files, *declaration.secrets]
+    provided = [*declaration.files, *declaration.secrets]
     for path in _relative(_needed_paths(project)):
-        if not any(f"{file}/".startswith(f"{path}/") for file in given):
+        if not any(f"{file}/".startswith(f"{path}/") for file in provided):
             yield f"uses {printable(path)}, which is in neither files nor secrets"
     for path in _relative(_files_of(project, "secrets")):
         if path in declaration.files:

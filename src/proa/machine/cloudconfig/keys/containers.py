@@ -229,5 +229,5 @@ def CONTAINERS(value: Value, containers: tuple[Container, ...]) -> tuple[Contain
 def _published(port: str) -> str:
     """Return the port of this machine, with its address if it has one."""
     numbers, _, protocol = port.partition("/")
-    published, found, _ = numbers.rpartition(":")
-    return f"{published}{'/' if protocol else ''}{protocol}" if found else ""
+    published, separator, _ = numbers.rpartition(":")
+    return f"{published}{'/' if protocol else ''}{protocol}" if separator else ""

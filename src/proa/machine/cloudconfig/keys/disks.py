@@ -258,7 +258,7 @@ def read_disks(keys: DiskKeys) -> Disks:
                 name.error(f"{name.key}: {printable(disk.device)} is listed twice")
             tables[disk.device] = disk
     file_systems = tuple(
-        found for setup in keys.fs_setup if (found := _file_system(setup, aliases))
+        file_system for setup in keys.fs_setup if (file_system := _file_system(setup, aliases))
     )
     mounts = None
     if keys.mounts is not None:

@@ -79,10 +79,10 @@ def _mounted(item: Value, text: str, aliases: Aliases, quiet: bool) -> str | Non
         return text
     if quiet and re.fullmatch(FROM_CLOUD, text):
         return None  # it turns off a default mount of cloud-init, which Proa does not have
-    known = text in aliases or text.rpartition(".")[0] in aliases or re.fullmatch(SHORT, text)
-    if not known and not re.fullmatch(FROM_CLOUD, text) and re.fullmatch(_WORD, text):
+    is_device = text in aliases or text.rpartition(".")[0] in aliases or re.fullmatch(SHORT, text)
+    if not is_device and not re.fullmatch(FROM_CLOUD, text) and re.fullmatch(_WORD, text):
         return text
-    if not known and not text.startswith("/dev/") and re.fullmatch(_BIND, text):
+    if not is_device and not text.startswith("/dev/") and re.fullmatch(_BIND, text):
         return text
     return device_path(item.part(text), aliases)
 

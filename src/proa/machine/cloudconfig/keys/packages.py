@@ -48,7 +48,7 @@ def _names(item: Value) -> list[Value]:
     """An item is a name, [name, version] or {apt: [such items]}."""
     items = [item]
     if isinstance(item.node, Table):
-        items = [package for _, listed in item.pairs() for package in listed.items()]
+        items = [package for _, names in item.pairs() for package in names.items()]
     return [
         name
         for package in items
@@ -59,4 +59,6 @@ def _names(item: Value) -> list[Value]:
 @list_of(_names).then
 def PACKAGES(_: Value, items: tuple[list[Value], ...]) -> tuple[str, ...]:
     """Return the extensions that have the packages, and warn about all others."""
-    return tuple(found for names in items for name in names if (found := _extension.read(name)))
+    return tuple(
+        extension for names in items for name in names if (extension := _extension.read(name))
+    )

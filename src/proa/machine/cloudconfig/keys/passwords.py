@@ -42,14 +42,14 @@ def _lines(value: Value, text: str) -> list[Password | None]:
     lines = text.splitlines()
     if len(lines) > MAX_WORDS:
         value.reject(f"has more than {MAX_WORDS} lines in one text; use a list")
-    found = []
+    entries = []
     for line in filter(str.strip, lines[:MAX_WORDS]):
         name, _, password = line.strip().partition(":")
         if password and re.fullmatch(NAME, name):
-            found.append(_recognised(name, value.part(password)))
+            entries.append(_recognised(name, value.part(password)))
         else:  # never repeat it: any part may be the password
             value.reject('must have lines like "user:password"')
-    return found
+    return entries
 
 
 class PasswordKeys(Section):
@@ -84,13 +84,13 @@ def passwords(
     keys: ChpasswdKeys | None, user: str, password: Value
 ) -> tuple[tuple[Password, ...], tuple[Password, ...]]:
     """Return the passwords of ``chpasswd``, and ``password`` for the default ``user``."""
-    found: list[Password] = []
+    entries: list[Password] = []
     if keys:
-        found += (entry for lines in keys.list for entry in lines if entry)
-        found += keys.users
+        entries += (entry for lines in keys.list for entry in lines if entry)
+        entries += keys.users
     expire = keys.expire if keys else True
-    if password.word and found:
+    if password.word and entries:
         password.advise("is ignored, because chpasswd lists users")
     elif password.word and (own := _recognised(user, password)):
         return (), (replace(own, expire=expire),)
-    return tuple(replace(entry, expire=expire) for entry in found), ()
+    return tuple(replace(entry, expire=expire) for entry in entries), ()

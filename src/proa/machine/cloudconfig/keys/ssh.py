@@ -85,7 +85,7 @@ class HostKeys(Section):
 
 
 def _host_keys(keys: HostKeys) -> tuple[HostKey, ...]:
-    found = []
+    host_keys = []
     values = keys.values()
     for kind in KINDS:
         private = values.get(f"{kind}_private")
@@ -95,8 +95,8 @@ def _host_keys(keys: HostKeys) -> tuple[HostKey, ...]:
             keys.at(f"{kind}_public").advise(f"is ignored: there is no {kind}_private")
         if private or certificate:
             public = (public or public_part(private)) if private else None
-            found.append(HostKey(kind, private, public, certificate))
-    return tuple(found)
+            host_keys.append(HostKey(kind, private, public, certificate))
+    return tuple(host_keys)
 
 
 @accepts(keys_of(HostKeys))

@@ -149,8 +149,8 @@ class ArrayKeys(_Closed):
 
 def _array(keys: ArrayKeys) -> Array:
     least = _LEAST_DEVICES[keys.level]
-    listed = keys.at("devices").items()
-    if len(listed) - keys.spares < least:
+    device_values = keys.at("devices").items()
+    if len(device_values) - keys.spares < least:
         keys.at("devices").reject(f"must list at least {least} for {keys.level}, besides spares")
     if keys.spares and keys.level == "raid0":
         keys.at("spares").reject("must be 0 for raid0")

@@ -141,16 +141,16 @@ class TrustKeys(Section):
 
 
 def _trust(keys: TrustKeys) -> tuple[Change, ...]:
-    found: list[str] = []
+    certificates: list[str] = []
     for item, (blocks, valid) in keys.trusted:
-        found += blocks
+        certificates += blocks
         if not blocks or not valid:  # it may be a private key, so it is never repeated
             item.strict |= keys.remove_defaults  # the machine could trust no server
             item.reject("contains something other than PEM certificates")
-    if len(found) > MAX_CERTIFICATES:
+    if len(certificates) > MAX_CERTIFICATES:
         keys.whole.strict = True
         keys.whole.reject(f"has more than {MAX_CERTIFICATES} certificates")
-    return (Trust(tuple(dict.fromkeys(found)), keys.remove_defaults),)
+    return (Trust(tuple(dict.fromkeys(certificates)), keys.remove_defaults),)
 
 
 class SeedKeys(Section):

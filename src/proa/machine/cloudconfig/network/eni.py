@@ -122,8 +122,8 @@ def _lines(text: str, problems: LinkProblems) -> Iterator[Line]:
         joined += raw.removesuffix("\\")
         if raw.endswith("\\"):
             continue
-        found = re.finditer(r"[^\s\ufeff\u200b]+", joined)
-        line = [Value(problems, Text(m[0], start, m.start() + 1), strict=True) for m in found]
+        matches = re.finditer(r"[^\s\ufeff\u200b]+", joined)
+        line = [Value(problems, Text(m[0], start, m.start() + 1), strict=True) for m in matches]
         if line and not line[0].word.startswith("#"):
             yield line
         start = number + 1

@@ -88,8 +88,8 @@ class Link:
 def read(document: netplan.Netplan, problems: LinkProblems) -> list[Link]:
     """Return the links that can be configured."""
     links = list(_described(document, problems))
-    described = {link.id for link in links}
-    implied = {id: link.at for link in links for id in link.below if id not in described}
+    link_ids = {link.id for link in links}
+    implied = {id: link.at for link in links for id in link.below if id not in link_ids}
     links += [Link(id, at, Ethernet(values.NOTHING)) for id, at in implied.items()]
     routes = document.routes if isinstance(document, netplan.Translated) else ()
     items = sum(len((*k.routes, *k.keys.addresses, *k.keys.routing_policy)) for k in links)

@@ -55,32 +55,32 @@ class Plan:
     """What was included once, to keep for this instance."""
 
 
-def plan_for(given: Given) -> Plan:
+def plan_for(inputs: Given) -> Plan:
     """Return the plan. It never raises, whatever the bytes are."""
-    config, assembled = understand(given)
-    refused = given.unread or any(problem.level == "error" for problem in assembled.problems)
-    waiting = given.waiting or assembled.needs_network
+    config, assembled = understand(inputs)
+    refused = inputs.unread or any(problem.level == "error" for problem in assembled.problems)
+    waiting = inputs.waiting or assembled.needs_network
     login_only = refused or waiting
     cloud_keys = config.ssh.cloud_keys  # also if the rest of the document does not apply
     for_includes: tuple[Change, ...] = ()
     if refused:
         config = access.login_only(config, assembled.problems)
     elif waiting:
-        for_includes = tuple(_for_includes(config, given.remembered))
+        for_includes = tuple(_for_includes(config, inputs.remembered))
         config = Config()
-    hostname, keys, warnings = _from_cloud(given.metadata)
+    hostname, keys, warnings = _from_cloud(inputs.metadata)
     if not cloud_keys:
         keys = ()
     redirected = [user.name for user in config.users if user.ssh_redirect_user]
     if redirected and not keys:
         message = f"ssh_redirect_user of {redirected[0]} has no effect: the cloud has no SSH keys"
         warnings.append(Problem("warning", message))
-    network, network_problems = _network(given.metadata)
+    network, network_problems = _network(inputs.metadata)
     # A typo must not lock its author out. On a copied disk, the keys belong to another machine.
-    keep = (login_only or assembled.may_lack_access) and not given.copied
-    applied = () if keep else given.remembered
+    keep = (login_only or assembled.may_lack_access) and not inputs.copied
+    applied = () if keep else inputs.remembered
     system = config.system
-    instance_id = given.metadata.instance_id
+    instance_id = inputs.metadata.instance_id
     early = tuple(_early_changes(system, config.proa.storage, instance_id))
     shares = [change for change in early if isinstance(change, MountLine) and change.is_nfs]
     changes = (
@@ -89,26 +89,26 @@ def plan_for(given: Given) -> Plan:
         *(change for change in early if change not in shares),
         *_names(config, hostname),
         *access.accounts(config, applied),
-        *access.authorized_keys(config, keys, given, keep=keep),
-        *access.sshd(config.ssh, set(applied), given.copied),
+        *access.authorized_keys(config, keys, inputs, keep=keep),
+        *access.sshd(config.ssh, set(applied), inputs.copied),
         *config.proa.directories,
         *files.in_order(config.write_files),
         *config.proa.links,
-        *coreos.service_files(config, given.metadata),
+        *coreos.service_files(config, inputs.metadata),
         *(system.settings if system else ()),
         *network,
-        *(() if login_only else files.firewall(config, given.document, applied)),
+        *(() if login_only else files.firewall(config, inputs.document, applied)),
         *workload.extensions(
-            config, () if login_only else assembled.scripts, given.document, applied
+            config, () if login_only else assembled.scripts, inputs.document, applied
         ),
         *shares,  # they wait for the download of their extension, which must begin first
         *workload.after_extensions(config, coreos.unit_changes(config)),
         *workload.enrolment(config, applied),
         *workload.kubernetes(config, applied),
         *workload.cluster(config, applied),
-        *workload.declare_containers(config, given.document, applied),
-        *workload.declare_apps(config, given.document, applied),
-        *workload.kernel_arguments(config, given.document, applied),
+        *workload.declare_containers(config, inputs.document, applied),
+        *workload.declare_apps(config, inputs.document, applied),
+        *workload.kernel_arguments(config, inputs.document, applied),
         *(() if login_only else _scripts(assembled.scripts, "final", instance_id)),
         *(_final_changes(system, instance_id) if system else ()),
     )

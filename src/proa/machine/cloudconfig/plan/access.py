@@ -80,12 +80,12 @@ def accounts(config: Config, applied: Collection[str]) -> Iterator[Change]:
 
 
 def authorized_keys(
-    config: Config, cloud_keys: tuple[str, ...], given: Given, keep: bool
+    config: Config, cloud_keys: tuple[str, ...], inputs: Given, keep: bool
 ) -> Iterator[Change]:
     """Set the SSH keys of each user. Users that are no longer listed lose theirs."""
-    unclaimed = Unclaimed() if given.copied else config.unclaimed
-    revoked = given.metadata.revoked_keys if keep else ()
-    earlier = _of_kind("keys:", given.remembered) if revoked or not keep else []
+    unclaimed = Unclaimed() if inputs.copied else config.unclaimed
+    revoked = inputs.metadata.revoked_keys if keep else ()
+    earlier = _of_kind("keys:", inputs.remembered) if revoked or not keep else []
     if revoked:  # a rejected document leaves no record of the keys that it installs
         earlier.append(config.default_user)
     for name, keys in (dict.fromkeys(earlier, ()) | _keys_by_user(config, cloud_keys)).items():
@@ -95,7 +95,7 @@ def authorized_keys(
     if config.ssh_import:
         names = (*imports.get(config.default_user, ()), *config.ssh_import)
         imports[config.default_user] = tuple(dict.fromkeys(names))
-    earlier = [] if keep or unclaimed.imports else _of_kind("import:", given.remembered)
+    earlier = [] if keep or unclaimed.imports else _of_kind("import:", inputs.remembered)
     for name, sources in (dict.fromkeys(earlier, ()) | imports).items():
         yield ImportKeys(name, sources)
 

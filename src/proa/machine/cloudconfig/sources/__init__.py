@@ -204,25 +204,25 @@ def _as_warnings(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     return tuple(replace(problem, level="warning") for problem in problems)
 
 
-def wants_network(machine: Machine, found: Source | None = None) -> bool:
+def wants_network(machine: Machine, source: Source | None = None) -> bool:
     """Return whether there is a source on the network. This only reads a few small files.
 
-    ``found`` is what :func:`find` returned.
+    ``source`` is what :func:`find` returned.
     """
-    return bool(found.follow if found else detect.detect(gather(machine)).network)
+    return bool(source.follow if source else detect.detect(gather(machine)).network)
 
 
 def find_online(
-    machine: Machine, found: Source | None = None, timeouts: Timeouts | None = None
+    machine: Machine, local_source: Source | None = None, timeouts: Timeouts | None = None
 ) -> Source | None:
     """Return the source on the network; ``None`` if there is none to try.
 
-    ``found`` is the result of :func:`find`, which this completes. ``timeouts`` defaults to the
-    setting ``DEADLINE`` and coreos-cloudinit's timeouts. If no service answers, the source has an
+    ``local_source`` is the result of :func:`find`, which this completes. ``timeouts`` defaults to
+    the setting ``DEADLINE`` and coreos-cloudinit's values. If no service answers, the source has an
     error that lists the attempts, and the OEM's vendor-data.
     """
-    if found is not None:
-        return _follow(found, machine, timeouts)
+    if local_source is not None:
+        return _follow(local_source, machine, timeouts)
     candidates = detect.detect(gather(machine))
     if not candidates.network:
         return None
@@ -248,7 +248,9 @@ def _ask(candidates: Sequence[Candidate], machine: Machine, timeouts: Timeouts |
     if timeouts is None:
         seconds = detect.deadline(gather(machine))
         timeouts = client.Timeouts(deadline=seconds) if seconds else client.TIMEOUTS
-    racers = [racer for each in candidates for racer in race.racers(each, machine, timeouts)]
+    racers = [
+        racer for candidate in candidates for racer in race.racers(candidate, machine, timeouts)
+    ]
     source, tried = race.race(racers, machine, timeouts)
     if source is None:
         attempts = "; ".join(f"{t.name}: {t.outcome} ({t.seconds:.0f} s)" for t in tried)
@@ -257,31 +259,31 @@ def _ask(candidates: Sequence[Candidate], machine: Machine, timeouts: Timeouts |
     return replace(source, tried=tried)
 
 
-def _follow(found: Source, machine: Machine, timeouts: Timeouts | None) -> Source:
+def _follow(local_source: Source, machine: Machine, timeouts: Timeouts | None) -> Source:
     """Complete a local source with the user-data or the seed that it refers to."""
-    if not found.follow:
-        return found
+    if not local_source.follow:
+        return local_source
     from proa.machine.cloudconfig.sources.reading import merged
 
     kind = "url"
-    at = found.follow
-    if found.follow_seed:
+    at = local_source.follow
+    if local_source.follow_seed:
         kind = "nocloud"
         at = detect.seed_address(at, gather(machine).dmi)
     other = find_named(kind, at, machine, timeouts) or Source(_NO_ANSWER, Metadata(), None)
-    if found.follow_seed and other.user_data is None and not other.unread:
+    if local_source.follow_seed and other.user_data is None and not other.unread:
         other = other.plus(Problem("error", f"{other.name} has no user-data; check seedfrom"))
-    source = replace(found, tried=found.tried + other.tried, follow="")
-    if other.unread and found.fallback:
-        return replace(source, user_data=found.fallback).plus(*_as_warnings(other.problems))
+    source = replace(local_source, tried=local_source.tried + other.tried, follow="")
+    if other.unread and local_source.fallback:
+        return replace(source, user_data=local_source.fallback).plus(*_as_warnings(other.problems))
     # As in cloud-init, local values have precedence. So the instance ID is the same in all stages.
-    metadata = merged(found.metadata, other.metadata)
+    metadata = merged(local_source.metadata, other.metadata)
     return replace(
         source.plus(*other.problems),
-        name=found.name if other.unread else f"{found.name} and {other.name}",
+        name=local_source.name if other.unread else f"{local_source.name} and {other.name}",
         metadata=replace(metadata, network=other.metadata.network or metadata.network),
         user_data=other.user_data,
-        vendor_data=other.vendor_data or found.vendor_data,
+        vendor_data=other.vendor_data or local_source.vendor_data,
     )
 
 

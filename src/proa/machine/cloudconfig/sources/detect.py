@@ -86,8 +86,8 @@ def detect(facts: Facts) -> Candidates:
             problems.append(_unknown(name, where))
     # Detected services come first. The others are contacted too, because the owner named them.
     network = tuple(c for c in network if selected.get(c.kind) == "")
-    named = (Candidate(kind, selected[kind]) for kind in CLOUDS if kind in selected)
-    network += tuple(c for c in named if c not in network)
+    selected_clouds = (Candidate(kind, selected[kind]) for kind in CLOUDS if kind in selected)
+    network += tuple(c for c in selected_clouds if c not in network)
     return Candidates(tuple(c for c in local if c.kind in selected), network, tuple(problems))
 
 
@@ -207,9 +207,9 @@ def _network(facts: Facts) -> Iterator[Candidate]:
     if seed is not None and seed.at and not seed.at.startswith("/"):
         yield seed
     detected = _platforms(facts)
-    named = (value_of(facts.cmdline, *_PLATFORM_WORDS) or "").lower()
+    platform = (value_of(facts.cmdline, *_PLATFORM_WORDS) or "").lower()
     for kind, cloud in CLOUDS.items():
-        if kind in detected or named in (kind, *cloud.aliases):
+        if kind in detected or platform in (kind, *cloud.aliases):
             yield Candidate(kind)
 
 

@@ -89,8 +89,8 @@ def _nocloud(name: str, root: Path, folder: str, candidate: Candidate) -> Source
 def _kernel_files(name: str, user_data: Path, inside: str = "") -> Source:
     """Read NoCloud's files in a directory of the kernel or systemd, where links are expected."""
 
-    def get(wanted: str) -> bytes | None:
-        path = (user_data if wanted == "user-data" else user_data.parent / wanted) / inside
+    def get(file_name: str) -> bytes | None:
+        path = (user_data if file_name == "user-data" else user_data.parent / file_name) / inside
         with contextlib.suppress(FileNotFoundError, NotADirectoryError), path.open("rb") as file:
             # One byte more than allowed, so that the parser reports a document that is too large.
             return file.read(MAX_BYTES + 1)

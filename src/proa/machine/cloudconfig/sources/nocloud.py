@@ -94,8 +94,13 @@ def fetch(client: Client, address: str, seed: Mapping[str, str]) -> Source:
     )
     if meta is None and user is None:
         client.reject(address, f"has neither meta-data nor user-data ({client.last_error})")
-    found = {"meta-data": meta, "user-data": user, "vendor-data": vendor, "network-config": network}
-    return read(client.name, found.get, client.problems, seed)
+    contents = {
+        "meta-data": meta,
+        "user-data": user,
+        "vendor-data": vendor,
+        "network-config": network,
+    }
+    return read(client.name, contents.get, client.problems, seed)
 
 
 def from_table(root: Table) -> Metadata:

@@ -108,8 +108,8 @@ def race(
         waiting = racer.client.last_error or "no answer yet"
         when, outcome = finished.get(n, (time.monotonic(), waiting))
         if isinstance(outcome, Source):
-            chosen = choice is not None and choice[0] == n
-            source = outcome if chosen else source
-            outcome = "used" if chosen else "valid, but another one was used"
+            is_winner = choice is not None and choice[0] == n
+            source = outcome if is_winner else source
+            outcome = "used" if is_winner else "valid, but another one was used"
         tried.append(Tried(racer.client.name, round(when - start, 3), outcome))
     return source, tuple(tried)

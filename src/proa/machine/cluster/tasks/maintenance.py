@@ -19,8 +19,10 @@ async def run(node: Node) -> None:
         status = await members.status(node.own_url, node.etcd.context)
         own_id = status["header"]["member_id"]
         if status.get("leader") == own_id:
-            found = [member for member in await members.listed(node.etcd) if member.client_url]
-            found.sort(key=lambda member: member.id == own_id)  # it pauses the cluster
-            await storage.shrink(node.etcd, found, node.etcd.context)
+            etcd_members = [
+                member for member in await members.listed(node.etcd) if member.client_url
+            ]
+            etcd_members.sort(key=lambda member: member.id == own_id)  # it pauses the cluster
+            await storage.shrink(node.etcd, etcd_members, node.etcd.context)
         size = int(status.get("dbSize", 0))
         await asyncio.to_thread(storage.save_snapshot, node.system, node.own_url, size)

@@ -20,11 +20,11 @@ async def run(node: Node) -> None:
         name = settings.read(system).group
         key = group_reboot.key(name)
         try:
-            (found,), revision = await node.etcd.read(Range(key, single=True))
+            (entries,), revision = await node.etcd.read(Range(key, single=True))
         except EtcdError:
             await asyncio.sleep(1)
             continue
-        signed = found[key].value if found else ""
+        signed = entries[key].value if entries else ""
         if by := await asyncio.to_thread(group_reboot.accept, system, name, signed):
             command = [*UNCONFINED, "--", "proactl", "reboot", "--requested-by", by]
             await asyncio.to_thread(system.run, command, 120)

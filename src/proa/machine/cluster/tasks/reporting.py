@@ -29,14 +29,14 @@ async def run(node: Node) -> None:
         current = await _fingerprint(node)
         if current == reported and not (current and node.system.monotonic() >= due):
             continue
-        done = await asyncio.to_thread(node.system.run, _PROGRAM, _PROGRAM_SECONDS)
-        if done.code == 0:
+        result = await asyncio.to_thread(node.system.run, _PROGRAM, _PROGRAM_SECONDS)
+        if result.code == 0:
             reported = current
             due = node.system.monotonic() + _INTERVAL_SECONDS
             problem = ""
             continue
-        if done.output != problem:
-            problem = done.output
+        if result.output != problem:
+            problem = result.output
             print(f"cannot report the state of the cluster: {problem.strip()}", flush=True)
         await asyncio.sleep(_RETRY_SECONDS)
 

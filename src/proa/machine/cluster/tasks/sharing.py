@@ -23,8 +23,8 @@ async def run(node: Node) -> None:
             await asyncio.sleep(5)
             continue
         try:
-            known, revision = await encryption.readers(node.etcd)
-            await share(node.system, node.etcd, [reader for reader in known.values() if reader])
+            readers, revision = await encryption.readers(node.etcd)
+            await share(node.system, node.etcd, [reader for reader in readers.values() if reader])
         except EtcdError:
             await asyncio.sleep(1)
         else:

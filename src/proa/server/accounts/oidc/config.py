@@ -88,10 +88,10 @@ def verified_email(claims: Claims) -> str:
 
 def values(claims: Claims, name: str) -> list[str]:
     """Return the strings in a claim. A name like ``realm_access.roles`` selects a nested one."""
-    found: Any = claims
+    claim: Any = claims
     for key in [name] if name in claims else name.split("."):
-        found = found.get(key) if isinstance(found, Mapping) else None
-    items = found if isinstance(found, list) else [found]
+        claim = claim.get(key) if isinstance(claim, Mapping) else None
+    items = claim if isinstance(claim, list) else [claim]
     return [item for item in items if isinstance(item, str)]
 
 

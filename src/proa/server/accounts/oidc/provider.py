@@ -121,14 +121,14 @@ class Provider:
         if time.monotonic() < self._discovered[0]:
             return self._discovered[1]
         issuer = self.config.issuer
-        found = _parsed(await http.get(f"{issuer.rstrip('/')}/.well-known/openid-configuration"))
-        if found.get("issuer") != issuer:
-            raise UserError(f"its issuer is {found.get('issuer')!r}; correct --oidc-issuer")
+        document = _parsed(await http.get(f"{issuer.rstrip('/')}/.well-known/openid-configuration"))
+        if document.get("issuer") != issuer:
+            raise UserError(f"its issuer is {document.get('issuer')!r}; correct --oidc-issuer")
         for name in _ENDPOINTS:
-            if not rules.is_protected(str(found.get(name))):
+            if not rules.is_protected(str(document.get(name))):
                 raise UserError(f"its {name} is not an https:// URL")
-        self._discovered = (time.monotonic() + _DISCOVERY_SECONDS, found)
-        return found
+        self._discovered = (time.monotonic() + _DISCOVERY_SECONDS, document)
+        return document
 
     async def _redeem(
         self, http: httpx.AsyncClient, metadata: Claims, secret: str, code: str

@@ -36,9 +36,9 @@ def list_problems(context: RequestContext) -> list[Issue]:
         return [server.damaged(damage)]
     with context.store.read() as db:
         snapshot = FleetSnapshot.take(db, context)
-        found = [issue for topic in _TOPICS for issue in topic.find(snapshot)]
-    found.sort(key=_urgency)
-    return [replace(issue, text=printable(issue.text)) for issue in found]
+        issues = [issue for topic in _TOPICS for issue in topic.find(snapshot)]
+    issues.sort(key=_urgency)
+    return [replace(issue, text=printable(issue.text)) for issue in issues]
 
 
 def _urgency(issue: Issue) -> tuple[bool, int, str]:

@@ -55,8 +55,8 @@ _PROBLEMS = {
 
 def find(snapshot: FleetSnapshot) -> Iterator[Issue]:
     """Yield a problem for each application and each kind of warning that it has."""
-    found = stored_apps.buckets(snapshot.db, with_warnings=True)
-    for app, buckets in apps.by_app(found).items():
+    app_buckets = stored_apps.buckets(snapshot.db, with_warnings=True)
+    for app, buckets in apps.by_app(app_buckets).items():
         for kind in WarningKind:
             affected = {
                 bucket: number
@@ -78,19 +78,19 @@ def _issue(
         if reported.kind is warning
     }
     by_id = machines.get(snapshot.db, ids)
-    found = MachineSelection(sum(buckets.values()), [by_id[machine_id] for machine_id in ids])
-    names = found.names(lambda machine: causes[machine.machine_id])
-    first = found.examples[0]
+    affected = MachineSelection(sum(buckets.values()), [by_id[machine_id] for machine_id in ids])
+    names = affected.names(lambda machine: causes[machine.machine_id])
+    first = affected.examples[0]
     kind, text, command = _PROBLEMS[warning]
     return Issue(
         id=f"{kind}/{app}",
         kind=kind,
         level=Level.WARN,
-        text=f"{text.format(app=app)} on {count(found.number)}: {names}.",
+        text=f"{text.format(app=app)} on {count(affected.number)}: {names}.",
         command=command.format(app=app, machine=argument(first.alias, first.machine_id)),
         topic="app",
         filters={"app": app},
-        machines=found.number,
+        machines=affected.number,
     )
 
 

@@ -48,22 +48,23 @@ def find(snapshot: FleetSnapshot) -> Iterator[Issue]:
 def of_group(
     group: GroupSnapshot,
     kind: IssueKind,
-    found: MachineSelection,
+    affected: MachineSelection,
     predicate: str,
     cause: Callable[[Machine], str] = lambda _: "",
     **filters: str,
 ) -> Issue:
     """Return the problem of some machines of a group, with their names."""
+    names = affected.names(cause)
     return Issue(
         id=f"{kind}/{group.name}",
         kind=kind,
         level=Level.WARN,
-        text=f"{count(found.number)} of group {group.name} {predicate}: {found.names(cause)}.",
-        command=found.why(),
+        text=f"{count(affected.number)} of group {group.name} {predicate}: {names}.",
+        command=affected.why(),
         topic="machines",
         filters={"group": group.name, **filters},
         channel=group.channel.name,
-        machines=found.number,
+        machines=affected.number,
     )
 
 
@@ -74,12 +75,12 @@ def _unhealthy(snapshot: FleetSnapshot, group: GroupSnapshot) -> Iterator[Issue]
     def cause(machine: Machine) -> str:
         return machine.health_problem or machine.problem
 
-    if found := snapshot.select(group.running, is_unhealthy):
-        predicate = f"{verb(found.number, 'is', 'are')} unhealthy"
+    if affected := snapshot.select(group.running, is_unhealthy):
+        predicate = f"{verb(affected.number, 'is', 'are')} unhealthy"
         issue = of_group(
-            group, IssueKind.MACHINES_UNHEALTHY, found, predicate, cause, show="unhealthy"
+            group, IssueKind.MACHINES_UNHEALTHY, affected, predicate, cause, show="unhealthy"
         )
-        is_whole_group = found.number == sum(group.running.values())
+        is_whole_group = affected.number == sum(group.running.values())
         yield replace(issue, level=Level.BAD) if is_whole_group else issue
 
 
@@ -87,18 +88,22 @@ def _disks(snapshot: FleetSnapshot, group: GroupSnapshot) -> Iterator[Issue]:
     def cause(machine: Machine) -> str:
         return machine.disk_problem
 
-    if found := snapshot.select({**group.running, **group.missing}, lambda bucket: bucket.degraded):
-        predicate = f"{verb(found.number, 'has', 'have')} a disk problem"
-        yield of_group(group, IssueKind.DISK_PROBLEM, found, predicate, cause, show="disks")
+    if affected := snapshot.select(
+        {**group.running, **group.missing}, lambda bucket: bucket.degraded
+    ):
+        predicate = f"{verb(affected.number, 'has', 'have')} a disk problem"
+        yield of_group(group, IssueKind.DISK_PROBLEM, affected, predicate, cause, show="disks")
 
 
 def _missing(snapshot: FleetSnapshot, group: GroupSnapshot) -> Iterator[Issue]:
     def cause(machine: Machine) -> str:
         return f"last seen {words.time(machine.last_seen)}"
 
-    if found := snapshot.select(group.missing, lambda bucket: not bucket.off):
+    if affected := snapshot.select(group.missing, lambda bucket: not bucket.off):
         predicate = "stopped reporting"
-        issue = of_group(group, IssueKind.MACHINES_MISSING, found, predicate, cause, show="missing")
+        issue = of_group(
+            group, IssueKind.MACHINES_MISSING, affected, predicate, cause, show="missing"
+        )
         yield replace(issue, command=f"proa machines --group {group.name} --missing --no-off")
 
 
@@ -106,9 +111,9 @@ def _failed(snapshot: FleetSnapshot, group: GroupSnapshot, status: Status) -> It
     def has_failed(bucket: Bucket) -> bool:
         return bucket.status is status and not group.is_dealt_with(bucket)
 
-    if not (found := snapshot.select(group.running, has_failed)):
+    if not (affected := snapshot.select(group.running, has_failed)):
         return
-    ids = [machine.machine_id for machine in found.examples]
+    ids = [machine.machine_id for machine in affected.examples]
     if status is Status.DEFERRED:
         outcomes = events.last_outcomes(snapshot.db, ids)
         reasons = {key: outcome.sentence for key, outcome in outcomes.items()}
@@ -120,7 +125,7 @@ def _failed(snapshot: FleetSnapshot, group: GroupSnapshot, status: Status) -> It
         return reasons.get(machine.machine_id, "")
 
     kind, predicate = _FAILURES[status]
-    yield of_group(group, kind, found, predicate, cause, show=status.value)
+    yield of_group(group, kind, affected, predicate, cause, show=status.value)
 
 
 def _none_running(snapshot: FleetSnapshot) -> Iterator[Issue]:
@@ -147,22 +152,22 @@ def _none_running(snapshot: FleetSnapshot) -> Iterator[Issue]:
 
 
 def _unknown_groups(snapshot: FleetSnapshot) -> Iterator[Issue]:
-    known = {group.name for group in snapshot.groups}
+    group_names = {group.name for group in snapshot.groups}
 
     def is_lost(bucket: Bucket) -> bool:
-        return bucket.trust is not Trust.PENDING and bucket.group_name not in known
+        return bucket.trust is not Trust.PENDING and bucket.group_name not in group_names
 
-    if found := snapshot.select(snapshot.buckets, is_lost):
-        names = found.names(lambda machine: f"group {machine.group_name}")
+    if affected := snapshot.select(snapshot.buckets, is_lost):
+        names = affected.names(lambda machine: f"group {machine.group_name}")
         yield Issue(
             id=IssueKind.UNKNOWN_GROUP.value,
             kind=IssueKind.UNKNOWN_GROUP,
             level=Level.WARN,
-            text=f"{count(found.number)} asked for a group that does not exist: {names}.",
-            command=f"proa group set {argument(found.examples[0].group_name)} --channel CHANNEL",
+            text=f"{count(affected.number)} asked for a group that does not exist: {names}.",
+            command=f"proa group set {argument(affected.examples[0].group_name)} --channel CHANNEL",
             topic="machines",
             filters={"show": Status.UNKNOWN_GROUP.value},
-            machines=found.number,
+            machines=affected.number,
         )
 
 

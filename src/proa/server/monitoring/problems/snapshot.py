@@ -98,11 +98,11 @@ class FleetSnapshot:
         self, buckets: Buckets, matches: Callable[[Bucket], object]
     ) -> MachineSelection | None:
         """Return the machines of the buckets that match, or None if there are none."""
-        chosen = {bucket: number for bucket, number in buckets.items() if matches(bucket)}
-        if not chosen:
+        selected = {bucket: number for bucket, number in buckets.items() if matches(bucket)}
+        if not selected:
             return None
         return MachineSelection(
-            sum(chosen.values()), machines.examples(self.db, sorted(chosen), EXAMPLES)
+            sum(selected.values()), machines.examples(self.db, sorted(selected), EXAMPLES)
         )
 
 

@@ -48,9 +48,9 @@ def _expiry(expires_at: str, lifetime: timedelta, now: datetime) -> tuple[IssueK
 
 def _tokens(snapshot: FleetSnapshot) -> Iterator[Issue]:
     # A name can be used again after its token has expired. The newest token replaces the others.
-    listed = tokens.listed(snapshot.db)
-    newest = {token.name: token for token in listed}
-    newest |= {token.name: token for token in listed if is_valid(token, snapshot.now)}
+    stored = tokens.listed(snapshot.db)
+    newest = {token.name: token for token in stored}
+    newest |= {token.name: token for token in stored if is_valid(token, snapshot.now)}
     for token in newest.values():
         if token.revoked or token.uses_left == 0 or not token.expires_at:
             continue

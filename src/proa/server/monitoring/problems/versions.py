@@ -77,12 +77,12 @@ def _rejected(snapshot: FleetSnapshot, group: GroupSnapshot, history: History) -
         buckets = {
             bucket: number for bucket, number in group.running.items() if bucket.version == version
         }
-        if found := snapshot.select(buckets, causes.get):
-            first = found.examples[0]
-            predicate = f"still {verb(found.number, 'runs', 'run')} {version}"
+        if affected := snapshot.select(buckets, causes.get):
+            first = affected.examples[0]
+            predicate = f"still {verb(affected.number, 'runs', 'run')} {version}"
             predicate += f", which {causes[first.bucket]}"
             issue = of_group(
-                group, IssueKind.RELEASE_REJECTED, found, predicate, _pin, version=version
+                group, IssueKind.RELEASE_REJECTED, affected, predicate, _pin, version=version
             )
             command = _way_out(snapshot, group, first) or issue.command
             yield replace(issue, id=f"{issue.id}/{version}", command=command)
@@ -134,11 +134,11 @@ def _ahead(snapshot: FleetSnapshot, group: GroupSnapshot, rejected: set[str]) ->
         is_newer = waves.is_older(newest, bucket.version)
         return is_newer and not bucket.pin and bucket.version not in explained
 
-    if found := snapshot.select(group.running, is_ahead):
-        predicate = f"{verb(found.number, 'is', 'are')} ahead of channel {group.channel.name}"
+    if affected := snapshot.select(group.running, is_ahead):
+        predicate = f"{verb(affected.number, 'is', 'are')} ahead of channel {group.channel.name}"
         predicate += f", which has {newest}"
-        issue = of_group(group, IssueKind.MACHINES_AHEAD, found, predicate, _version)
-        version = found.examples[0].version
+        issue = of_group(group, IssueKind.MACHINES_AHEAD, affected, predicate, _version)
+        version = affected.examples[0].version
         if version in snapshot.catalogue.releases:
             issue = replace(issue, command=f"proa rollout start {group.channel.name} {version}")
         yield issue
@@ -224,7 +224,7 @@ def _behind(snapshot: FleetSnapshot, group: GroupSnapshot) -> Iterator[Issue]:
             return f"runs {machine.version}"
         return progress.describe(progress.of(machine), machine.waits_for)
 
-    if found := snapshot.select(group.running, stays_behind):
-        version = found.examples[0].pin or _newest(group)
-        predicate = f"{verb(found.number, 'has', 'have')} not updated to {version} in time"
-        yield of_group(group, IssueKind.MACHINES_BEHIND, found, predicate, cause)
+    if affected := snapshot.select(group.running, stays_behind):
+        version = affected.examples[0].pin or _newest(group)
+        predicate = f"{verb(affected.number, 'has', 'have')} not updated to {version} in time"
+        yield of_group(group, IssueKind.MACHINES_BEHIND, affected, predicate, cause)

@@ -57,10 +57,10 @@ class _Pages:
     site: Site
 
     def login_page(self, request: Request) -> Response:
-        wanted = request.query_params.get("next", "")
+        next_page = request.query_params.get("next", "")
         if visitor(self.site, request):
-            return browser.redirect(browser.safe_page(wanted))
-        return self._login_form(request, {"next": wanted})
+            return browser.redirect(browser.safe_page(next_page))
+        return self._login_form(request, {"next": next_page})
 
     def login(self, request: Request, form: Form) -> Response:
         try:
@@ -134,8 +134,12 @@ class _Pages:
         return browser.logged_in(request, granted, "account?changed")
 
     def _login_form(self, request: Request, form: Form, error: UserError | None = None) -> Response:
-        wanted = browser.safe_page(form.get("next", ""))
-        variables = {"next": wanted, "name": form.get("name", ""), "provider": self.site.provider}
+        next_page = browser.safe_page(form.get("next", ""))
+        variables = {
+            "next": next_page,
+            "name": form.get("name", ""),
+            "provider": self.site.provider,
+        }
         return _page(request, "login.html", error, **variables)
 
 

@@ -70,13 +70,13 @@ def perform(context: RequestContext, visitor: Visitor, form: QueryParams) -> str
 
 
 def _change_selection(context: RequestContext, action: str, form: QueryParams) -> str:
-    chosen = machine_pages.selected(context, form)
-    ids = [machine.id for machine in chosen]
+    selection = machine_pages.selected(context, form)
+    ids = [machine.id for machine in selection]
     if action in ("label", "unlabel"):
         value = form.get("value", "").strip() if action == "label" else None
         machines.label_machines(context, ids, {form.get("name", "").strip(): value})
     else:
-        _check_unchanged(form, machine_pages.fingerprint(chosen))
+        _check_unchanged(form, machine_pages.fingerprint(selection))
         _ON_SELECTION[action](context, ids)
     back = browser.safe_page(form.get("back") or "machines")
     if action == "remove" and back.startswith("./machine?"):

@@ -14,8 +14,8 @@ _MAX_APPS = 200
 
 
 def overview(context: RequestContext, query: QueryParams) -> TemplateValues:
-    listed = sorted(apps.list_apps(context), key=lambda app: not app.needs_attention)
-    return {"apps": listed[:_MAX_APPS], "omitted": len(listed[_MAX_APPS:])}
+    all_apps = sorted(apps.list_apps(context), key=lambda app: not app.needs_attention)
+    return {"apps": all_apps[:_MAX_APPS], "omitted": len(all_apps[_MAX_APPS:])}
 
 
 def app(context: RequestContext, query: QueryParams) -> TemplateValues:

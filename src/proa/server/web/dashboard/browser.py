@@ -72,9 +72,9 @@ def form_route(path: str, handle: Callable[[Request, Form], Response]) -> Route:
     return Route(path, endpoint, methods=["POST"])
 
 
-def safe_page(wanted: str) -> str:
-    """Return a relative URL of the dashboard: ``wanted`` if it is one, else the first page."""
-    match = _PAGE.fullmatch(wanted)
+def safe_page(next_page: str) -> str:
+    """Return a relative URL of the dashboard: ``next_page`` if it is one, else the first page."""
+    match = _PAGE.fullmatch(next_page)
     return "./" + quote(match[1], safe="?=&%+:,/@") if match else "./"
 
 
@@ -83,9 +83,9 @@ def redirect(location: str) -> Response:
     return Response(status_code=303, headers={**render.HEADERS, "Location": location})
 
 
-def logged_in(request: Request, granted: Granted, wanted: str = "") -> Response:
-    """Give the browser its new session, and send it to the page that it ``wanted``."""
-    response = redirect(safe_page(wanted))
+def logged_in(request: Request, granted: Granted, next_page: str = "") -> Response:
+    """Give the browser its new session, and send it to ``next_page``."""
+    response = redirect(safe_page(next_page))
     set_cookie(request, response, SESSION, granted.secret, granted.lifetime)
     if granted.proof:
         set_cookie(request, response, KNOWN, granted.proof, timedelta(days=365))

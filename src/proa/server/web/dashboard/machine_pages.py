@@ -92,12 +92,12 @@ def machine(context: RequestContext, query: QueryParams) -> TemplateValues:
 def change(context: RequestContext, query: QueryParams) -> TemplateValues:
     if (action := query.get("change")) not in CHANGES:
         raise UserError("there is no such action", kind=ErrorKind.USAGE)
-    chosen = selected(context, query)
+    selection = selected(context, query)
     return {
         "action": action,
-        "machines": chosen,
+        "machines": selection,
         "lock_holders": {reboot.id for reboot in reboots.list_reboots(context)},
-        "seen": fingerprint(chosen),
+        "seen": fingerprint(selection),
         "back": browser.safe_page(query.get("back") or "machines"),
     }
 
@@ -108,13 +108,13 @@ def selected(context: RequestContext, values: QueryParams) -> list[ListedMachine
     if not 1 <= len(ids) <= PAGE_SIZE:
         hint = "Go back, and tick the box beside each machine."
         raise UserError(f"select from 1 to {PAGE_SIZE} machines", hint=hint, kind=ErrorKind.USAGE)
-    found = inventory.named_machines(context, ids)
+    selection = inventory.named_machines(context, ids)
     # Operations take an invented ID that is the name of an approved machine for that machine.
-    if clashes := set(ids) - {machine.id for machine in found}:
+    if clashes := set(ids) - {machine.id for machine in selection}:
         message = printable(f"the ID {min(clashes)} is also the name of another machine")
         hint = "Nothing was done. Leave this machine out of the selection."
         raise UserError(message, hint=hint, kind=ErrorKind.USAGE)
-    return found
+    return selection
 
 
 def fingerprint(machines: Sequence[ListedMachine]) -> str:

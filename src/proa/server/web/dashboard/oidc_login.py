@@ -46,22 +46,24 @@ class _Steps:
             response = browser.redirect(await self.provider.login_url(secret))
         except UserError as error:
             return self._broken(request, error)
-        wanted = quote(browser.safe_page(request.query_params.get("next", "")), safe="")
-        browser.set_cookie(request, response, _COOKIE, f"{secret}.{wanted[:2000]}", _LOGIN_TIMEOUT)
+        next_page = quote(browser.safe_page(request.query_params.get("next", "")), safe="")
+        browser.set_cookie(
+            request, response, _COOKIE, f"{secret}.{next_page[:2000]}", _LOGIN_TIMEOUT
+        )
         return response
 
     async def finish(self, request: Request) -> Response:
         for cookie in browser.cookies(request, _COOKIE):
-            secret, _, wanted = cookie.partition(".")
+            secret, _, next_page = cookie.partition(".")
             if self.provider.has_started(secret, request.query_params.get("state", "")):
-                response = await self._log_in(request, secret, unquote(wanted))
+                response = await self._log_in(request, secret, unquote(next_page))
                 browser.set_cookie(request, response, _COOKIE)
                 return response
         message = "this login has expired, or was started in another browser or at another address"
         hint = f"Start again at {self.provider.dashboard_url}/."
         return self._failed(request, 400, UserError(message, hint=hint))
 
-    async def _log_in(self, request: Request, secret: str, wanted: str) -> Response:
+    async def _log_in(self, request: Request, secret: str, next_page: str) -> Response:
         query = request.query_params
         host = self.provider.config.host
         if not query.get("code"):
@@ -77,7 +79,7 @@ class _Steps:
             granted = await run_in_threadpool(accounts.log_in, context, person, name)
         except Denied as error:
             return self._failed(request, error.status, error)
-        return browser.logged_in(request, granted, wanted)
+        return browser.logged_in(request, granted, next_page)
 
     def _broken(self, request: Request, error: UserError) -> Response:
         config = self.provider.config

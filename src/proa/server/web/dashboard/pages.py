@@ -68,10 +68,10 @@ def _rollouts(context: RequestContext, query: QueryParams) -> TemplateValues:
 
 
 def _rollout(context: RequestContext, query: QueryParams) -> TemplateValues:
-    found = rollouts.list_rollouts(context, query.get("channel", ""))
+    overviews = rollouts.list_rollouts(context, query.get("channel", ""))
     return {
         "rollout": current_rollout(context, query),
-        "queued": [rollout for rollout in found if not rollout.current],
+        "queued": [rollout for rollout in overviews if not rollout.current],
     }
 
 
@@ -98,12 +98,12 @@ def _start(context: RequestContext, query: QueryParams) -> TemplateValues:
     """Offer channels and versions. Once both are chosen, ask for a confirmation."""
     channel = query.get("channel", "")
     version = query.get("version", "")
-    listed = reversed(release_list.list_releases(context).versions)
+    newest_first = reversed(release_list.list_releases(context).versions)
     variables = {
         "channel": channel,
         "version": version,
         "channels": channels.list_channels(context),
-        "versions": [release.version for release in listed if not release.withdrawn],
+        "versions": [release.version for release in newest_first if not release.withdrawn],
         "rules": Rules(),
         "plan": None,
         "error": None,
@@ -136,8 +136,8 @@ def _releases(context: RequestContext, query: QueryParams) -> TemplateValues:
     listing = release_list.list_releases(context)
     running = status.fleet_status(context)
     usable = [release.version for release in reversed(listing.versions) if not release.withdrawn]
-    known = [*listing.removed, *(release.version for release in listing.versions)]
-    commonest = next((version for version in running.versions if version in known), None)
+    versions = [*listing.removed, *(release.version for release in listing.versions)]
+    commonest = next((version for version in running.versions if version in versions), None)
     old = query.get("from") or commonest or next(iter(usable[1:]), None)
     new = query.get("version") or next(iter(usable), None)
     changes = (
@@ -162,10 +162,10 @@ def _vulnerabilities(context: RequestContext, query: QueryParams) -> TemplateVal
     name = query.get("name", "").strip()
     release = query.get("release", "")
     unimportant = query.get("show") == "all"
-    found = audit.audit_fleet(
+    result = audit.audit_fleet(
         context, name, release, unimportant, _MAX_VULNERABILITIES if name else 0
     )
-    return {"audit": found, "name": name, "release": release, "unimportant": unimportant}
+    return {"audit": result, "name": name, "release": release, "unimportant": unimportant}
 
 
 def _clusters(context: RequestContext, query: QueryParams) -> TemplateValues:
@@ -188,12 +188,12 @@ def _add(context: RequestContext, query: QueryParams) -> TemplateValues:
 
 
 def _channels(context: RequestContext, query: QueryParams) -> TemplateValues:
-    listed = channels.list_channels(context)
+    all_channels = channels.list_channels(context)
     sizes = {
         channel.name: inventory.list_machines(context, channel=channel.name, limit=1).total
-        for channel in listed
+        for channel in all_channels
     }
-    return {"channels": listed, "sizes": sizes, "groups": channels.list_groups(context)}
+    return {"channels": all_channels, "sizes": sizes, "groups": channels.list_groups(context)}
 
 
 def _users(context: RequestContext, query: QueryParams) -> TemplateValues:

@@ -43,8 +43,8 @@ def page(request: Request, template: str, status: int = 200, **context: Any) -> 
 
 def link(name: str, /, **query: Any) -> str:
     """Return the relative URL of a page. Parameters that are None or empty are left out."""
-    given = {key: value for key, value in query.items() if value not in (None, "")}
-    return f"./{name}?{urlencode(given, doseq=True)}" if given else f"./{name}"
+    parameters = {key: value for key, value in query.items() if value not in (None, "")}
+    return f"./{name}?{urlencode(parameters, doseq=True)}" if parameters else f"./{name}"
 
 
 @functools.cache

@@ -42,11 +42,11 @@ def guess_sections(old: Reader, size: int) -> list[Section]:
     for at in range(0, size, _BLOCK):
         block = read_old(old, at, min(_BLOCK + _BTF_HEADER.size, size - at), size)
         starts[at] = b".text" if block.count(_RET, 0, _BLOCK) >= 8 else b".data"
-        found = block.find(_BTF)
-        if not btf and 0 <= found <= len(block) - _BTF_HEADER.size:
-            length = _BTF_HEADER.size + sum(_BTF_HEADER.unpack_from(block, found))
-            if length <= MAX_BTF and at + found + length < size:
-                btf = range(at + found, at + found + length)
+        offset = block.find(_BTF)
+        if not btf and 0 <= offset <= len(block) - _BTF_HEADER.size:
+            length = _BTF_HEADER.size + sum(_BTF_HEADER.unpack_from(block, offset))
+            if length <= MAX_BTF and at + offset + length < size:
+                btf = range(at + offset, at + offset + length)
     if btf:
         starts = {at: name for at, name in starts.items() if at not in btf}
         starts |= {btf.start: b".BTF", btf.stop: b".data"}

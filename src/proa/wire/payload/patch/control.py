@@ -45,13 +45,13 @@ class Numbers:
 
     def column(self, count: int, most: int) -> array[int]:
         """Return the next ``count`` numbers, which must not be greater than ``most``."""
-        found = _numbers_up_to(most)
+        numbers = _numbers_up_to(most)
         for _ in range(count):
             value = self.next()
             if value > most:
                 raise PatchError("a copy is longer than the file")
-            found.append(value)
-        return found
+            numbers.append(value)
+        return numbers
 
     def each(self) -> Iterator[int]:
         """Yield all remaining numbers."""

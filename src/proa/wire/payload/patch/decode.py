@@ -83,12 +83,12 @@ class _Runs:
         lengths = self._lengths
         gap = self.gap
         run = self._run
-        found = []
+        ranges = []
         at = 0
         while at + gap < size:
             at += gap
             count = min(run, size - at)
-            found.append((at, count))
+            ranges.append((at, count))
             at += count
             run -= count
             gap = 0
@@ -103,7 +103,7 @@ class _Runs:
                     raise PatchError("a run is empty")
         self.gap = gap - (size - at)
         self._run = run
-        return found
+        return ranges
 
 
 def _corrected(piece: bytes | bytearray, runs: Sequence[tuple[int, int]], diff: Stream) -> bytes:

@@ -158,21 +158,21 @@ def section_symbols(
     old: Reader, table: Section, sections: Sequence[Section], size: int
 ) -> dict[int, int]:
     """Return the addresses of section symbols, by symbol number."""
-    found: dict[int, int] = {}
+    addresses: dict[int, int] = {}
     if table.type != SHT_SYMTAB or table.entry != SYMBOL.size:
-        return found
+        return addresses
     # They are local symbols, which come first. Their number is sh_info.
     count = min(table.size // SYMBOL.size, table.info, 2 * MAX_SECTIONS)
     data = read_old(old, table.offset, count * SYMBOL.size, size)
     for number, (_, info, _, section, _, _) in enumerate(SYMBOL.iter_unpack(data)):
         if info & 15 == STT_SECTION and section < len(sections):
-            found[number] = sections[section].address
-    return found
+            addresses[number] = sections[section].address
+    return addresses
 
 
 def eh_frame_entries(old: Reader, section: Section, size: int) -> array[int]:
     """Return the file offsets of the FDEs in ``.eh_frame``."""
-    found = array("Q")
+    offsets = array("Q")
     at = section.offset
     end = section.end
     window = b""
@@ -185,6 +185,6 @@ def eh_frame_entries(old: Reader, section: Section, size: int) -> array[int]:
         if not 4 <= length < 1 << 24:
             break
         if pointer and length >= 12:
-            found.append(at)
+            offsets.append(at)
         at += 4 + length
-    return found
+    return offsets

@@ -143,8 +143,10 @@ def _regions(old: Reader, file: ElfFile, btf_strings: int | None) -> Iterator[Re
                 target = sections[section.info].address
                 if link.index not in symbols:
                     symbols[link.index] = section_symbols(old, link, sections, size)
-                known = symbols[link.index]
-                scan = partial(scan_rela_rel, section=target, symbols=link.address, known=known)
+                symbol_table = symbols[link.index]
+                scan = partial(
+                    scan_rela_rel, section=target, symbols=link.address, known=symbol_table
+                )
         elif section.type in (SHT_SYMTAB, SHT_DYNSYM) and section.entry == SYMBOL.size:
             headers = file.headers + file.segments.bias(file.headers)
             scan = partial(scan_symbols, strings=link.address, headers=headers, file=file)

@@ -58,8 +58,8 @@ class Part:
         at = max(first, self.low)
         at += (first - at) % fields.size
         end = at + max(self.high - at, 0) // fields.size * fields.size
-        found = fields.iter_unpack(memoryview(self.piece)[at:end])
-        return zip(range(at, end, fields.size), found, strict=True)
+        rows = fields.iter_unpack(memoryview(self.piece)[at:end])
+        return zip(range(at, end, fields.size), rows, strict=True)
 
 
 Scanner = Callable[[Part], Iterator[Reference]]

@@ -114,5 +114,5 @@ def _keys(client: Client, folder: str) -> tuple[str, ...]:
         return (client.optional(folder + path, KEY_TRIES) or b"").decode("utf-8", "replace").strip()
 
     names = re.findall(r"(?am)^[ \t]*(\w[\w.:-]*)", get(""))[:MAX_KEYS]
-    found = client.in_parallel(*(functools.partial(get, f"{name}/openssh-key") for name in names))
-    return tuple(dict.fromkeys(key for key in found if key))
+    keys = client.in_parallel(*(functools.partial(get, f"{name}/openssh-key") for name in names))
+    return tuple(dict.fromkeys(key for key in keys if key))

@@ -28,11 +28,11 @@ def fetch(client: Client, _machine: Machine) -> Source:
         lambda: client.optional("/hetzner/v1/metadata/private-networks"),
     )
     network = reading.plain(reading.members(table).get("network_config"))
-    found = addresses(at(reading.tree(networks), 0, "ip"))
+    own_addresses = addresses(at(reading.tree(networks), 0, "ip"))
     subnets = at(network, "config", 0, "subnets")
     for subnet in subnets if isinstance(subnets, list) else ():
-        found |= addresses(public_ipv6=text(at(subnet, "address")).partition("/")[0])
-    metadata = replace(metadata, cloud="hetzner", addresses={**found, **metadata.addresses})
+        own_addresses |= addresses(public_ipv6=text(at(subnet, "address")).partition("/")[0])
+    metadata = replace(metadata, cloud="hetzner", addresses={**own_addresses, **metadata.addresses})
     if isinstance(network, dict):
         metadata = replace(metadata, network=("v1", json.dumps(network).encode()))
     return client.source(metadata, user_data, filled(metadata.raw.get("vendor_data")))

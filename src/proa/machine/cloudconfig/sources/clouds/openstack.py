@@ -94,10 +94,12 @@ def fetch(client: Client, _machine: Machine) -> Source:
         lambda: client.user_data(f"/{_USER_DATA}"),
         *(functools.partial(client.optional, f"/{path}") for path in paths),
     )
-    found = dict(zip((_META_DATA, _USER_DATA, *paths), (meta_data, *answers), strict=True))
-    found[_EC2_META_DATA] = json.dumps({name: line(found[ec2[name]]) for name in ec2}).encode()
+    contents = dict(zip((_META_DATA, _USER_DATA, *paths), (meta_data, *answers), strict=True))
+    contents[_EC2_META_DATA] = json.dumps(
+        {name: line(contents[ec2[name]]) for name in ec2}
+    ).encode()
 
     def get(path: str) -> bytes | None:
-        return found[path] if path in found else client.optional(f"/{path}")
+        return contents[path] if path in contents else client.optional(f"/{path}")
 
     return read(client.name, get, client.problems)
