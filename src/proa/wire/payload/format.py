@@ -1,8 +1,11 @@
 """Read and write the structures of update payloads.
 
-``docs/reference/payload-format.md`` is the specification. A payload consists of a **head**,
-followed by a **blob** for each group. The signed metadata has the size and the hash of the head,
-and the head has those of the blobs, so nothing is parsed before it has been checked.
+A payload consists of a **head**, followed by a **blob** for each group. The signed metadata has the
+size and the hash of the head, and the head has those of the blobs, so nothing is parsed before it
+has been checked. ``docs/reference/payload-format.md`` specifies both.
+
+Each blob has a :class:`Plan`, whose layout :func:`dump_plan` defines. Released machines read it, so
+a new image, packing, item, step or kind of patch needs a feature bit in the head.
 
 :mod:`proa.wire.payload.unpack` builds the files of a release from the groups.
 """
@@ -277,7 +280,11 @@ class Source:
 
 @dataclass(frozen=True)
 class Patch:
-    """``size`` new bytes, from source number ``source`` and ``control`` bytes of instructions."""
+    """``size`` new bytes, from source number ``source`` and ``control`` bytes of instructions.
+
+    Sources are counted from 1, and 0 means none. The patches of a lane read its three sections one
+    after the other.
+    """
 
     source: int
     size: int
@@ -360,7 +367,8 @@ class Plan:
     """The content of a group: patches that fill the lanes, and steps that write the output.
 
     ``level`` and ``cluster`` are mkfs.erofs's options: the compression level, and the size of the
-    largest cluster in bytes.
+    largest cluster in bytes. After the last step, every lane and section must be used up, and the
+    output must have exactly the length of the group.
     """
 
     sources: tuple[Source, ...]

@@ -3,6 +3,16 @@
 The caller has checked the hash of each group's blob. A group has lanes: streams of new bytes, which
 patches make from old content and from the blob. The steps of its plan take bytes from the lanes,
 copy others from the old image, compress clusters, and write the output in order.
+
+The limits in :mod:`.format` bound the memory. No payload needs all of these at the same time:
+
+* 1 MiB for the head, and 4 MiB for a window before it is written
+* 12 MiB for a blob, but only if it cannot be stored in a file
+* 32 MiB for the dictionaries and windows of its sections, which are unpacked as streams
+* 8 MiB for held bytes
+* 8 MiB for a control stream, and about 32 bytes for each of its copies, or twice that for ELF
+* 8 MiB each for an old and a new cluster, and zstd's tables for the cluster or frame
+* 32 bytes for each block of usr, for the hash tree
 """
 
 from __future__ import annotations

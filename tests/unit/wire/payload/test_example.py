@@ -1,4 +1,4 @@
-"""The example in docs/reference/payload-format.md is a valid payload with the documented result."""
+"""example.txt is a valid payload, and docs/reference/payload-format.md has the actual limits."""
 
 from __future__ import annotations
 
@@ -85,8 +85,8 @@ def head() -> Head:
     )
 
 
-def test_the_example_in_the_specification_is_the_payload() -> None:
-    block = DOCUMENT.read_text().split("```payload\n")[1].split("```")[0]
+def test_the_annotated_example_is_the_payload() -> None:
+    block = Path(__file__).with_name("example.txt").read_text().partition("\n\n")[2]
     lines = [
         re.match(r"([0-9a-f]{3})  ((?:[0-9a-f]{2} ?)+)  ", line) for line in block.splitlines()
     ]

@@ -11,9 +11,13 @@ corrects only the remaining differences. It never reads from the new file.
 A damaged patch leads to a :class:`PatchError` or to wrong bytes, which the caller detects by their
 hash, but never to another exception, an endless loop or unlimited memory.
 
-``docs/reference/payload-format.md`` specifies the control stream. The difference stream has the
-bytes of all runs, which are added modulo 256. The extra stream has the new bytes. Both continue
-from one file to the next.
+:mod:`.control` specifies the control stream. The difference stream has the bytes of all runs, which
+are added modulo 256. The extra stream has the new bytes. Both continue from one file to the next.
+
+A wrong prediction only costs a few bytes, but the writer and every reader must predict exactly the
+same. So :mod:`.addresses`, :mod:`.layout` and the scanners define the format. A decoder that
+predicts anything differently needs a new kind of patch, and a feature bit in the payload's head.
+Payloads for amd64 never use the rules for arm64, because earlier releases lack them.
 """
 
 from proa.wire.payload.patch.addresses import AddressMap, Copies, Segments, address_steps

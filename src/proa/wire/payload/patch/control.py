@@ -1,4 +1,26 @@
-"""Parse the control stream of a patch."""
+"""Parse the control stream of a patch.
+
+The stream consists of LEB128 numbers below 2**63. Signed ones use the zigzag encoding::
+
+    kind          0: plain, 1: ELF
+    old size      bytes of the source that the patch may use
+    copies        the number of copies
+    only for ELF:
+      relocatable   1 if the new file is ET_REL, otherwise 0
+      segments      count; for each: offset, size, signed: address - offset
+      BTF strings   1 + the size of the kernel's BTF strings (0 for the kernel), or 0 without BTF
+      steps         count; for each: old address, size, signed: change
+    runs          the number of runs of differences
+    gap bytes     the size of the column `gaps`
+    lengths       the length of each copy
+    extras        the number of new bytes after each copy
+    starts        signed: the start of each copy in the source, from the end of the previous copy
+    gaps          the unchanged bytes before each run, from the end of the previous run
+    run lengths   1 or more each, up to the end of the stream
+
+The offset of a segment and the address of a step are relative to those of the previous one. Gaps
+and runs count only copied bytes, and skip the new bytes between the copies.
+"""
 
 from __future__ import annotations
 
