@@ -2,6 +2,15 @@
 
 Builds are reproducible. The same recipe, version, trusted root and lock give the same bytes. The
 manifest's ``inputs`` name everything that the bytes depend on.
+
+1. The host's apt downloads and verifies Debian's package indices.
+2. apt chooses the packages from these and from the kept packages, unless there is a lock.
+3. The locked build tools are extracted to the SDK.
+4. mmdebstrap installs Proa's own packages, and apt adds those of the recipe.
+5. Proa's programs and ``os/rootfs`` are added, and ``/etc`` moves into ``/usr``.
+6. mkfs.erofs, veritysetup, ukify and systemd-repart make the images.
+
+Steps 3 and 4 are cached until one of their own packages changes.
 """
 
 from __future__ import annotations

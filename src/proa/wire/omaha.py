@@ -3,7 +3,14 @@
 Messages have the attributes of update_engine and go-omaha, in the same order, so that they can be
 compared with recorded ones. Unknown elements and attributes are ignored.
 
-Proa adds attributes to ``<app>`` and ``<event>``. ``docs/reference/server.md`` lists them.
+Proa adds attributes to ``<app>`` and ``<event>``. Each has its field's name, without underscores:
+
+* :class:`AppRequest`: ``nextversion``, ``waitsfor``, ``worse``, ``variant``, ``signslock``,
+  ``diskproblem``, ``leaving``, ``windowin``, ``health``, ``healthproblem``, ``healthdigest`` and
+  ``healthreport`` (see :mod:`.health_report`)
+* :class:`Event`: ``errorversion``, ``reason``, ``log`` and ``compared`` (see :mod:`.comparison`)
+* :class:`AppResponse`: ``blocked``, ``withheld``, ``watch``, ``sendhealth``, ``enrolmentproblem``
+  and ``trust``, which is ``rejected`` if the machine is enrolled with another key
 
 Messages are untrusted input. Their size, depth and number of elements are limited, and document
 type declarations, which allow entity bombs and reading local files, are rejected.

@@ -1,4 +1,18 @@
-"""Check the targets metadata that a workstation has signed, before a server publishes it."""
+"""Check the targets metadata that a workstation has signed, before a server publishes it.
+
+A *draft* has that metadata, all roots, and the version of the metadata that it replaces. Extensions
+are published before their release. The server signs snapshot and timestamp (:mod:`.accept`) if:
+
+1. Each root is signed by the previous one, and the chain includes all roots that the server has.
+   An empty server accepts any chain that lists its online keys.
+2. The targets metadata is signed by a key in the newest root, and neither has expired.
+3. It replaces the current version, and has a higher one.
+4. Each path has the form ``VERSION/FILE``, each release is complete, and no published file
+   changes, except payloads.
+5. Each new file has arrived with the signed size and sha256.
+6. With the key of a build machine, the version of the metadata rises by exactly one, and all used
+   release versions stay used.
+"""
 
 from __future__ import annotations
 
