@@ -29,7 +29,7 @@ NO_AUTHORITY = "https://127.0.0.1:1/directory"
 NETWORK_HINT = "`network = true` below [test] lets it reach other hosts, including production"
 
 # All other keys of x-proa are switched off, including those that are added later.
-_HARMLESS_KEYS = ("domain", "check", "beside", "timeout")
+_HARMLESS_KEYS = ("domain", "check", "beside", "timeout", "job_timeout")
 
 
 def check(apps: Sequence[AppSettings]) -> None:

@@ -19,7 +19,7 @@ from pathlib import Path
 from proa import paths
 from proa.deploy import rolling
 from proa.deploy.rolling import Listener, Result
-from proa.progress import ignore
+from proa.progress import Report, ignore
 from proa.ssh.machines import Machine
 from proa.wire import app_backups
 from proa.wire.app_backups import PASSWORD
@@ -151,11 +151,11 @@ def without_temporary_login(task: Task, answers: Sequence[Outcome]) -> Task:
     return replace(task, credentials=password)
 
 
-def inspect(machines: Sequence[Machine], app: str) -> list[Outcome]:
+def inspect(machines: Sequence[Machine], app: str, note: Report) -> list[Outcome]:
     """Return each machine's repository and keys."""
     question = Task(action=Action.INSPECT, name=app)
     with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda m: m.perform(question, ignore, ignore), machines))
+        answers = list(pool.map(lambda m: m.perform(question, ignore, note), machines))
     for machine, answer in zip(machines, answers, strict=True):
         if not answer.is_good:
             raise UserError(f"{machine.name}: {answer.reason}", hint=answer.hint or None)

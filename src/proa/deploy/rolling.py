@@ -22,7 +22,10 @@ from proa.wire.apps import Action, Outcome, Task
 from proa.wire.architecture import AMD64
 from proa.wire.errors import ErrorKind, UserError
 
-LOST_HINT = "the machine finishes or undoes the change by itself; `proa apps` shows the result"
+_KILL_HINT = """\
+to end a job, run this on the machine; the commands that wait there then run, even stopped ones:
+sudo docker kill $(sudo docker ps -q -f label=com.docker.compose.project={}\
+ -f label=com.docker.compose.oneoff=True)"""
 
 
 @dataclass(frozen=True)
@@ -75,7 +78,7 @@ def plan(
 ) -> list[Result]:
     """Return what a deployment would change on each machine."""
     task = replace(
-        sync_revision(machines, task), action=Action.PLAN, architectures=_mixed(machines)
+        sync_revision(machines, task, listener), action=Action.PLAN, architectures=_mixed(machines)
     )
     return [perform(machine, task, listener, bundle) for machine in machines]
 
@@ -87,7 +90,7 @@ def deploy(
 
     The digest of a tag covers all its architectures. Other images are built once for each.
     """
-    task = sync_revision(machines, task)
+    task = sync_revision(machines, task, listener)
     _check_images(machines, task, bundle, listener)
 
     def deploy_to(machine: Machine, earlier: Sequence[Result]) -> Result:
@@ -157,7 +160,7 @@ def send_secrets(
     machines: Sequence[Machine], task: Task, bundle: Bundle, listener: Listener
 ) -> list[Result]:
     """Give machines the files and keys that their declarations need. If one gets worse, stop."""
-    task = replace(sync_revision(machines, task), action=Action.SECRETS, variables={})
+    task = replace(sync_revision(machines, task, listener), action=Action.SECRETS, variables={})
     results = []
     for machine in machines:
         results.append(perform(machine, task, listener, bundle))
@@ -181,8 +184,28 @@ def rollback(
     return _in_turn(machines, return_on, listener)
 
 
+def cancel(machines: Sequence[Machine], name: str, listener: Listener) -> list[Result]:
+    """End the change of an application on each machine."""
+    task = Task(action=Action.CANCEL, name=name, user=user())
+    results = []
+    for machine in machines:
+        with listener.working(machine.name) as progress:
+            outcome = machine.perform(task, progress, listener.note)
+        if not outcome.name:  # it cannot read the task
+            reason = "the release of this machine is too old to cancel a change"
+            outcome = replace(outcome, name=name, reason=reason, hint=_KILL_HINT.format(name))
+        results.append(Result(machine.name, task.action, outcome))
+        listener.done(results[-1])
+    return results
+
+
 def second_databases(
-    machines: Sequence[Machine], task: Task, bundle: Bundle, *, runs_elsewhere: bool
+    machines: Sequence[Machine],
+    task: Task,
+    bundle: Bundle,
+    listener: Listener,
+    *,
+    runs_elsewhere: bool,
 ) -> tuple[list[str], tuple[str, ...]]:
     """Return the machines on which a deployment would start another database behind its domain.
 
@@ -192,7 +215,7 @@ def second_databases(
         return [], ()
     question = Task(action=Action.INSPECT, name=task.name)
     with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda m: m.perform(question, ignore, ignore), machines))
+        answers = list(pool.map(lambda m: m.perform(question, ignore, listener.note), machines))
     pairs = list(zip(machines, answers, strict=True))
     running = [machine for machine, answer in pairs if answer.previous]
     empty = [machine.name for machine, answer in pairs if not answer.previous]
@@ -201,17 +224,17 @@ def second_databases(
     if not empty:
         return [], ()
     asked = (running or machines)[0]
-    plan = asked.perform(replace(task, action=Action.PLAN), ignore, ignore, bundle.archive)
+    plan = asked.perform(replace(task, action=Action.PLAN), ignore, listener.note, bundle.archive)
     return (empty, plan.databases) if plan.urls and plan.databases else ([], ())
 
 
-def sync_revision(machines: Sequence[Machine], task: Task) -> Task:
+def sync_revision(machines: Sequence[Machine], task: Task, listener: Listener) -> Task:
     """Return the task with a revision number, options and keys that suit all machines."""
     if len(machines) == 1:
         return task
     question = Task(action=Action.INSPECT, name=task.name)
     with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda m: m.perform(question, ignore, ignore), machines))
+        answers = list(pool.map(lambda m: m.perform(question, ignore, listener.note), machines))
     keys: dict[str, str] = {}
     for machine, answer in zip(machines, answers, strict=True):
         if not answer.is_good:
@@ -232,14 +255,9 @@ def perform(
 ) -> Result:
     """Let a machine do a task, and tell the listener."""
     archive = bundle.archive if bundle else None
+    task = replace(task, user=task.user or user())
     with listener.working(machine.name) as progress:
-        try:
-            outcome = machine.perform(task, progress, listener.note, archive)
-        except Lost as error:
-            raise Lost(error.message, hint=LOST_HINT, kind=error.kind) from None
-        except KeyboardInterrupt:
-            message = f"stopped while {machine.name} was working"
-            raise Lost(message, hint=LOST_HINT, kind=ErrorKind.INTERRUPTED) from None
+        outcome = machine.perform(task, progress, listener.note, archive)
     result = Result(machine.name, task.action, outcome)
     listener.done(result)
     return result
@@ -296,8 +314,6 @@ def _undo(
         try:
             undone.append(perform(machine, task, listener))
         except Lost as error:  # the other machines must still return
-            if error.kind is ErrorKind.INTERRUPTED:
-                raise
             listener.note(f"{error.message}, so it may still run revision {outcome.revision}")
     return undone
 

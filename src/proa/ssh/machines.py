@@ -14,7 +14,7 @@ import tempfile
 import threading
 from collections.abc import Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import IO, cast
 
@@ -86,6 +86,10 @@ class Address:
 
 class Lost(UserError):
     """The connection has ended before the machine has reported an outcome."""
+
+
+class Interrupted(UserError):
+    """The owner has pressed Ctrl-C before the machine has reported an outcome."""
 
 
 class Machine:
@@ -168,7 +172,23 @@ class Machine:
     def perform(
         self, task: Task, progress: Report, note: Report, archive: Path | None = None
     ) -> Outcome:
-        """Let the machine do a task. Once it has the files, it does not need the connection."""
+        """Let the machine do a task. Once it has begun and has the files, it goes on by itself."""
+        task = replace(task, can_resend=True)
+        while True:
+            events = apps.Events(progress, note)
+            try:
+                outcome = self._attempt(task, events, archive)
+            except Lost as error:
+                error.hint = apps.fate(task, events.stage, "proa")
+                raise
+            except KeyboardInterrupt:
+                message = f"stopped before {self.name} had finished"
+                hint = apps.fate(task, events.stage, "proa")
+                raise Interrupted(message, hint=hint, kind=ErrorKind.INTERRUPTED) from None
+            if events.stage is not apps.Stage.READY:
+                return outcome
+
+    def _attempt(self, task: Task, events: apps.Events, archive: Path | None) -> Outcome:
         command = self.command([apps.TASK_PROGRAM])
         with (
             tempfile.TemporaryFile() as errors,
@@ -181,7 +201,7 @@ class Machine:
             sender = threading.Thread(target=_send, args=(stream, task, archive), daemon=True)
             sender.start()
             try:
-                outcome = apps.follow(cast(IO[bytes], ssh.stdout), progress, note)
+                outcome = events.follow(cast(IO[bytes], ssh.stdout))
                 status = 0 if outcome else ssh.wait()
             finally:
                 ssh.kill()

@@ -10,6 +10,7 @@ _SUMMARIES = {
     "exec": "run a command in a service's container",
     "history": "show the revisions, with their verdicts and changes",
     "rollback": "return to the previous revision; with --with-data, also to its data",
+    "cancel": "end the deployment or job that is running, and return to the previous revision",
     "backup": "make a backup now, and list the backups",
     "drill": "restore the newest backup into an isolated copy, and check it",
     "restore": "bring back the data and revision of a backup",

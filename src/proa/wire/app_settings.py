@@ -50,6 +50,8 @@ class Settings:
     """Whether a new container starts while the old one still serves."""
     timeout: int = 0
     """Seconds until the services must be ready, or 0 for the default."""
+    job_timeout: int = 3 * 3600
+    """Seconds that each job may take."""
     acme_directory: str = ""
     """The certificate authority, if it is not Let's Encrypt."""
     auto_update: bool = False
@@ -150,6 +152,14 @@ def _seconds(value: object) -> int:
     return int(match[1]) * (60 if match[2] == "m" else 1)
 
 
+def _job_seconds(value: object) -> int:
+    match = re.fullmatch(r"([1-9][0-9]{0,4})([smh]?)", str(value))
+    seconds = int(match[1]) * {"h": 3600, "m": 60}.get(match[2], 1) if match else 0
+    if not 0 < seconds <= 7 * 86400:
+        raise ValueError(f"{value!r} is not a time like 90s, 10m or 6h, of at most a week")
+    return seconds
+
+
 def _https_url(value: object) -> str:
     if not re.fullmatch(r"https://[A-Za-z0-9.:-]+(/[\w./~-]*)?", str(value), re.ASCII):
         raise ValueError(f"{value!r} is not an https URL")
@@ -161,6 +171,7 @@ _READERS: Mapping[str, Callable[[object], Any]] = {
     "check": _path,
     "beside": _flag,
     "timeout": _seconds,
+    "job_timeout": _job_seconds,
     "acme_directory": _https_url,
     "auto_update": _flag,
     "exclude": _excluded,

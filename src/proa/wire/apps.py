@@ -58,6 +58,21 @@ class Action(StrEnum):
     BACKUP = "backup"
     RESTORE = "restore"
     DRILL = "drill"
+    CANCEL = "cancel"  # end the change of the application that runs now
+
+
+CHANGE_NOTHING = (Action.INSPECT, Action.PLAN, Action.OPEN_BACKUPS, Action.LIST_BACKUPS)
+CANCELLABLE = (Action.PLAN, Action.DEPLOY, Action.SECRETS, Action.ROLLBACK)
+
+
+class Stage(StrEnum):
+    """How far a task has come, which decides what happens if its client goes away."""
+
+    SENT = "sent"  # the machine has not told yet; those of 0.3.0 never do
+    WAITING = "waiting"  # it would be dropped
+    QUEUED = "queued"  # it waits, and would run later
+    READY = "ready"  # its wait is over, and the client must send it again
+    BEGUN = "begun"
 
 
 class Risk(StrEnum):
@@ -140,6 +155,8 @@ class Task:
     """The backup to restore, or the snapshot to roll back to. By default, the newest one."""
     confirmed: bool = False
     """Whether a restore may replace data, or the owner has named the repository to open."""
+    can_resend: bool = False
+    """Whether the client understands :attr:`Stage.READY`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -159,6 +176,7 @@ class Outcome:
     output: tuple[str, ...] = field(default=(), repr=False)
     """The last lines of the application or of Compose, which can contain secrets."""
     changes: tuple[str, ...] = ()
+    """For :attr:`Action.CANCEL`: what was cancelled, if anything."""
     urls: tuple[str, ...] = ()
     addresses: tuple[str, ...] = ()
     """The machine's own, for DNS records."""
@@ -244,22 +262,57 @@ def backup_summary(action: Action, outcome: Outcome) -> str:
     return sentence
 
 
-def follow(
-    lines: Iterable[bytes], progress: Callable[[str], None], note: Callable[[str], None]
-) -> Outcome | None:
-    """Pass on the events of a task. Return its outcome, or None if the lines end before it."""
-    for line in lines:
-        try:
-            event = dict(json.loads(line))
-        except (ValueError, TypeError):
-            continue  # a login script has printed it
-        if "outcome" in event:
-            return _load_outcome(event["outcome"])
-        if "note" in event:
-            note(printable(event["note"]))
-        if "progress" in event:
-            progress(printable(event["progress"]))
-    return None
+def cancel_summary(outcome: Outcome) -> str:
+    """Say in a sentence what a cancellation has done."""
+    if not outcome.is_good:
+        return outcome.reason
+    if not outcome.changes:
+        return f"{outcome.name} is not being changed"
+    runs = f"revision {outcome.revision} runs" if outcome.revision else "no revision runs"
+    return f"{outcome.changes[0]} is cancelled; {runs}"
+
+
+class Events:
+    """Passes on the events of a task, and knows its ``stage``."""
+
+    def __init__(self, progress: Callable[[str], None], note: Callable[[str], None]) -> None:
+        self._progress = progress
+        self._note = note
+        self.stage = Stage.SENT
+
+    def follow(self, lines: Iterable[bytes]) -> Outcome | None:
+        """Return the outcome, or None if the lines end before it."""
+        for line in lines:
+            try:
+                event = dict(json.loads(line))
+            except (ValueError, TypeError):
+                continue  # a login script has printed it
+            if "outcome" in event:
+                return _load_outcome(event["outcome"])
+            if event.get("stage") in list(Stage):
+                self.stage = Stage(event["stage"])
+            if "note" in event:
+                self._note(printable(event["note"]))
+            if "progress" in event:
+                self._progress(printable(event["progress"]))
+        return None
+
+
+def fate(task: Task, stage: Stage, command: str) -> str:
+    """Say what happens to a task whose client has gone. ``command`` is proa or proactl."""
+    result = f"`{command} apps` shows the result"
+    if stage in (Stage.WAITING, Stage.READY):
+        return "the task had not begun, and is dropped; it will not run later"
+    if task.action in CHANGE_NOTHING:
+        return "this task changes no application"
+    if stage is Stage.QUEUED:
+        return f"the machine still undoes the revision when its turn comes; {result}"
+    start = "the task may still run, and then" if stage is Stage.SENT else "the task has begun, and"
+    if task.action in (Action.BACKUP, Action.DRILL, Action.CANCEL):
+        return f"{start} the machine finishes it by itself; {result}"
+    if stage is Stage.BEGUN and task.action in CANCELLABLE:
+        result += f", and `{command} apps cancel {task.name}` ends it"
+    return f"{start} the machine finishes or undoes the change by itself; {result}"
 
 
 def dump_task(task: Task) -> bytes:

@@ -7,7 +7,7 @@ import pytest
 
 from proa.deploy import rolling
 from proa.deploy.bundle import Bundle
-from proa.ssh.machines import Lost
+from proa.ssh.machines import Interrupted, Lost
 from proa.wire.apps import Action, Outcome, Pin, Task
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.health import Verdict
@@ -100,8 +100,8 @@ def test_the_others_return_if_a_machine_is_lost_during_its_turn():
 
 def test_ctrl_c_starts_no_further_change():
     first = Machine("a")
-    with pytest.raises(Lost) as raised:
-        run(first, Machine("b", fault=KeyboardInterrupt()))
+    with pytest.raises(Interrupted) as raised:
+        run(first, Machine("b", fault=Interrupted("stopped", kind=ErrorKind.INTERRUPTED)))
     assert (raised.value.code, first.current) == (130, 2)
 
 

@@ -36,6 +36,7 @@ examples:
   proa apps history shop
   proa apps rollback shop                  return to the previous revision; data stays as it is
   proa apps rollback shop --with-data      also return to the data from before the deployment
+  proa apps cancel shop                    end a deployment or a job that hangs
   proa apps backup shop                    make a backup now, and list the backups
   proa apps drill shop                     restore the newest backup into a copy, and check it
   proa apps restore shop --on web-3        bring it back with its data, also to an empty machine
@@ -43,7 +44,7 @@ examples:
 """
 
 EXITS = {
-    0: "success; for exec, the status is that of the command",
+    0: "success; for exec, the status is that of the command; for cancel, also if nothing ran",
     ErrorKind.FAILED: "it has failed; the message says why",
     app_output.UNDONE: "the earlier revision does not work; a rollback is then undone",
     ErrorKind.WOULD_LOSE_DATA: "it would replace data, and was not confirmed",
@@ -216,7 +217,8 @@ def _roll_back_with_data(
         questions.append(rolling.perform(machine, task, printer))
         if not questions[-1].outcome.question:
             return questions[-1:]
-        progress.warn(printable(f"{machine.name}: {questions[-1].outcome.question}"))
+        if not args.yes:
+            progress.warn(printable(f"{machine.name}: {questions[-1].outcome.question}"))
         task = replace(task, revision=questions[-1].outcome.revision)
     if not args.yes:
         app_backups.confirm(args, "Roll back?", "to roll back with the data, add --yes")
@@ -227,6 +229,18 @@ def _roll_back_with_data(
         if not results[-1].outcome.is_good:
             break
     return results
+
+
+def _cancel(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
+    from proa.deploy import rolling
+    from proa.ssh import machines
+
+    printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
+    with machines.connected(addresses) as connected:
+        results = rolling.cancel(connected, args.app, printer)
+    if args.json:
+        options.show_json(printer.as_document(results))
+    return app_output.exit_status(results)
 
 
 def _remove(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
@@ -259,6 +273,7 @@ _ACTIONS: Mapping[str, Callable[[argparse.Namespace, Sequence[Address]], int]] =
     "exec": _exec,
     "history": _history,
     "rollback": _rollback,
+    "cancel": _cancel,
     "backup": app_backups.backup,
     "drill": app_backups.drill,
     "restore": app_backups.restore,

@@ -37,7 +37,9 @@ def before_deployment(
     if task is None or not task.repository:
         return []
     task = replace(task, confirmed=bool(args.backup), skip_backup=args.skip_backup)
-    return _open(machines, backups.inspect(machines, app), task, printer, may_fail=True)
+    return _open(
+        machines, backups.inspect(machines, app, printer.note), task, printer, may_fail=True
+    )
 
 
 def _vault(app: str) -> Vault:
@@ -83,7 +85,7 @@ def backup(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
     results: list[Result] = []
     listed: list[Result] = []
     with machines.connected(addresses) as connected:
-        answers = backups.inspect(connected, args.app)
+        answers = backups.inspect(connected, args.app, printer.note)
         pairs = list(zip(connected, answers, strict=True))
         for machine, answer in () if args.list else pairs:
             failed = []
@@ -142,7 +144,7 @@ def restore(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
         raise UserError("each machine is restored by itself", hint=hint, kind=ErrorKind.USAGE)
     printer = app_output.Printer([addresses[0].name], as_json=args.json)
     with machines.connected(addresses) as connected:
-        (answer,) = backups.inspect(connected, args.app)
+        (answer,) = backups.inspect(connected, args.app, printer.note)
         task = _task(Action.RESTORE, args, answer)
         task = replace(task, snapshot=args.snapshot, confirmed=args.yes)
         result = rolling.perform(connected[0], task, printer)
@@ -180,7 +182,7 @@ def _remember_restored(
     earlier = [a for a in machine_options.last(args, args.app) if not a.is_same_machine(restored)]
     for address in earlier:
         with contextlib.suppress(UserError), machines.connected([address]) as connected:
-            if backups.inspect(connected, args.app)[0].previous:
+            if backups.inspect(connected, args.app, printer.note)[0].previous:
                 serving.append(address.name)
     machine_options.remember(args.app, [restored], is_copy=bool(serving))
     if serving:

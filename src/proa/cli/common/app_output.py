@@ -127,6 +127,8 @@ def _offer(result: Result) -> str:
 
 def _sentence(result: Result) -> str:
     outcome = result.outcome
+    if result.action is Action.CANCEL:
+        return apps.cancel_summary(outcome)
     if result.action in _ABOUT_BACKUPS:
         return apps.backup_summary(result.action, outcome)
     if outcome.is_good and result.action is Action.PLAN:

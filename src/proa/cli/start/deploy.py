@@ -143,6 +143,9 @@ def _add_settings(group: argparse._ArgumentGroup) -> None:
     )
     group.add_argument("--timeout", metavar="TIME", help="how long a start may take, such as 10m")
     group.add_argument(
+        "--job-timeout", metavar="TIME", help="how long a job may take, such as 10m (default: 3h)"
+    )
+    group.add_argument(
         "--acme-directory", metavar="URL", help="the certificate authority (default: Let's Encrypt)"
     )
     group.add_argument(
@@ -265,7 +268,7 @@ def _check_databases(
     earlier = machine_options.last(args, task.name)
     runs_elsewhere = any(not any(map(old.is_same_machine, addresses)) for old in earlier)
     empty, services = rolling.second_databases(
-        machines, task, packed, runs_elsewhere=runs_elsewhere
+        machines, task, packed, printer, runs_elsewhere=runs_elsewhere
     )
     if not empty:
         return

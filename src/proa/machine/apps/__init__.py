@@ -21,7 +21,7 @@ once it has its files, and an automatic update begins at the switch.
 DIRECTORY = "/var/lib/proa/apps"
 """Has a directory for each application, which only root can enter."""
 BUSY = "/run/proa/apps-busy"
-"""Exists while an application is being changed."""
+"""Exists while an application is being changed, and describes the change."""
 
 DECLARED = "/etc/proa/apps"
 """Has a file for each cloud-config that declares applications."""

@@ -16,6 +16,7 @@ from dataclasses import replace
 from proa.machine import apps
 from proa.machine.apps import (
     acme,
+    cancellation,
     declaration,
     declared_state,
     proxy,
@@ -26,7 +27,8 @@ from proa.machine.apps import (
 )
 from proa.machine.apps.declaration import COMPOSE_FILE, Declaration
 from proa.machine.apps.declared_state import DeclaredState, Status, Step
-from proa.machine.apps.errors import FAILURES, Reporter, Unavailable
+from proa.machine.apps.errors import FAILURES, Cancelled, Reporter, Unavailable
+from proa.machine.apps.lock import Holder
 from proa.machine.apps.store import App, Revision
 from proa.machine.system import CONFIG_TRIAL
 from proa.machine.system.machine import System
@@ -105,7 +107,10 @@ def _follow(
         declared_state.save(app, replace(progress, status=Status.DONE, revision=0))
         reporter.note(f"{app.name} is no longer declared, and has stopped; its data stays")
     else:
-        outcome = _apply(app, app_declaration, pins, _begin(app, progress, fingerprint), reporter)
+        holder = Holder(title=f"the deployment of {app.name}", app=app.name, user=_USER)
+        with cancellation.allowed(app.system, holder):
+            progress = _begin(app, progress, fingerprint)
+            outcome = _apply(app, app_declaration, pins, progress, reporter)
         reporter.note(summary(replace(outcome, reason=declared_state.read(app).reason)))
     return declared_state.read(app).status
 
@@ -177,6 +182,9 @@ def _apply(
             secrets = {path: kept[path] for path in app_declaration.secrets}
             outcome = _deploy(app, app_declaration, secrets, pins, reporter)
             status = Status.DONE if outcome.is_good else Status(str(outcome.verdict))
+        except Cancelled as error:
+            outcome = trial.failure(outcome, error)
+            status = Status.INCONCLUSIVE  # so that no boot tries it again
         except FAILURES as error:
             outcome = trial.failure(outcome, error)
             is_refusal = isinstance(error, UserError) and not isinstance(error, Unavailable)

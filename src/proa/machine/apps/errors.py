@@ -27,6 +27,10 @@ class Unavailable(AppError):
     """A registry does not answer, or the disk is full. The revision is not to blame."""
 
 
+class Cancelled(UserError):
+    """The owner has cancelled the change. It is no AppError, so that no fallback hides it."""
+
+
 @dataclass(frozen=True)
 class Reporter:
     """Where a task sends texts for the owner. They contain no secrets."""

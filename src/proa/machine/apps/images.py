@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
 
-from proa.machine.apps import compose, engine
+from proa.machine.apps import cancellation, compose, engine
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Model
 from proa.machine.containers import docker
@@ -143,7 +143,8 @@ def release(app: App, needed: Iterable[Pin]) -> None:
 
 def _pull(system: System, name: str, platform: str = "") -> None:
     try:
-        docker.pull(system, name, platform)
+        with cancellation.killing_programs(system):
+            docker.pull(system, name, platform)
     except MachineError as error:
         kind = Unavailable if is_temporary(error.message, name) else AppError
         raise kind(f"cannot pull {name}: {error.message}") from None
@@ -170,7 +171,8 @@ def _build(app: App, builds: Model, reporter: Reporter) -> dict[str, Pin]:
     for name, service in builds["services"].items():
         reporter.progress(f"building {name}")
         project = {**builds, "services": {name: {**service, "image": temporary}}}
-        result = compose.run(app, project, "--progress=plain", "build", seconds=_BUILD_SECONDS)
+        with cancellation.killing_programs(app.system):
+            result = compose.run(app, project, "--progress=plain", "build", seconds=_BUILD_SECONDS)
         image = describe(app.system, temporary) if result.code == 0 else None
         if image is None:
             raise AppError(f"cannot build {name}", output=result.output)

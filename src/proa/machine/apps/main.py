@@ -1,7 +1,7 @@
 """The program that changes applications.
 
 * ``task`` reads a task from standard input, and prints events as lines of JSON.
-  /usr/lib/proa/app-task runs it in a unit, so that it continues if nobody listens any more.
+  /usr/lib/proa/app-task runs it in a unit, so that once begun, it does not need its client.
 * ``declared`` follows the entries of ``proa.apps``.
 * ``recover`` undoes interrupted deployments, and starts the proxy of this release.
 * ``backup`` makes the backups and restore drills that are due.
@@ -11,17 +11,17 @@
 from __future__ import annotations
 
 import contextlib
-import json
-import os
 import sys
-from dataclasses import asdict, replace
+from dataclasses import replace
 from typing import IO
 
 from proa.machine.apps import (
+    cancellation,
     data_rollback,
     declared,
     declared_state,
     engine,
+    lock,
     proxy,
     secret_files,
     store,
@@ -32,19 +32,30 @@ from proa.machine.apps import (
 )
 from proa.machine.apps.backup import changes, drill, nightly, record
 from proa.machine.apps.backup import tasks as backup_tasks
+from proa.machine.apps.client import Client
 from proa.machine.apps.data import boot, snapshots, volumes
-from proa.machine.apps.errors import FAILURES, Reporter
+from proa.machine.apps.errors import FAILURES, AppError, Reporter
+from proa.machine.apps.lock import Holder
 from proa.machine.apps.store import App
 from proa.machine.system.machine import System, system_from_environment
 from proa.machine.system.progress import ignore
 from proa.wire import apps
 from proa.wire.apps import Action, Outcome, Task
 
-_CHANGE_NOTHING = (Action.INSPECT, Action.PLAN, Action.OPEN_BACKUPS, Action.LIST_BACKUPS)
 _WITHOUT_LOCK = (Action.OPEN_BACKUPS, Action.LIST_BACKUPS, Action.BACKUP, Action.DRILL)
 """A slow repository must block nothing else. A backup takes the lock only for its snapshot."""
 _MAY_BE_FIRST = (Action.PLAN, Action.DEPLOY, Action.RESTORE)
 """The actions that need Docker on a machine that has no containers yet."""
+_TITLES = {
+    Action.INSPECT: "inspection",
+    Action.PLAN: "dry run",
+    Action.DEPLOY: "deployment",
+    Action.SECRETS: "deployment",
+    Action.CERTIFY: "certificate request",
+    Action.UNDO: "rollback",
+    Action.ROLLBACK_WITH_DATA: "data rollback",
+    Action.REMOVE: "removal",
+}
 _TRY_AGAIN = 75
 """Exit status of ``declared`` during an outage. systemd then starts it again."""
 
@@ -53,20 +64,20 @@ def main() -> int:
     """Run the command that the argument names."""
     system = system_from_environment()
     if sys.argv[1:] == ["task"]:
-        outcome = serve(system, sys.stdin.buffer, _Events().reporter)
-        _send({"outcome": asdict(outcome)})
+        client = Client(system, sys.stdin.fileno(), sys.stdout.fileno())
+        client.finish(serve(system, client))
         return 0
+    quiet = Reporter(progress=ignore, note=_log)
     if sys.argv[1:] in (["backup"], ["upload"]):
-        quiet = Reporter(progress=ignore, note=_log)
         if nightly.run(system, quiet, only_snapshots=sys.argv[1] == "upload"):
             summary.report_soon(system)
         return 0
     reporter = Reporter(progress=_log, note=_log)
     try:
         if sys.argv[1:] == ["declared"]:
-            return 0 if _follow_declarations(system) else _TRY_AGAIN
+            return 0 if _follow_declarations(system, quiet) else _TRY_AGAIN
         boot.wait_for_mounts(system)
-        with store.exclusive(system, _log):
+        with lock.exclusive(system, Holder(title=lock.RECOVERY), quiet):
             trial.complete(system, reporter)
             trial.recover(system, reporter)
             proxy.sync(system)
@@ -79,9 +90,8 @@ def main() -> int:
     return 0
 
 
-def _follow_declarations(system: System) -> bool:
-    reporter = Reporter(progress=ignore, note=_log)
-    with store.exclusive(system, _log):
+def _follow_declarations(system: System, reporter: Reporter) -> bool:
+    with lock.exclusive(system, Holder(title="the check of the declared applications"), reporter):
         trial.recover(system, reporter)
         before = list(map(declared_state.read, store.all_apps(system)))
         is_complete = declared.run(system, reporter)
@@ -91,29 +101,62 @@ def _follow_declarations(system: System) -> bool:
     return is_complete
 
 
-def serve(system: System, stream: IO[bytes], reporter: Reporter) -> Outcome:
-    """Do the task in a stream."""
+def serve(system: System, client: Client) -> Outcome:
+    """Do the task of a client."""
     outcome = Outcome(name="")
+    reporter = client.reporter
     try:
-        task = apps.load_task(stream.readline())
-        outcome = Outcome(name=task.name, previous=App(system, task.name).state().current)
-        wait_for_system(system, reporter)
-        if task.action in _MAY_BE_FIRST:
-            engine.start_docker(system, reporter)
+        task = client.read_task()
         app = App(system, task.name)
-        try:
-            if task.action in _WITHOUT_LOCK:
-                return backup_tasks.perform(app, task, reporter)
-            with store.exclusive(system, reporter.progress):
-                trial.recover(system, reporter)
-                outcome = _perform(app, task, stream, reporter)
+        outcome = Outcome(name=task.name, previous=app.state().current)
+        if task.action is Action.CANCEL:
+            client.begin()
+            return cancellation.cancel(app, task.user or "root", reporter)
+        wait_for_system(system, client.while_waiting)
+        with contextlib.ExitStack() as at_end:
+            with _turn(app, task, client.while_waiting):
+                client.begin()
+                if task.action not in apps.CHANGE_NOTHING:
+                    at_end.callback(updates.schedule, system)
+                    at_end.callback(summary.report_soon, system)
+                if task.action in _WITHOUT_LOCK:
+                    return backup_tasks.perform(app, task, reporter)
+                if task.action is Action.UNDO and app.state().current != outcome.previous:
+                    raise AppError("another command has changed it meanwhile")
+                outcome = _perform_with_lock(app, task, client)
             return _with_earlier_data(app, task, outcome, reporter)
-        finally:
-            if task.action not in _CHANGE_NOTHING:
-                summary.report_soon(system)
-                updates.schedule(system)
     except FAILURES as error:
         return trial.failure(outcome, error)
+
+
+def _turn(app: App, task: Task, reporter: Reporter) -> contextlib.AbstractContextManager[None]:
+    """Wait until a task can begin. The result holds the lock if the task needs it throughout."""
+    if task.action not in _WITHOUT_LOCK:
+        return lock.exclusive(app.system, _holder(task), reporter)
+    if task.action is Action.BACKUP:
+        lock.wait_until_free(app.system, reporter)
+    elif task.action is Action.DRILL:
+        drill.wait_for_others(app.system, reporter)
+    return contextlib.nullcontext()
+
+
+def _holder(task: Task) -> Holder:
+    return Holder(
+        title=f"the {_TITLES.get(task.action, task.action)} of {task.name}",
+        app=task.name,
+        user=task.user,
+        is_change=task.action not in apps.CHANGE_NOTHING,
+    )
+
+
+def _perform_with_lock(app: App, task: Task, client: Client) -> Outcome:
+    if task.action in _MAY_BE_FIRST:
+        engine.start_docker(app.system, client.reporter)
+    trial.recover(app.system, client.reporter)
+    with contextlib.ExitStack() as stack:
+        if task.action in apps.CANCELLABLE:
+            stack.enter_context(cancellation.allowed(app.system, _holder(task)))
+        return _perform(app, task, client.stream, client.reporter)
 
 
 def wait_for_system(system: System, reporter: Reporter) -> None:
@@ -166,26 +209,6 @@ def _with_earlier_data(app: App, task: Task, outcome: Outcome, reporter: Reporte
         snapshot=record.last_snapshot(app, current) if is_sent else "",
         has_snapshot=bool(kept) if outcome.is_good else outcome.has_snapshot,
     )
-
-
-class _Events:
-    """Sends progress and notes to the workstation, without repetitions."""
-
-    def __init__(self) -> None:
-        self._last = ""
-        self.reporter = Reporter(self._progress, lambda text: _send({"note": text}))
-
-    def _progress(self, text: str) -> None:
-        if text != self._last:
-            self._last = text
-            _send({"progress": text})
-
-
-def _send(event: dict[str, object]) -> None:
-    data = json.dumps(event).encode() + b"\n"
-    with contextlib.suppress(OSError):  # the connection is lost, and the task goes on
-        while data:
-            data = data[os.write(1, data) :]
 
 
 def _log(text: str) -> None:

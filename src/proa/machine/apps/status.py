@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from proa.machine.apps import (
     containers,
     declared_state,
+    lock,
     model,
     proxy,
     readiness,
@@ -39,6 +40,8 @@ class AppView:
     """The domains that have no certificate yet."""
     deployed: float
     """When, in seconds since 1970."""
+    changing_since: float | None
+    """When the change began that is running now."""
     backed_up: float | None
     """When the last backup succeeded: 0 if none has, and None if backups are off."""
     backup_problem: str
@@ -48,7 +51,7 @@ class AppView:
     drill_problem: str
     """Why the last one has failed."""
     detail: str
-    """The problem, or else the URLs, for people."""
+    """The running change, and the problem or else the URLs, for people."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,7 +72,10 @@ class RevisionView:
 
 def gather(system: System) -> list[AppView]:
     """Return the applications with their health now."""
-    return [_view(app, app.revisions()) for app in store.all_apps(system) if is_listed(app)]
+    names = {app.name for app in store.all_apps(system) if is_listed(app)}
+    holder = lock.current_holder(system)
+    changes = {holder.app: holder} if holder and holder.app and holder.is_change else {}
+    return [_view(App(system, name), changes.get(name)) for name in sorted({*names, *changes})]
 
 
 def is_listed(app: App) -> bool:
@@ -79,16 +85,17 @@ def is_listed(app: App) -> bool:
     return bool(app.revisions()) and not declared_state.is_stopped(app)
 
 
-def _view(app: App, revisions: list[Revision]) -> AppView:
+def _view(app: App, change: lock.Holder | None) -> AppView:
+    revisions = app.revisions()
     current = app.current()
     declaration_problem = declared_state.problem(app)
     update_problem = updates.problem(app)
-    if app.state().trial:
+    if app.state().trial or (change and current is None):
         health = AppHealth.CHANGING
         problem = ""
     elif current is None:
         health = AppHealth.WAITING if declared_state.is_waiting(app) else AppHealth.FAILED
-        problem = declaration_problem or revisions[-1].reason
+        problem = declaration_problem or (revisions[-1].reason if revisions else "")
     else:
         problem = _problem(app, current)
         health = AppHealth.UNHEALTHY if problem else AppHealth.HEALTHY
@@ -103,6 +110,7 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
     drill_problem = backups.drill_problem if backups else ""
     about_drill = drill_problem or (drill.describe(app.system.now()) if drill else "")
     remarks = (", ".join(shown), not_deployed, update_problem, backup_problem, about_drill)
+    detail = problem or "; ".join(filter(None, remarks))
     return AppView(
         name=app.name,
         revision=current.number if current else 0,
@@ -116,7 +124,8 @@ def _view(app: App, revisions: list[Revision]) -> AppView:
         backup_problem=backup_problem,
         drill=drill,
         drill_problem=drill_problem,
-        detail=problem or "; ".join(filter(None, remarks)),
+        changing_since=change.since if change else None,
+        detail=f"{change.describe()}; {detail}".removesuffix("; ") if change else detail,
         deployed=(current or revisions[-1]).time if revisions else 0,
     )
 

@@ -17,9 +17,8 @@ A revision is complete on disk before anything switches to it, and the one write
 
 from __future__ import annotations
 
-import contextlib
 import json
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from contextlib import AbstractContextManager
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -28,7 +27,6 @@ from typing import Any
 from proa.machine import apps
 from proa.machine.system import disk, file_locks
 from proa.machine.system.machine import System
-from proa.machine.system.progress import Report
 from proa.wire import app_settings
 from proa.wire.app_settings import Settings
 from proa.wire.apps import Pin, known_fields, load_pins
@@ -222,20 +220,6 @@ def all_apps(system: System) -> list[App]:
     """Return the applications that have been deployed here, including removed ones."""
     directories = disk.listing(system.path(apps.DIRECTORY), "[a-z0-9]*")
     return [App(system, path.name) for path in directories if disk.listing(path, "state.json")]
-
-
-@contextlib.contextmanager
-def exclusive(system: System, progress: Report) -> Iterator[None]:
-    """Wait until no other application is being changed: a verdict is about the whole machine."""
-    with contextlib.ExitStack() as stack:
-        try:
-            stack.enter_context(locked(system, "apps", wait=False))
-        except BlockingIOError:
-            progress("waiting for another change of an application")
-            stack.enter_context(locked(system, "apps"))
-        system.path(apps.BUSY).touch()
-        stack.callback(system.path(apps.BUSY).unlink, missing_ok=True)
-        yield
 
 
 def locked(system: System, name: str, *, wait: bool = True) -> AbstractContextManager[object]:

@@ -7,15 +7,16 @@ one, or whatever a power cut has left.
 from __future__ import annotations
 
 import math
-import secrets
 import threading
 from collections.abc import Callable, Collection, Sequence
 
 from proa.machine.apps import (
     caddy,
+    cancellation,
     compose,
     containers,
     initial_files,
+    jobs,
     model,
     network,
     proxy,
@@ -32,7 +33,6 @@ from proa.machine.containers import docker
 
 _DRAIN_SECONDS = 30
 _HOLD_FOR_JOB_SECONDS = 30
-_JOB_SECONDS = 3 * 3600
 _START_SECONDS = 3600
 
 
@@ -74,14 +74,14 @@ class Switch:
         initial_files.follow(self._app, self._revision, self._reporter)
         if model.behind_proxy(self._revision):
             network.ensure(self._app)
-        jobs = model.jobs(self._revision.model)
-        paused = self._pause_workers(runs_jobs=with_jobs and bool(jobs))
+        job_names = model.jobs(self._revision.model)
+        paused = self._pause_workers(runs_jobs=with_jobs and bool(job_names))
         if self._protection.upgrades:
             self._upgrade()
         for stage in model.stages(self._revision.model):
-            for name in sorted(jobs.intersection(stage)) if with_jobs else ():
+            for name in sorted(job_names.intersection(stage)) if with_jobs else ():
                 self._run_job(name)
-            self._start_missing(set(stage) - jobs - paused)
+            self._start_missing(set(stage) - job_names - paused)
         self._stop_removed()
         self._wait(self._needed.intersection(self._started), with_requests=True)
         self.open()
@@ -233,7 +233,8 @@ class Switch:
         self._stop(self._containers)
         self._was_stopped = True
         self._protection.begin(self._reporter)
-        with self._protection.converting():
+        uninterrupted = cancellation.forbidden(self._system, "its database is being converted")
+        with uninterrupted, self._protection.converting():
             for planned in self._protection.upgrades:
                 name = planned.service
                 self._up([name], self._addresses([name], keep=True), "--no-start")
@@ -243,18 +244,13 @@ class Switch:
     def _run_job(self, name: str) -> None:
         self._protection.begin(self._reporter)
         self._reporter.progress(f"running {name}")
-        container = f"{self._app.name}-{name}-{secrets.token_hex(3)}"
-        options = ("--rm", "--no-deps", "--no-TTY", f"--name={container}")
         timer = threading.Timer(_HOLD_FOR_JOB_SECONDS, self._serve_again)
         timer.start()
         try:
-            project = self._model({})
-            result = compose.run(self._app, project, "run", *options, name, seconds=_JOB_SECONDS)
+            jobs.run(self._app, self._model({}), name, self._revision.settings.job_timeout)
         finally:
             timer.cancel()
             timer.join()
-        if result.code != 0:
-            raise AppError(f"{name} exited with status {result.code}", output=result.output)
 
     def _serve_again(self) -> None:
         """Let the old revision answer during a long job. Its first request keeps the data."""
@@ -273,6 +269,7 @@ class Switch:
         self._containers = containers.find(self._app)
 
     def _start_services(self, names: Sequence[str]) -> None:
+        cancellation.check(self._system)
         self._reporter.progress(f"starting {', '.join(names)}")
         beside = [name for name in names if self._starts_beside(name)]
         in_place = [name for name in names if name not in beside]
@@ -379,6 +376,7 @@ class Switch:
         """Wait until these services are ready, and have run for ``age`` seconds."""
         began = self._system.monotonic()
         while not unless():
+            cancellation.check(self._system)
             problems = self._problems(names, with_requests=with_requests)
             for container, problem in problems:
                 if problem.is_final:

@@ -11,8 +11,10 @@ import contextlib
 from dataclasses import replace
 
 from proa.machine.apps import (
+    cancellation,
     containers,
     images,
+    lock,
     model,
     network,
     proxy,
@@ -24,7 +26,7 @@ from proa.machine.apps import (
 from proa.machine.apps.backup import changes as backups
 from proa.machine.apps.data import boot, gate, protection, snapshots, upgrade, volumes
 from proa.machine.apps.data.protection import Protection
-from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
+from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter, Unavailable
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.health import observe
@@ -105,13 +107,16 @@ def _judge(
 ) -> Outcome:
     previous = app.state().current
     outcome = Outcome(name=app.name, revision=revision.number, previous=previous)
+    cancellation.check(app.system)
     app.save(revision)
     app.change_state(trial=revision.number, highest=max(app.state().highest, revision.number))
     after: Condition = {}
     try:
         switch = _switch(app, revision, image_info, reporter, protected, with_jobs=with_jobs)
         switch.watch()
-        after = _settle(app, before, reporter)
+        settled = _settle(app, before, reporter)
+        cancellation.forbid(app.system, "the revision has its verdict already")
+        after = settled
         judgement = health.judge(before, after, change=Change.CONFIGURATION)
         if judgement.verdict is Verdict.GOOD:
             protected.give_up()
@@ -124,6 +129,7 @@ def _judge(
     if outcome.is_good:
         _finish(app, switch, reporter)
         return outcome
+    lock.update(app.system, blocker="the revision is being rolled back already")
     reporter.progress(f"returning to revision {previous}" if previous else "stopping it")
     app.change_state(is_serving=False)
     with contextlib.suppress(*FAILURES):  # a later revision gets its unnamed volumes
@@ -157,6 +163,8 @@ def failure(outcome: Outcome, error: Exception, verdict: Verdict | None = None) 
     """Return an outcome with the reason of an error."""
     if not isinstance(error, UserError):
         return replace(outcome, verdict=verdict and Verdict.INCONCLUSIVE, reason=str(error))
+    if isinstance(error, Cancelled):  # the revision is not to blame
+        verdict = verdict and Verdict.INCONCLUSIVE
     output = error.output if isinstance(error, AppError) else ()
     hint = error.hint or ""
     return replace(outcome, verdict=verdict, reason=error.message, hint=hint, output=output)

@@ -34,7 +34,6 @@ def run(options: argparse.Namespace, perform: Callable[[Task], Outcome]) -> Outc
         name=check_name(options.app),
         repository=repository,
         credentials={**app_backups.from_environment(repository, os.environ, _read), **login},
-        user=os.environ.get("SUDO_USER", "root"),
     )
     if options.action == "restore":
         task = replace(
@@ -61,12 +60,12 @@ def _restore(
 
 
 def confirm(outcome: Outcome, options: argparse.Namespace, prompt: str, hint: str) -> None:
-    """Show the question of an outcome. Raise :class:`MachineError` unless the owner agrees."""
+    """Without ``--yes``, ask a question. Raise :class:`MachineError` unless the owner agrees."""
     from proa.wire.text import printable
 
-    log(printable(outcome.question))
     if options.yes:
         return
+    log(printable(outcome.question))
     if not options.json and sys.stdin.isatty():
         print(f"{prompt} [y/N] ", end="", file=sys.stderr, flush=True)
         if sys.stdin.readline().strip().lower() in ("y", "yes"):

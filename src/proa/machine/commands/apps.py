@@ -29,12 +29,15 @@ examples:
   proactl apps history shop
   sudo proactl apps rollback shop      return to the previous revision; data stays as it is
   sudo proactl apps rollback shop --with-data
+  sudo proactl apps cancel shop        end a deployment or a job that hangs
   sudo proactl apps backup shop        make a backup now, and list the backups
   sudo proactl apps drill shop         restore the newest backup into a copy, and check it
   sudo proactl apps restore shop --snapshot 4f1c09be
   sudo proactl apps remove shop        stop it; its volumes stay
 
 With --from, set RESTIC_PASSWORD and the other variables that restic needs.
+`cancel` exits with 0 once no change of the application runs, and with 1 if it must not interrupt
+the change.
 """
 
 
@@ -62,6 +65,8 @@ def run(system: System, options: argparse.Namespace) -> int:
         return _list(system, options)
     if options.action in ("backup", "restore", "drill"):
         return app_backups.show(app_backups.run(options, _in_unit), options, _print_table)
+    if options.action == "cancel":  # a first deployment may have no revision yet
+        return _cancel(options)
     app = _existing(system, options.app)
     match options.action:
         case "history":
@@ -170,20 +175,41 @@ def _in_unit(task: Task) -> Outcome:
 
     from proa.wire import apps
 
-    with subprocess.Popen(
-        [apps.TASK_PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE
-    ) as unit:
-        assert unit.stdin and unit.stdout  # noqa: S101
-        unit.stdin.write(apps.dump_task(task))
-        unit.stdin.close()
-        try:
-            outcome = apps.follow(unit.stdout, log, log)
-        except KeyboardInterrupt:
-            log("proactl: the change goes on; `proactl apps` shows the result")
-            raise SystemExit(130) from None
+    task = replace(task, user=os.environ.get("SUDO_USER", "root"), can_resend=True)
+    while True:
+        events = apps.Events(log, log)
+        with subprocess.Popen(
+            [apps.TASK_PROGRAM], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+        ) as unit:
+            assert unit.stdin and unit.stdout  # noqa: S101
+            try:
+                unit.stdin.write(apps.dump_task(task))
+                unit.stdin.close()
+                outcome = events.follow(unit.stdout)
+            except KeyboardInterrupt:
+                log(f"proactl: stopped\n  {apps.fate(task, events.stage, 'proactl')}")
+                raise SystemExit(130) from None
+        if events.stage is not apps.Stage.READY:
+            break
+        # Without a terminal, no signal ends this command with its connection, but this line does.
+        log("the wait is over")
     if outcome is None:
         raise MachineError(Code.UNEXPECTED, "the change was interrupted", "see `proactl apps`")
     return outcome
+
+
+def _cancel(options: argparse.Namespace) -> int:
+    from proa.wire import apps
+    from proa.wire.text import printable
+
+    outcome = _in_unit(apps.Task(action=apps.Action.CANCEL, name=apps.check_name(options.app)))
+    lines = filter(None, (apps.cancel_summary(outcome), outcome.hint))
+    if options.json:
+        shown = ("name", "revision", "verdict", "reason", "changes")
+        print(json.dumps({name: getattr(outcome, name) for name in shown}, indent=1))
+    else:
+        (print if outcome.is_good else log)("\n  ".join(map(printable, lines)))
+    return 0 if outcome.is_good else 1
 
 
 def _perform(task: Task, options: argparse.Namespace) -> int:

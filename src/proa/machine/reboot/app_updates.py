@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any
 
 from proa.machine import apps
-from proa.machine.apps import images, store, summary, tasks, trial, updates
+from proa.machine.apps import cancellation, images, lock, summary, tasks, trial, updates
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.main import wait_for_system
 from proa.machine.apps.store import App, Revision
@@ -71,7 +71,7 @@ def run(system: System) -> None:
     wait_for_system(system, _REPORTER)
     if system.path(apps.TURN).exists():
         try:
-            with store.exclusive(system, _log):
+            with lock.exclusive(system, lock.Holder(title=lock.RECOVERY), _REPORTER):
                 trial.recover(system, _REPORTER)
         finally:
             _end_turn(system, config)
@@ -149,12 +149,14 @@ def _look_after(app: App, config: Config, period: Period | None) -> None:
         _log(f"{app.name}: the update waits: {blocker}")
         _change(app, failure=f"the update waits: {blocker}")
         return
-    with store.exclusive(system, _log):
+    holder = lock.Holder(title=f"the automatic update of {app.name}", app=app.name)
+    with lock.exclusive(system, holder, _REPORTER):
         trial.recover(system, _REPORTER)
         state, current = _exchange(app)  # the machines before this one have added their verdicts
         is_allowed = current.settings.auto_update and not system.path(CONFIG_TRIAL).exists()
         if is_allowed and _has_work(state, current, period, system.now()):
-            _perform(app, state, current, period)
+            with cancellation.allowed(system, holder):
+                _perform(app, state, current, period)
 
 
 def _has_work(state: UpdateState, current: Revision, period: Period, now: float) -> bool:

@@ -1,14 +1,10 @@
 """What a task tells the owner while the machine is not ready for it."""
 
-import io
-
 import pytest
 
-from proa.machine.apps import main
-from proa.machine.apps.errors import Reporter
 from proa.machine.system.machine import Completed, System
-from proa.wire import apps
 from proa.wire.apps import Action, Task
+from support.apps.tasks import Submitted
 
 START_DOCKER = ["systemctl", "start", "docker.service"]
 
@@ -19,10 +15,8 @@ def serve_without_docker(root, action):
     def run(command, timeout):
         return Completed(1, "Job failed") if list(command) == START_DOCKER else Completed(0, "")
 
-    progress = []
-    reporter = Reporter(progress=progress.append, note=progress.append)
-    stream = io.BytesIO(apps.dump_task(Task(action=action, name="shop")))
-    return main.serve(System(root=root, run=run), stream, reporter), progress
+    with Submitted(System(root=root, run=run), Task(action=action, name="shop")) as task:
+        return task.outcome(), task.messages
 
 
 @pytest.mark.parametrize("action", [Action.PLAN, Action.DEPLOY, Action.RESTORE])

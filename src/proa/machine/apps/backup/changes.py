@@ -8,7 +8,7 @@ from dataclasses import replace
 from proa.machine.apps.backup import access, record, save
 from proa.machine.apps.data import data_paths, snapshots
 from proa.machine.apps.data.snapshots import Snapshot
-from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
+from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter, Unavailable
 from proa.machine.apps.store import App, Revision
 from proa.wire.app_backups import Reason
 
@@ -76,6 +76,8 @@ def instead_of_snapshot(app: App, revision: Revision, reporter: Reporter) -> Non
     try:
         lock = contextlib.nullcontext
         save.back_up_revision(app, current or revision, Reason.DEPLOYMENT, reporter, lock)
+    except Cancelled:
+        raise
     except FAILURES as error:
         problem = f"the backup has failed: {record.read(app).problem}"
         advice = f"{error.hint}\n" if isinstance(error, AppError) and error.hint else ""

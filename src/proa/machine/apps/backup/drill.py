@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 import json
+import time
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
@@ -48,6 +49,19 @@ def run(app: App, reporter: Reporter) -> tuple[str, PassedDrill]:
         passed = PassedDrill(int(app.system.now()), seconds, "; ".join(dict.fromkeys(omitted)))
         record.change(app, drill=passed, drill_problem="", is_drilling=False)
     return backup, passed
+
+
+def wait_for_others(system: System, reporter: Reporter) -> None:
+    """Wait until no drill runs, because all use the same containers and network."""
+    while True:
+        with contextlib.suppress(BlockingIOError), store.locked(system, _LOCK, wait=False):
+            return
+        records = {app.name: record.read(app) for app in store.all_apps(system)}
+        drilling = [name for name in records if records[name].is_drilling]
+        if name := max(drilling, key=lambda name: records[name].drill_began, default=""):
+            began = time.strftime("%H:%M %Z", time.localtime(records[name].drill_began))
+            reporter.progress(f"waiting for the restore drill of {name}, which began at {began}")
+        system.sleep(1)
 
 
 def clean_up(app: App) -> None:

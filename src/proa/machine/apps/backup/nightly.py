@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from proa.machine.apps import store, trial
+from proa.machine.apps import lock, store, trial
 from proa.machine.apps.backup import access, catalog, changes, drill, record, restic, restore, save
 from proa.machine.apps.backup.restic import ResticError, Status
 from proa.machine.apps.errors import FAILURES, Reporter
@@ -38,7 +38,8 @@ def run(system: System, reporter: Reporter, *, only_snapshots: bool = False) -> 
 def _finish_restore(app: App, reporter: Reporter) -> None:
     if not record.unfinished_restore(app):
         return
-    with store.exclusive(app.system, reporter.progress):
+    holder = lock.Holder(title=f"the restore of {app.name}", app=app.name)
+    with lock.exclusive(app.system, holder, reporter):
         trial.recover(app.system, reporter)
         if record.unfinished_restore(app):
             problem = restore.finish(app, reporter)

@@ -17,6 +17,7 @@ from enum import IntEnum
 from pathlib import Path
 from typing import IO, cast
 
+from proa.machine.apps import cancellation
 from proa.machine.apps.data import snapshots
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App
@@ -226,6 +227,7 @@ class Repository:
                     return status
             if restic.returncode is not None:
                 return restic.returncode
+            cancellation.check(self.app.system)
             now = time.monotonic()
             if (moved := _bytes_moved(self.app.system, restic.pid)) > progress[1] + _STALL_BYTES:
                 progress = (now, moved)

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from proa.machine.apps import secret_files, store
+from proa.machine.apps import secret_files
 from proa.machine.apps.backup import access, catalog, manifest, record, restic
 from proa.machine.apps.backup import source as sources
 from proa.machine.apps.backup.catalog import Stored
@@ -22,7 +22,8 @@ from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.data.snapshots import Snapshot
 from proa.machine.apps.databases import dumps, sqlite
 from proa.machine.apps.databases.servers import Engine
-from proa.machine.apps.errors import FAILURES, AppError, Reporter
+from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter
+from proa.machine.apps.lock import Holder, exclusive
 from proa.machine.apps.store import App, Revision
 from proa.machine.system import disk
 from proa.wire.app_backups import Reason
@@ -37,7 +38,7 @@ class Superseded(AppError):
 def back_up(app: App, reason: Reason, reporter: Reporter) -> str:
     """Back up the current revision, and return the backup's ID. The caller has no lock."""
     while True:
-        with store.exclusive(app.system, reporter.progress):  # a deployment ends first
+        with _exclusive(app, reporter):  # a deployment ends first
             current = app.current()
             is_whole = not snapshots.to_return_to(app)
         if current is None or not is_whole:
@@ -46,12 +47,17 @@ def back_up(app: App, reason: Reason, reporter: Reporter) -> str:
             return back_up_revision(app, current, reason, reporter, _unchanged(app, reporter))
 
 
+def _exclusive(app: App, reporter: Reporter) -> contextlib.AbstractContextManager[None]:
+    title = f"the snapshot for a backup of {app.name}"
+    return exclusive(app.system, Holder(title=title, app=app.name, is_change=False), reporter)
+
+
 def _unchanged(app: App, reporter: Reporter) -> sources.Lock:
     before = app.state()
 
     @contextlib.contextmanager
     def lock() -> Iterator[None]:
-        with store.exclusive(app.system, reporter.progress):
+        with _exclusive(app, reporter):
             if app.state() != before:
                 raise Superseded(f"{app.name} has changed meanwhile")
             yield
@@ -99,7 +105,7 @@ def _recording_failure(app: App) -> Iterator[Repository]:
         repository = access.stored(app, record.read(app).repository)
         repository.check()
         yield repository
-    except Superseded:
+    except (Superseded, Cancelled):
         raise
     except FAILURES as error:
         # Other errors can quote a program, or name the application's files.

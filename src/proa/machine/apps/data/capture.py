@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from proa.machine.apps import cancellation
 from proa.machine.apps.data import data_paths, freezer, mirror, mounts, snapshots, unshare
 from proa.machine.apps.data.data_paths import DataPath
 from proa.machine.apps.data.mirror import Mirror
@@ -111,7 +112,7 @@ class Capture:
         for number, data_path in enumerate(self.places):
             copy = snapshots.make_room(self._app, self._id, number, self._storage[data_path])
             self._mirrors.append(Mirror(Path(data_path.path), copy, data_path.excluded))
-        check = self._guard(self._limits.total)
+        check = self._guard(self._limits.total, is_cancellable=True)
         seconds = self._live_pass(check)
         for _ in range(_CATCH_UP_PASSES):
             if seconds < _SHORT_SECONDS:
@@ -175,7 +176,7 @@ class Capture:
         if one_for_each_disk:
             self._app.system.output("sync", "--file-system", *one_for_each_disk.values())
 
-    def _guard(self, seconds: float) -> Callable[[], None]:
+    def _guard(self, seconds: float, *, is_cancellable: bool = False) -> Callable[[], None]:
         """Return a function that raises an error when the time or the space has run out."""
         monotonic = self._app.system.monotonic
         deadline = monotonic() + seconds
@@ -186,6 +187,8 @@ class Capture:
             if (now := monotonic()) < next_look:
                 return
             next_look = now + 0.02
+            if is_cancellable:
+                cancellation.check(self._app.system)
             if now > deadline:
                 raise TooCostly("copying its data takes too long")
             if not all(map(self._has_room, self.places)):

@@ -33,7 +33,7 @@ def main() -> int:
 
 
 def _start_waiting(system: System) -> None:
-    from proa.machine.apps import summary, trial  # most runs only look at the free space
+    from proa.machine.apps import lock, summary, trial  # most runs only look at the free space
 
     def waiting() -> list[bool]:
         """Return for each application that has not started whether it could."""
@@ -45,7 +45,7 @@ def _start_waiting(system: System) -> None:
 
     if any(waiting()):
         reporter = Reporter(progress=ignore, note=_log)
-        with store.exclusive(system, _log):
+        with lock.exclusive(system, lock.Holder(title=lock.RECOVERY), reporter):
             trial.recover(system, reporter)
             trial.complete(system, reporter)
         summary.report_soon(system)

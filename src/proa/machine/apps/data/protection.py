@@ -17,7 +17,7 @@ from proa.machine.apps.data.capture import Capture, Limits, TooCostly
 from proa.machine.apps.data.data_paths import DataPath, Kind
 from proa.machine.apps.data.snapshots import RETURN_TO, Snapshot
 from proa.machine.apps.data.upgrade import Upgrade
-from proa.machine.apps.errors import FAILURES, AppError, Reporter
+from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter
 from proa.machine.apps.store import App, Model, Revision
 from proa.wire.app_backups import Reason
 
@@ -177,7 +177,7 @@ def prepared(
         try:
             capture = _copy_ahead(app, snapshot_id, paths, limits, upgrades, reporter)
         except FAILURES as error:
-            if upgrades:
+            if upgrades or isinstance(error, Cancelled):
                 raise
             protection = Protection(app, blocker=f"it has no snapshot: {error}")
             reporter.note(protection.blocker)

@@ -112,6 +112,7 @@ class AppKeys(Section):
     check = Key(_setting("check", TEXT), None, "a path that must work, such as `/health`")
     beside = Key(FLAG, None, "start new containers beside the old ones")
     timeout = Key(_setting("timeout", TEXT), None, "how long a start may take, such as `10m`")
+    job_timeout = Key(_setting("job_timeout", TEXT), None, "how long a job may take, such as `10m`")
     acme_directory = Key(_setting("acme_directory", TEXT), None, "another certificate authority")
     auto_update = Key(FLAG, None, "deploy new images of its tags in the reboot window")
     backup = Key(_repository, None, "a restic repository, without a password")

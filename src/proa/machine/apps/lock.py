@@ -1,0 +1,139 @@
+"""The lock that lets one application change at a time, because a verdict is about the machine.
+
+While a program has the lock, the file :data:`apps.BUSY` describes it as a :class:`Holder`.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+import time
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass, replace
+from typing import Any
+
+from proa.machine import apps
+from proa.machine.apps import store
+from proa.machine.apps.errors import Reporter
+from proa.machine.system import disk
+from proa.machine.system.machine import System
+from proa.wire.apps import known_fields
+
+RECOVERY = "the recovery of the applications"
+POLL_SECONDS = 0.2
+
+_NAME = "apps"
+_QUIET_SECONDS = 2
+"""A shorter wait needs no explanation."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Holder:
+    """What has the lock."""
+
+    title: str = "another change"
+    """Such as "the deployment of shop"."""
+    app: str = ""
+    user: str = ""
+    is_change: bool = True
+    """False if it only reads the application."""
+    since: float = 0
+    pid: int = 0
+    job: str = ""
+    """The job that runs now."""
+    blocker: str = "an interruption could leave an application or its data incomplete"
+    """Why it cannot be cancelled now, or ""."""
+    cancelled_by: str = ""
+
+    def describe(self) -> str:
+        """Return a sentence about who does what, and since when."""
+        user = f" by {self.user}" if self.user else ""
+        since = time.strftime("%Y-%m-%d %H:%M:%S %Z", time.localtime(self.since))
+        job = f", and waits for the job {self.job}" if self.job else ""
+        return f"{self.title}{user} has been running since {since}{job}"
+
+    def explain(self) -> str:
+        """Also say how to end it, or why that is not possible."""
+        if self.cancelled_by:
+            advice = f"{self.cancelled_by} has cancelled it"
+        elif self.blocker:
+            advice = f"it ends by itself, and cannot be cancelled: {self.blocker}"
+        else:
+            command = f"apps cancel {self.app}"
+            advice = f"to end it, run `proa {command}`, or `sudo proactl {command}` on the machine"
+        return f"{self.describe()}; {advice}"
+
+
+@contextlib.contextmanager
+def exclusive(system: System, holder: Holder, reporter: Reporter) -> Iterator[None]:
+    """Wait for the lock, and hold it. Until then, ``reporter`` gets progress at each attempt."""
+    with _acquire(system, reporter):
+        with record_locked(system):
+            write(system, replace(holder, since=system.now(), pid=os.getpid()))
+        try:
+            yield
+        finally:
+            with record_locked(system):
+                system.path(apps.BUSY).unlink(missing_ok=True)
+
+
+def wait_until_free(system: System, reporter: Reporter) -> None:
+    """Wait as for the lock, without keeping it."""
+    with _acquire(system, reporter):
+        pass
+
+
+def _acquire(system: System, reporter: Reporter) -> contextlib.AbstractContextManager[object]:
+    began = system.monotonic()
+    explained = ""
+    while True:
+        with contextlib.suppress(BlockingIOError):
+            return store.locked(system, _NAME, wait=False)
+        holder = read(system)
+        reporter.progress(f"waiting for {(holder or Holder()).title}")
+        is_long = system.monotonic() - began >= _QUIET_SECONDS
+        if holder and is_long and holder.explain() != explained:
+            explained = holder.explain()
+            reporter.note(explained)
+        system.sleep(POLL_SECONDS)
+
+
+def current_holder(system: System) -> Holder | None:
+    """Return what has the lock. A program that was killed has left its record, but not the lock."""
+    if (holder := read(system)) is None:
+        return None
+    try:
+        with store.locked(system, _NAME, wait=False):
+            return None
+    except BlockingIOError:
+        return holder
+
+
+def read(system: System) -> Holder | None:
+    """Return the record of the last holder, unless it has released the lock."""
+    content = disk.read(system.path(apps.BUSY))
+    return None if content is None else Holder(**known_fields(Holder, json.loads(content or "{}")))
+
+
+def own_record(system: System) -> Holder | None:
+    """Return the record if this process has the lock."""
+    holder = read(system)
+    return holder if holder is not None and holder.pid == os.getpid() else None
+
+
+def update(system: System, **values: Any) -> None:
+    """Change the record if this process has the lock."""
+    with record_locked(system):
+        if holder := own_record(system):
+            write(system, replace(holder, **values))
+
+
+def record_locked(system: System) -> contextlib.AbstractContextManager[object]:
+    """Keep others from changing the record."""
+    return store.locked(system, "apps-holder")
+
+
+def write(system: System, holder: Holder) -> None:
+    """Replace the record. The caller has called :func:`record_locked`."""
+    system.files.replace(system.path(apps.BUSY), json.dumps(asdict(holder)), 0o600)
