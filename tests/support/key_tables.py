@@ -7,8 +7,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
-from itertools import groupby
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from proa.machine.cloudconfig import schema
@@ -17,7 +16,7 @@ from proa.machine.cloudconfig.document.types import keys_of
 
 DOCS = Path(__file__).parents[2] / "docs"
 PAGES = (DOCS / "reference/cloud-config-keys.md", DOCS / "reference/proa-section.md")
-MARK = re.compile(r"<!-- keys: (\S+) -->\n(?:\n?\|.*\n)*")
+MARK = re.compile(r"<!-- keys: (\S+) -->\n(?:\n?(?:\||Ignored: ).*\n)*")
 
 
 def _below(path: str, kind: Type) -> Iterator[tuple[str, type[Section]]]:
@@ -63,20 +62,29 @@ def _default(row: Key) -> str:
     return f"`{row.default if isinstance(row.default, str) else json.dumps(row.default)}`"
 
 
+def _names(names: Iterable[str]) -> str:
+    return ", ".join(f"`{name}`" for name in names)
+
+
+def _supported(rows: dict[str, Key]) -> str:
+    """Return a Markdown table. Keys that differ only in their name share a line."""
+    alike: dict[tuple[str, str, str], list[str]] = {}
+    for name, row in rows.items():
+        cells = (_type(row.type), _default(row), row.help + " (**strict**)" * row.strict)
+        alike.setdefault(cells, []).extend((name, *row.old))
+    lines = [["key", "type", "default", "meaning"]]
+    lines += [[_names(names), *cells] for cells, names in alike.items()]
+    if not any(default for _, default, _ in alike):
+        lines = [[key, kind, meaning] for key, kind, _, meaning in lines]
+    head, *body = (f"| {' | '.join(line)} |\n" for line in lines)
+    return "".join((head, "|---" * len(lines[0]) + "|\n", *body))
+
+
 def table(section: type[Section]) -> str:
-    """Return a Markdown table. Neighbours that differ only in their name share a line."""
-    cells = {
-        spelling: (_type(row.type), _default(row), row.help + " (**strict**)" * row.strict)
-        for name, row in _own(section, section.rows).items()
-        for spelling in (name, *row.old)
-    }
-    head = ("key", "type", "default", "meaning") if cells else ("key", "meaning")
-    for name, instead in _own(section, section.ignored).items():
-        cells[name] = (*[""] * (len(head) - 2), f"ignored: {instead}")
-    lines = [f"| {' | '.join(head)} |", "|---" * len(head) + "|"]
-    for same, names in groupby(cells, cells.get):
-        lines.append(f"| {', '.join(f'`{name}`' for name in names)} | {' | '.join(same)} |")
-    return "".join(f"{line}\n" for line in lines)
+    """Return the table of a section's keys, and the names of those that it ignores."""
+    rows, ignored = _own(section, section.rows), _own(section, section.ignored)
+    parts = (rows and _supported(rows), ignored and f"Ignored: {_names(ignored)}.\n")
+    return "\n".join(filter(None, parts))
 
 
 def updated(page: Path) -> str:

@@ -1,20 +1,17 @@
 """Read the examples of network configuration in ``unit/data/network``.
 
 They cover all features of each format. ``NAME.files`` contains the files that Proa creates from the
-example ``NAME.*``. Run this module to update them, and the tables of keys in the reference.
+example ``NAME.*``. Run this module to update them, and the table of keys in the reference.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
-from itertools import groupby
 from pathlib import Path
 
-from proa.machine.cloudconfig.document.table import Section
+from proa.machine.cloudconfig.document.table import Ignored, Key, Section
 from proa.machine.cloudconfig.network import netplan, parameters
 from proa.machine.cloudconfig.network.forms import Form, read
-from proa.machine.cloudconfig.network.values import Setting
 
 DATA = Path(__file__).parents[1] / "unit/data/network"
 
@@ -40,34 +37,53 @@ def files_of(example: Path) -> str:
 REFERENCE = Path(__file__).parents[2] / "docs/reference/network.md"
 
 
+# The sections of netplan's format, as the reference names them.
+SECTIONS: dict[str, tuple[type[Section], ...]] = {
+    "Top level": (netplan.Netplan,),
+    "All interfaces": (netplan.Addressing, netplan.Device),
+    "`addresses[]`": (netplan.Address,),
+    "`nameservers`": (netplan.Nameservers,),
+    "`routes[]`": (netplan.Route,),
+    "`routing-policy[]`": (netplan.Rule,),
+    "`dhcp4-overrides`": (netplan.Dhcp, netplan.Dhcp4),
+    "`dhcp6-overrides`": (netplan.Dhcp, netplan.Dhcp6),
+    "Ethernet": (netplan.Ethernet,),
+    "`match`": (netplan.Match,),
+    "VLAN": (netplan.Vlan,),
+    "Bond": (netplan.Bond,),
+    "Bond `parameters`": (parameters.BondParameters,),
+    "Bridge": (netplan.Bridge,),
+    "Bridge `parameters`": (parameters.BridgeParameters,),
+}
+_NETWORKD_NAME = re.compile(r"`(\w+=\w*|\[\w+\])`")
+
+
 def reference() -> str:
-    """Return the reference page, with the current tables below each ``<!-- keys: … -->``."""
+    """Return the reference page with the current table of netplan's keys."""
+    lines = ["| keys | values and notes |", "|---|---|"]
+    for title, sections in SECTIONS.items():
+        alike: dict[str, list[str]] = {}
+        for name, row in (pair for section in sections for pair in vars(section).items()):
+            if isinstance(row, Key):
+                names = " or ".join(map(_spelling, (name, *row.old))) + "†" * row.strict
+                alike.setdefault(_notes(row), []).append(names)
+            elif isinstance(row, Ignored):
+                alike.setdefault("ignored", []).extend(map(_spelling, (name, *row.also)))
+        lines.append(f"| **{title}** | |")
+        lines += [f"| {', '.join(names)} | {notes} |" for notes, names in alike.items()]
+    table = "".join(f"{line}\n" for line in lines)
+    return re.sub(r"(?m)^\| keys \|.*\n(\|.*\n)*", lambda _: table, REFERENCE.read_text())
 
-    def table(match: re.Match[str]) -> str:
-        lines = ["| key | result |", "|---|---|"]
-        for word in match[2].split():
-            prefix, _, name = word.rpartition("=")
-            lines += _rows((vars(netplan) | vars(parameters))[name], prefix)
-        return match[1] + "".join(f"{line}\n" for line in lines)
 
-    return re.sub(r"(<!-- keys: (.*) -->\n)(\|.*\n)*", table, REFERENCE.read_text())
+def _spelling(name: str) -> str:
+    return f"`{name.rstrip('_').replace('_', '-')}`"
 
 
-def _rows(section: type[Section], prefix: str) -> Iterator[str]:
-    """Yield a line for each row that a table does not inherit."""
-
-    def keys(*names: str) -> str:
-        return ", ".join(f"`{prefix}{name.rstrip('_').replace('_', '-')}`" for name in names)
-
-    own = vars(section)
-    for row, names in groupby((n for n in own if n in section.rows), own.__getitem__):
-        words = [f"`{w}`" for kind, words in row.type.forms if kind == "string" for w in words]
-        setting = f"`{row.setting}=`" if isinstance(row, Setting) else ""
-        facts = (setting, row.help, ", ".join(words), "required" * row.required)
-        yield f"| {keys(*names, *row.old)}{' †' * row.strict} | {'; '.join(filter(None, facts))} |"
-    for name, row in own.items():
-        if name in section.ignored:
-            yield f"| {keys(name, *row.also)} | ignored: {row.instead} |"
+def _notes(row: Key) -> str:
+    """Return a key's values and help, without the name of its setting in networkd."""
+    words = [f"`{word}`" for kind, words in row.type.forms if kind == "string" for word in words]
+    notes = [note for note in row.help.split("; ") if not _NETWORKD_NAME.search(note)]
+    return "; ".join(filter(None, (", ".join(words), *notes, "required" * row.required)))
 
 
 if __name__ == "__main__":

@@ -148,6 +148,7 @@ def _locate(boot: Boot) -> None:
 
 
 def _load_plan(boot: Boot) -> None:
+    """Reuse the last boot's plan if the source, the release and the addresses are the same."""
     if not boot.inputs:
         return
     from proa.machine.cloudconfig import later

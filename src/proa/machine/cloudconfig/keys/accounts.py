@@ -122,7 +122,7 @@ class AccountKeys(Section):
         mistaken=("username", "default_user"),
     )
     ssh_authorized_keys = Key(SSH_KEYS, (), "public SSH keys of the default user")
-    ssh_import_id = Key(IMPORT_IDS, (), "more of them, from `gh:name` or `lp:name`")
+    ssh_import_id = Key(IMPORT_IDS, (), "more SSH keys, from `gh:name` or `lp:name`")
     password = Key(TEXT, "", "password of the default user; ignored if `chpasswd` contains users")
     users = Key(USERS, (), "users or their names; `default` and `core` are the user in the image")
     groups = Key(_groups, (), "names of groups, or `NAME: members`; existing members stay")

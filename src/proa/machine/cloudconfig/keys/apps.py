@@ -100,16 +100,16 @@ class AppKeys(Section):
     secrets = Key(
         list_of(_secret, single=True),
         (),
-        "paths of files, such as `.env`, that [arrive over SSH](apps.md#declared-applications)",
+        "paths of files, such as `.env`, that you [send over SSH](apps.md#declared-applications)",
     )
     domain = Key(
         _setting("domain", words_of(TEXT)),
         None,
-        "the names at which it answers. This key and the next ones override"
+        "its domain names. This key and the next ones override"
         " [those of `x-proa`](apps.md#settings)",
         mistaken=("domains",),
     )
-    check = Key(_setting("check", TEXT), None, "a path that must work, such as `/health`")
+    check = Key(_setting("check", TEXT), None, "URL path of the health check, such as `/health`")
     beside = Key(FLAG, None, "start new containers beside the old ones")
     timeout = Key(_setting("timeout", TEXT), None, "how long a start may take, such as `10m`")
     job_timeout = Key(_setting("job_timeout", TEXT), None, "how long a job may take, such as `10m`")

@@ -127,7 +127,9 @@ def _partition_type(value: Value | None, scheme: str) -> str:
 
 
 class PartitionKeys(Section):
-    table_type = Key(one_of("mbr", "gpt", any_case=True), "mbr", "without logical partitions")
+    table_type = Key(
+        one_of("mbr", "gpt", any_case=True), "mbr", "logical partitions are not supported"
+    )
     layout = Key(
         _layout,
         None,
@@ -192,7 +194,7 @@ class FileSystemKeys(Section):
     overwrite = Key(FLAG, False, "replaces an existing file system")
     replace_fs = Key(TEXT, "", "replaces an existing file system of this type")
     extra_opts = Key(_options, (), "options for `mkfs`")
-    cmd = Key(_own_command, None, "rejected: Proa could not protect disks in use", bare=True)
+    cmd = Key(_own_command, None, "rejected: it could overwrite disks in use", bare=True)
 
 
 def _file_system(keys: FileSystemKeys, aliases: Aliases) -> FileSystem | None:
@@ -218,7 +220,7 @@ def _file_system(keys: FileSystemKeys, aliases: Aliases) -> FileSystem | None:
 
 _TABLES = mapping_of(_DEVICE, keys_of(PartitionKeys)).then(bounded)
 _FILE_SYSTEMS = list_of(keys_of(FileSystemKeys)).then(bounded)
-_GROWS = "the root file system of Proa always grows to the end of its disk"
+_GROWS = "the root file system always grows to fill its disk"
 _GROWING: Type[None] = TEXT.then(
     lambda value, _: value.advise(f"is ignored: {_GROWS}") if value.word in NO else None
 )

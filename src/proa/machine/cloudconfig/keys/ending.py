@@ -93,7 +93,7 @@ _HOME = table(HomeKeys, lambda keys: Home(keys.url, keys.post, keys.tries))
 
 
 class EndingKeys(Section):
-    phone_home = Key(_HOME, None, "sends a POST request; if it fails, again at the next boot")
+    phone_home = Key(_HOME, None, "sends a POST request; a failure is retried at the next boot")
     final_message = Key(
         TEXT, "", "printed at every boot, with `$version`, `$timestamp`, `$uptime`, `$datasource`"
     )

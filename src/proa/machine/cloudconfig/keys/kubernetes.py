@@ -34,10 +34,10 @@ class KubernetesKeys(Section):
         required=True,
     )
     network = Key(
-        one_of("vxlan", "none"), "vxlan", "`none` leaves the network of pods to Cilium or Calico"
+        one_of("vxlan", "none"), "vxlan", "`none` leaves the pod network to Cilium or Calico"
     )
-    pods = Key(_network(22), _PODS, "the addresses of pods. Each node gets 256 of them")
-    services = Key(_network(24), _SERVICES, "the addresses of services")
+    pods = Key(_network(22), _PODS, "the pod CIDR; each node gets 256 addresses")
+    services = Key(_network(24), _SERVICES, "the service CIDR")
 
 
 def _settings(keys: KubernetesKeys) -> Variables:

@@ -13,7 +13,7 @@ class DirectoryKeys(Section):
     permissions = Key(
         MODE,
         None,
-        "octal mode; without it, an existing directory keeps its own",
+        "octal mode; without it, an existing directory keeps its mode",
         mistaken=("mode",),
         safe=lambda meant: meant & 0o755 if meant else 0o700,
     )

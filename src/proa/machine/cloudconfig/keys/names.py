@@ -58,8 +58,8 @@ class NameKeys(Section):
     manage_etc_hosts = Key(
         _HOSTS,
         None,
-        "writes `/etc/hosts`: one line with `localhost`, as CoreOS does, or cloud-init's template"
-        " for Debian with `true`. Your own edits stay",
+        "`localhost` writes one line to `/etc/hosts`, as CoreOS does; `true` writes cloud-init's"
+        " template. Your own edits stay",
     )
 
 

@@ -189,7 +189,7 @@ class ClusterKeys(Section):
     address = Key(
         matching("[0-9A-Fa-f:.]+", "an IP address of this machine"),
         None,
-        "where other machines reach this one; by default, its address towards the update server",
+        "address for other machines; by default, the one it uses to reach the update server",
     )
     certificates_only = Key(
         SWITCH,
@@ -337,9 +337,9 @@ class ProaKeys(Section):
     directories = Key(DIRECTORIES, (), "directories to create")
     links = Key(LINKS, (), "links to create")
     storage = Key(Deferred(_storage), None, "partitions, RAID and encryption for data disks")
-    services = Key(list_of(table(ServiceKeys, _service)), (), "services that the cluster finds")
+    services = Key(list_of(table(ServiceKeys, _service)), (), "services to announce in the cluster")
     update = Key(table(UpdateKeys, _variables).then(_checked), (), "more update settings")
-    reboot_window = Key(table(WindowKeys, _window), (), "when the machine may reboot by itself")
+    reboot_window = Key(table(WindowKeys, _window), (), "when the machine may reboot automatically")
     cluster = Key(table(ClusterKeys, _cluster), (), "the cluster that the machine joins")
     # A cluster cannot change its networks later, so an invalid value must not give it the defaults.
     kubernetes = Key(

@@ -67,7 +67,7 @@ class LocksmithKeys(Section):
     endpoint = etcd_cafile = etcd_certfile = etcd_keyfile = Key(
         LINE,
         None,
-        "how the machine reaches etcd to take turns. Without `coreos.etcd2` on this machine, also "
+        "the etcd that coordinates reboots. Without `coreos.etcd2` on this machine, also "
         "set `reboot_strategy: etcd-lock`. A [`proa.cluster`](../guides/clusters.md) needs neither",
     )
     etcd_username = etcd_password = group = Key(
@@ -97,7 +97,7 @@ LOCKSMITH = table(LocksmithKeys, _locksmith)
 
 # coreos.fleet and coreos.flannel: services that the owner has to provide.
 
-_FOR_FLEET = "option for your own `fleet.service`. Proa has no fleet: use `coreos.units`"
+_FOR_FLEET = "option for your own `fleet.service`"
 _FOR_FLANNEL = "written to `/run/flannel/options.env`"
 
 

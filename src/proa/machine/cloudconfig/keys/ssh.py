@@ -125,10 +125,10 @@ class SshKeys(Section):
     ssh_keys = Key(_only_host_keys, (), "host keys")
     ssh_genkeytypes = Key(words_of(one_of(*KINDS)), (), "types of host keys to create")
     ssh_deletekeys = Key(
-        FLAG, None, "creates new host keys once; by default, only on a copy of another disk"
+        FLAG, None, "creates new host keys once; by default, only on a copied disk"
     )
     ssh = Key(keys_of(ConsoleKeys), None, "other settings")
-    disable_root = Key(FLAG, True, "root has no SSH keys; `false` gives it the default user's")
+    disable_root = Key(FLAG, True, "`false` gives root the default user's SSH keys")
     allow_public_ssh_keys = Key(FLAG, True, "uses the cloud's SSH keys", safe=bool)
     no_ssh_fingerprints = Key(always(True, _NO_FINGERPRINTS), True, "`false` is ignored")
     ssh_quiet_keygen = Key(FLAG, True, "no effect: creating host keys never prints anything")

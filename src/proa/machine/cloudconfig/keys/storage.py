@@ -193,7 +193,7 @@ class VolumeKeys(_Closed):
     tpm2 = Key(FLAG, False, "the TPM unlocks the volume, and the key is not stored")
     label = Key(matching("[ -~]{1,47}", "a label of at most 47 ASCII characters"), "", "its label")
     uuid = Key(_GUID, "", "by default, a random one")
-    discard = Key(FLAG, False, "passes TRIM to the disk, which shows the unused blocks")
+    discard = Key(FLAG, False, "passes TRIM to the disk, which reveals unused blocks")
     options = Key(_LUKS_FORMAT, (), "options for `cryptsetup luksFormat`, such as `--cipher`")
     open_options = Key(_LUKS_OPEN, (), "`--allow-discards` and the `--perf-…` options")
     overwrite = Key(FLAG, False, "replaces what is on the device, even a volume that matches")

@@ -173,7 +173,7 @@ def _seed(keys: SeedKeys) -> bytes | None:
 class SettingKeys(Section):
     ntp = Key(table(NtpKeys, _clock), (), "configures systemd-timesyncd", bare=True)
     timezone = Key(_zone, None, "a time zone such as `Europe/Berlin`")
-    locale = Key(_locale, (), "`C.UTF-8` or `C`; others are ignored. Containers bring their own")
+    locale = Key(_locale, (), "`C.UTF-8` or `C`; others are ignored")
     ca_certs = Key(table(TrustKeys, _trust), (), "trusted certificates", bare=True)
     manage_resolv_conf = Key(FLAG, False, "applies `resolv_conf`")
     resolv_conf = Key(
@@ -185,8 +185,8 @@ class SettingKeys(Section):
     packages = Key(
         PACKAGES,
         (),
-        "packages of the system are accepted, and those of an [extension](extensions.md)"
-        " enable it. For others, use a container or [your recipe](../guides/building.md)",
+        "installs nothing, but a package of an [extension](extensions.md)"
+        " enables it. Otherwise, use a container or [your recipe](../guides/building.md)",
     )
 
 

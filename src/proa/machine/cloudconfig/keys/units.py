@@ -109,9 +109,9 @@ class UnitKeys(Section):
     enable = Key(FLAG, False, "enables the unit, but does not start it")
     runtime = Key(FLAG, False, "writes to `/run` instead of `/etc`")
     mask = Key(FLAG, False, "masks the unit")
-    command = Key(one_of(*COMMANDS), None, "runs at every boot, after that of the unit before")
-    disable = unmask = Key(FLAG, False, "only Proa: the opposite of `enable` or `mask`")
-    now = Key(FLAG, False, "only Proa: `enable` also starts the unit once, and `disable` stops it")
+    command = Key(one_of(*COMMANDS), None, "runs at every boot, in the order of the units")
+    disable = unmask = Key(FLAG, False, "Proa only: the opposite of `enable` or `mask`")
+    now = Key(FLAG, False, "Proa only: `enable` also starts the unit once, and `disable` stops it")
 
 
 def _unit(keys: UnitKeys) -> Unit | None:

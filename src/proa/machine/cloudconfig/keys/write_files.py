@@ -130,8 +130,8 @@ COMPRESSION = one_of("gzip")
 class SourceKeys(Section):
     uri = Key(URL, "", "http or https URL; not `file:`", required=True, mistaken=("url",))
     headers = Key(_headers, (), "HTTP headers; never shown")
-    hash = Key(HASH, None, "only Proa: `sha256-HEX` or `sha512-HEX` of the unpacked content")
-    compression = Key(COMPRESSION, None, "only Proa: unpacks the download")
+    hash = Key(HASH, None, "Proa only: `sha256-HEX` or `sha512-HEX` of the unpacked content")
+    compression = Key(COMPRESSION, None, "Proa only: unpacks the download")
 
 
 def _source(keys: SourceKeys) -> Resource | None:
@@ -159,7 +159,7 @@ class FileKeys(Section):
     )
     owner = Key(OWNER, None, "`user` or `user:group`; both are root by default", mistaken=("user",))
     append = Key(FLAG, False, "appends once; cloud-init appends at every run")
-    overwrite = Key(FLAG, True, "only Proa: `false` keeps a file that exists already")
+    overwrite = Key(FLAG, True, "Proa only: `false` keeps a file that exists already")
     defer = Key(FLAG, False, "writes the file at the end of the boot")
     source = Key(
         SOURCE,

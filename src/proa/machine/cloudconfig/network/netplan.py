@@ -207,7 +207,7 @@ class Addressing(Section):
     dhcp4_overrides = nested(Dhcp4, "`[DHCPv4]`")
     dhcp6_overrides = nested(Dhcp6, "`[DHCPv6]`")
     dhcp_identifier = Key(choice("mac", "duid"), "duid", "`ClientIdentifier=`")
-    addresses = Key(_addresses, (), "`[Address]`; each may be a mapping to options", strict=True)
+    addresses = Key(_addresses, (), "`[Address]`; each address can have options", strict=True)
     gateway4 = Key(
         values.ADDRESS4.then(_default_route),
         None,
@@ -263,7 +263,7 @@ class Ethernet(Device):
     match = Key(keys_of(Match), None, "if empty, every wired card", strict=True, bare=True)
     set_name = Key(values.NAME, None, "`Name=` in a `.link` file")
     wakeonlan = Setting("udev.WakeOnLan", values.IF_TRUE.then(lambda *_: "magic"))
-    card = Key(values.MAC, None, "a card with this MAC address gets the name; not in netplan")
+    card = Key(values.MAC, None, "renames the card with this MAC address; not in netplan")
 
 
 class Bond(Device):
@@ -303,7 +303,7 @@ class Netplan(Section):
     ethernets = bonds = bridges = vlans = dummy_devices = Key(
         Type(Value.entries), (), "interfaces by ID", strict=True
     )
-    vrfs = Key(_REJECTED, None, "rejects the whole description", strict=True)
+    vrfs = Key(_REJECTED, None, "not supported; rejects the whole configuration", strict=True)
 
     tunnels = Ignored(USE_NETWORKD, also="virtual_ethernets")
     wifis = Ignored("use Ethernet, bonds, bridges and VLANs", also="modems nm_devices openvswitch")

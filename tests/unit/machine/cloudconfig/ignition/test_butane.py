@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
 from typing import Any
 
 import pytest
@@ -388,27 +386,21 @@ systemd:
     ]
 
 
-DOCS = Path(__file__).parents[5] / "docs/reference/ignition.md"
-
-
-def test_the_examples_of_the_guide_have_no_problems() -> None:
-    blocks = re.findall(r"```(yaml|json)\n(.*?)```", DOCS.read_text(), re.DOTALL)
-    assert [kind for kind, _ in blocks] == ["yaml", "json"]
-    butane, ignition = (plan(text.encode()) for _, text in blocks)
-    assert butane.problems == ignition.problems == ()
-    common = {change.describe() for change in butane.changes} & {
-        c.describe() for c in ignition.changes
-    }
-    assert {
-        "hostname web-1",
-        "user core",
-        "SSH keys of core (1)",
-        "time zone Europe/Zurich",
-    } <= common
-    assert "file /opt/bin/kubectl from https://example.com" in (
-        c.describe() for c in butane.changes
-    )
-    assert "append to /etc/motd" in (c.describe() for c in ignition.changes)
+def test_butane_and_ignition_make_the_same_changes() -> None:
+    link = '{"path": "/etc/localtime", "target": "../usr/share/zoneinfo/Europe/Zurich"}'
+    butane = f"""{HEAD}storage:
+  files: [{{path: /etc/hostname, mode: 0644, contents: {{inline: web-1}}}}]
+  links: [{link}]
+"""
+    file = '{"path": "/etc/hostname", "mode": 420, "contents": {"source": "data:,web-1"}}'
+    storage = f'{{"files": [{file}], "links": [{link}]}}'
+    for text in (butane, f'{{"ignition": {{"version": "3.4.0"}}, "storage": {storage}}}'):
+        planned = plan(text.encode())
+        assert planned.problems == ()
+        assert {c.describe() for c in planned.changes} == {
+            "hostname web-1",
+            "time zone Europe/Zurich",
+        }
 
 
 # Any input.

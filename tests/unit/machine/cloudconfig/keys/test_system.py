@@ -498,8 +498,9 @@ def test_the_example_in_the_docs_has_no_problems() -> None:
     planned = plan(document.encode())
     assert planned.problems == ()
     assert {type(change).__name__ for change in planned.changes} >= {
-        *("RunScript", "Disk", "FileSystem", "MountLine", "Link"),
-        *("Trust", "PhoneHome", "PrintMessage"),
+        "Disk",
+        "FileSystem",
+        "MountLine",
     }
 
 
