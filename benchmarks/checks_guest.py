@@ -20,7 +20,7 @@ import dataclasses, pathlib
 from proa.machine.system import downloads
 from proa.machine.update import observation, watch
 
-mode, look, post = pathlib.Path("{_MODE}").read_text(), watch.look, downloads.post
+mode, observe, post = pathlib.Path("{_MODE}").read_text(), watch.observe_and_save, downloads.post
 
 def counted(url, body, *more):
     with open("{_SENT}", "a") as file:
@@ -29,9 +29,11 @@ def counted(url, body, *more):
 
 downloads.post = counted
 if mode == "without":
-    watch.look = lambda system, state: observation.Observation("", health="")
+    watch.observe_and_save = lambda system, state: observation.Observation("", health="")
 elif mode == "changed":
-    watch.look = lambda system, state: dataclasses.replace(look(system, state), delivered="")
+    watch.observe_and_save = lambda system, state: dataclasses.replace(
+        observe(system, state), delivered=""
+    )
 """
 
 

@@ -105,7 +105,7 @@ async def proa(name: str, down: Down) -> None:
     while (wait := await until(lambda: lock.take(Reboot("1", "2", 0), name))) is not None:
         await lock.wait(wait.seconds)
     await down.reboot()
-    await until(lambda: lock.give_back(name))
+    await until(lambda: lock.release(name))
     etcd.close()
 
 

@@ -40,7 +40,7 @@ from proa.wire.payload import format as form
 from proa.wire.payload.bytecode import PayloadError
 from proa.wire.payload.codec import Codec
 from proa.wire.payload.format import Image, Packing, Section
-from proa.wire.payload.unpack import Workshop, held, unpack
+from proa.wire.payload.unpack import Resources, held, unpack
 from support import payload_samples
 from support.payload_samples import Payload
 
@@ -141,11 +141,11 @@ def receive(sample: Payload, data: bytes, state: Path, *, fake_size: bool) -> tu
     try:
         mirrors = machine.Mirrors(cast(System, system), downloads.TIMEOUTS, lambda line: None)
         payload = machine.Payload(cast(System, system), signed, mirrors)
-        built, shop = payload.head.usr, workshop(sample)
-        for piece in machine.checked(payload.output(built, 0, shop), built, 0):
+        built, resources = payload.head.usr, open_resources(sample)
+        for piece in machine.checked(payload.output(built, 0, resources), built, 0):
             slot += piece
         uki = payload.head.uki
-        boot = b"".join(payload.output(uki, 0, shop))
+        boot = b"".join(payload.output(uki, 0, resources))
         if hashlib.sha256(boot).digest() != uki.sha256:
             raise machine.Unusable("the boot image is wrong")
         return bytes(slot), boot
@@ -155,8 +155,8 @@ def receive(sample: Payload, data: bytes, state: Path, *, fake_size: bool) -> tu
         assert slot == sample.outputs[0][: len(slot)]
 
 
-def workshop(sample: Payload) -> Workshop:
-    return Workshop(sample.read, Codec(), io.BytesIO)
+def open_resources(sample: Payload) -> Resources:
+    return Resources(sample.read, Codec(), io.BytesIO)
 
 
 def try_download(sample: Payload, other: Payload, rng: random.Random, state: Path) -> str:
@@ -227,9 +227,9 @@ def consume(pieces: Iterator[bytes], most: int) -> bytes | None:
     return bytes(output)
 
 
-def run_blob(blob: bytes, length: int, shop: Workshop) -> str:
+def run_blob(blob: bytes, length: int, resources: Resources) -> str:
     try:
-        output = consume(unpack(held(blob), shop), length)
+        output = consume(unpack(held(blob), resources), length)
     except PayloadError as error:
         _assert_enough_memory(error)
         return "rejected: PayloadError"
@@ -259,16 +259,16 @@ def try_reader(sample: Payload, other: Payload, rng: random.Random) -> str:
                 return "head: rejected"
             return "head: read"
         case "blob":
-            return "blob: " + run_blob(damage(blob, rng, foreign), length, workshop(sample))
+            return "blob: " + run_blob(damage(blob, rng, foreign), length, open_resources(sample))
         case "table":
             start = form.load_blob(blob, len(blob)).content
             table = damage(blob[:start], rng, foreign)
-            return "table: " + run_blob(table + blob[start:], length, workshop(sample))
+            return "table: " + run_blob(table + blob[start:], length, open_resources(sample))
         case "plan":
             parts = open_blob(blob)
             plan = damage(parts.plan, rng, open_blob(foreign).plan)
             damaged = BlobParts(plan, parts.lanes).packed()
-            return "plan: " + run_blob(damaged, length, workshop(sample))
+            return "plan: " + run_blob(damaged, length, open_resources(sample))
         case "lanes":
             parts = open_blob(blob)
             lanes = [list(lane) for lane in parts.lanes]
@@ -277,7 +277,7 @@ def try_reader(sample: Payload, other: Payload, rng: random.Random) -> str:
                     if rng.random() < 0.3:
                         lane[index] = damage(lane[index], rng, parts.plan)
             damaged = BlobParts(parts.plan, tuple(cast(Any, map(tuple, lanes)))).packed()
-            return "lanes: " + run_blob(damaged, length, workshop(sample))
+            return "lanes: " + run_blob(damaged, length, open_resources(sample))
         case "control":
             return "control: " + _patch(rng)
         case "old":
@@ -286,7 +286,7 @@ def try_reader(sample: Payload, other: Payload, rng: random.Random) -> str:
                 if image in images:
                     images[image] = damage(images[image], rng, foreign)
             damaged_old = Payload(sample.head, sample.blobs, images, sample.outputs)
-            return "old: " + run_blob(blob, length, workshop(damaged_old))
+            return "old: " + run_blob(blob, length, open_resources(damaged_old))
         case _:
             return "erofs: " + walk(damage(sample.outputs[0], rng, foreign))
 

@@ -20,7 +20,7 @@ from proa.wire.payload import format as form
 from proa.wire.payload.bytecode import PayloadError
 from proa.wire.payload.codec import Codec
 from proa.wire.payload.format import Image, Packing, Section
-from proa.wire.payload.unpack import Workshop, held, unpack
+from proa.wire.payload.unpack import Resources, held, unpack
 from support import payload_samples
 
 CORPUS = Path(__file__).with_name("corpus")
@@ -51,7 +51,7 @@ def _head(data: bytes) -> None:
 
 def _blob(data: bytes) -> None:
     """Read a blob."""
-    _take(_only(PayloadError, unpack(held(data), _workshop())))
+    _take(_only(PayloadError, unpack(held(data), _resources())))
 
 
 def _group(data: bytes) -> None:
@@ -61,7 +61,7 @@ def _group(data: bytes) -> None:
         return
     sections = [(Section(Packing.NONE, len(part), len(part)), part) for part in parts]
     lanes = [sections[n : n + 3] for n in range(1, len(sections), 3)]
-    _take(_only(PayloadError, unpack(held(form.dump_blob(sections[0], lanes)), _workshop())))
+    _take(_only(PayloadError, unpack(held(form.dump_blob(sections[0], lanes)), _resources())))
 
 
 def _plan(data: bytes) -> None:
@@ -159,8 +159,8 @@ def _read(image: Image, offset: int, size: int) -> bytes:
     return data[offset : offset + size]
 
 
-def _workshop() -> Workshop:
-    return Workshop(_read, Codec(), io.BytesIO)
+def _resources() -> Resources:
+    return Resources(_read, Codec(), io.BytesIO)
 
 
 # --- Seeds ----------------------------------------------------------------------------------------

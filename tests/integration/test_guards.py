@@ -182,8 +182,8 @@ def test_a_machine_signs_its_lock_requests(url, settings, tmp_path) -> None:
         assert "lacks the machine's signature" in asyncio.run(stranger.take(update, "")).reason
         assert asyncio.run(lock.take(update, "")) is None
         with pytest.raises(FetchError, match="lacks the machine's signature"):
-            asyncio.run(stranger.give_back(""))
-        asyncio.run(lock.give_back(""))
+            asyncio.run(stranger.release(""))
+        asyncio.run(lock.release(""))
         assert reboots.list_reboots(fleet) == []
 
 

@@ -66,7 +66,7 @@ class Machines:
             await asyncio.sleep(random.uniform(0, 0.1))
             self._down -= 1
             self.reboots += 1
-            while not await self._program(name, ticket, self._give_back):
+            while not await self._program(name, ticket, self._release):
                 self.crashes += 1
 
     async def _program(
@@ -90,10 +90,10 @@ class Machines:
             except EtcdError:
                 await asyncio.sleep(0.05)
 
-    async def _give_back(self, lock: EtcdLock, ticket: str) -> None:
+    async def _release(self, lock: EtcdLock, ticket: str) -> None:
         while True:
             try:
-                await lock.give_back(ticket)
+                await lock.release(ticket)
                 return
             except EtcdError:
                 await asyncio.sleep(0.05)
@@ -194,10 +194,10 @@ def test_a_delayed_release_does_not_end_the_next_permission(
         word = b"requestDeleteRange" if compares else b"/v3/kv/deleterange"
         async with holding(cluster.urls[0], word) as (url, come):
             slow = contexts.enter_context(lock_of([url], f"{group}-a", group))
-            giving = asyncio.create_task(slow.give_back("first"))
+            giving = asyncio.create_task(slow.release("first"))
             await come.wait()
             giving.cancel()
-            await web.give_back("first")
+            await web.release("first")
             assert await web.take(UPDATE, "second") is None
             assert await other.take(UPDATE, "other") is not None
         assert (await other.take(UPDATE, "other") is None) == (not compares)
@@ -253,9 +253,9 @@ def test_machines_with_coreos_etcd2_take_turns(cluster: real.Etcd, tmp_path: Pat
             wait = await two.take(UPDATE, "second")
             assert wait is not None
             assert wait.reason == "one is rebooting"
-            await one.give_back("first")
+            await one.release("first")
             assert await two.take(UPDATE, "second") is None
-            await two.give_back("second")
+            await two.release("second")
 
     asyncio.run(reboot_both())
 

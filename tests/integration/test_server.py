@@ -408,7 +408,7 @@ def test_machines_ask_the_server_before_they_reboot(url: str) -> None:
         refusal = await second.take(update, "")
         assert refusal is not None
         assert refusal.reason.startswith(f"{url}: a since ")
-        await first.give_back("")
+        await first.release("")
         assert await second.take(update, "") is None
 
     asyncio.run(reboot())

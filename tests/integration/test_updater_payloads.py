@@ -19,7 +19,7 @@ from proa.machine.system.machine import size_words
 from proa.machine.update import payload as machine_payload
 from proa.machine.update import progress, stage
 from proa.machine.update.state import MAX_DEATHS, Store
-from proa.wire.payload.unpack import Workshop
+from proa.wire.payload.unpack import Resources
 from support import payload_machine
 from support.machine import make_release
 from support.payload_machine import Pair
@@ -160,7 +160,7 @@ def test_a_check_shows_why_an_earlier_run_rejected_the_delta(
     data[-1] ^= 1
     delta.write_bytes(data)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(machine_payload, "workshop", interrupt_second())
+        patch.setattr(machine_payload, "open_resources", interrupt_second())
         assert world.proactl("update") == 130
     output.readouterr()
     assert world.proactl("update", "--check") == 0
@@ -170,18 +170,18 @@ def test_a_check_shows_why_an_earlier_run_rejected_the_delta(
     assert "is not what was signed (its sha256 differs)" in out
 
 
-def interrupt_second() -> Callable[..., Workshop]:
-    """Return a ``workshop`` that is interrupted when the second payload begins."""
-    calls, begin = 0, machine_payload.workshop
+def interrupt_second() -> Callable[..., Resources]:
+    """Return an ``open_resources`` that is interrupted when the second payload begins."""
+    calls, begin = 0, machine_payload.open_resources
 
-    def workshop(*arguments: Any) -> Workshop:
+    def open_resources(*arguments: Any) -> Resources:
         nonlocal calls
         calls += 1
         if calls == 2:
             raise KeyboardInterrupt
         return begin(*arguments)
 
-    return workshop
+    return open_resources
 
 
 LENGTHS: tuple[object, ...] = (-1, 0, 1, 1 << 20, 1 << 80, True, None, "12", [])

@@ -15,7 +15,7 @@ from proa.machine.cloudconfig.config import Config
 from proa.machine.cloudconfig.document import Problem
 from proa.machine.cloudconfig.document.metadata import NO_METADATA, Metadata
 from proa.machine.cloudconfig.machine import Machine
-from proa.machine.cloudconfig.plan import Given, Plan, plan_for
+from proa.machine.cloudconfig.plan import Inputs, Plan, plan_for
 from proa.machine.system import CommandFailed, FetchError
 
 STAGES: tuple[Stage, ...] = ("local", "network", "final")
@@ -30,25 +30,25 @@ def plan(
 ) -> Plan:
     """Return the plan for one document."""
     keys = tuple(remembered)
-    return plan_for(Given(user_data, metadata=metadata, remembered=keys, unread=unread))
+    return plan_for(Inputs(user_data, metadata=metadata, remembered=keys, unread=unread))
 
 
-def understand(user_data: bytes) -> tuple[Config, tuple[Problem, ...]]:
+def load_config(user_data: bytes) -> tuple[Config, tuple[Problem, ...]]:
     """Return the configuration in one document, and its problems."""
-    config, parsed = planning.understand(Given(user_data))
+    config, parsed = planning.load_config(Inputs(user_data))
     return config, parsed.problems
 
 
 def config_of(body: str) -> Config:
     """Return the configuration in a document that has no problems."""
-    config, problems = understand(f"#cloud-config\n{body}".encode())
+    config, problems = load_config(f"#cloud-config\n{body}".encode())
     assert [str(problem) for problem in problems] == []
     return config
 
 
 def problems_of(body: str) -> list[str]:
     """Return the errors and warnings about a document."""
-    return [str(problem) for problem in understand(f"#cloud-config\n{body}".encode())[1]]
+    return [str(problem) for problem in load_config(f"#cloud-config\n{body}".encode())[1]]
 
 
 def only_login(changes: Iterable[Change]) -> bool:

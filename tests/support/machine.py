@@ -329,7 +329,7 @@ class Machine:
                 disk.seek(offset)
                 disk.write(data)
 
-    def table(self) -> gpt.Found:
+    def table(self) -> gpt.LoadedTable:
         return load_gpt(self.dev / "vda")
 
     def entry(self, label: str) -> gpt.PartitionEntry:
@@ -665,7 +665,7 @@ def write_gpt(disk: Path, size_of: Callable[[str], int] = partition_size) -> Non
             file.write(array)
 
 
-def load_gpt(disk: Path) -> gpt.Found:
+def load_gpt(disk: Path) -> gpt.LoadedTable:
     with disk.open("rb", buffering=0) as file:
         size = disk.stat().st_size
         return gpt.load(lambda offset, count: os.pread(file.fileno(), count, offset), size)

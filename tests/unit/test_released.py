@@ -9,7 +9,7 @@ from urllib.parse import quote
 
 import pytest
 
-from proa.machine.cloudconfig.plan import Given, plan_for
+from proa.machine.cloudconfig.plan import Inputs, plan_for
 from proa.machine.containers import deploy
 from proa.machine.system import defaults
 from proa.machine.system.machine import Completed, System
@@ -59,7 +59,7 @@ def test_containers_keep_the_units_of_the_first_release(tmp_path, pull):
         f" volumes: ['/a:/b'], options: [--init], command: [run, $X], {pull}}}]}}"
     )
     remembered, old_files = old_plan(released.COMMITS[0], document)
-    declaration = plan_for(Given(document.encode())).changes[0]
+    declaration = plan_for(Inputs(document.encode())).changes[0]
     system = System(tmp_path, run=lambda *_: Completed(0, ""))
     for path, text in {
         f"{defaults.KEPT}/containers": "",

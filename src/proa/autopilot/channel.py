@@ -118,7 +118,7 @@ class ChannelStatus:
             return ReleaseStatus.TURNED_DOWN
         return ReleaseStatus.DONE if rollout.state is RolloutState.DONE else ReleaseStatus.REPLACED
 
-    def why_turned_down(self, version: str) -> str:
+    def rejection_reason(self, version: str) -> str:
         if version not in self.published:
             return "was rejected with `proa sign`"
         return "was taken back" if self.is_usable(version) else "was withdrawn"

@@ -18,7 +18,7 @@ from proa import paths
 from proa.autopilot import apps
 from proa.autopilot.settings import MachineSettings
 from proa.machine.apps import DECLARED
-from proa.machine.cloudconfig import examine
+from proa.machine.cloudconfig import validation
 from proa.progress import Report
 from proa.testbed import process, up
 from proa.testbed.guest import Guest
@@ -68,19 +68,20 @@ def check(test: MachineSettings) -> None:
         raise _replaces_settings(test.files)
     if test.config is None:
         return
-    data = examine.content(str(test.config))
-    verdict = examine.examine(str(test.config), data)
+    data = validation.content(str(test.config))
+    verdict = validation.examine(str(test.config), data)
     if verdict.refused:
         raise UserError(
-            f"the test configuration is invalid:\n{examine.as_text(verdict)}", kind=ErrorKind.USAGE
+            f"the test configuration is invalid:\n{validation.as_text(verdict)}",
+            kind=ErrorKind.USAGE,
         )
-    if examine.joins_cluster(data):
+    if validation.joins_cluster(data):
         raise UserError(
             f"{test.config} configures a cluster, which the test machine must not join",
             hint="Remove proa.cluster, coreos.etcd and coreos.etcd2 from it.",
             kind=ErrorKind.USAGE,
         )
-    written = examine.written_files(data)
+    written = validation.written_files(data)
     if _SETTINGS in written:
         raise _replaces_settings(test.config)
     if any(path.startswith(f"{DECLARED}/") for path in written):
@@ -101,7 +102,9 @@ def _replaces_settings(source: Path) -> UserError:
 
 def uses_extensions(test: MachineSettings) -> bool:
     """Return whether the test machine gets extensions, which may need disks or kernel modules."""
-    written = examine.written_files(examine.content(str(test.config))) if test.config else set()
+    written = (
+        validation.written_files(validation.content(str(test.config))) if test.config else set()
+    )
     if test.files:
         written |= {f"/{path.relative_to(test.files)}" for path in paths.below(test.files)}
     return any(path.startswith(_EXTENSIONS) for path in written)

@@ -130,7 +130,7 @@ def _summary(release: ReleaseRecord, channel: ChannelStatus) -> str:
         case ReleaseStatus.PUBLISHED:
             return f"{version} is published, but has no rollout yet."
         case ReleaseStatus.TURNED_DOWN:
-            return f"{version} {channel.why_turned_down(version)}."
+            return f"{version} {channel.rejection_reason(version)}."
         case ReleaseStatus.REPLACED if not release.is_signed and version not in channel.published:
             return f"{version} no longer waits for your signature."
         case ReleaseStatus.REPLACED:

@@ -56,12 +56,12 @@ def run(pilot: Autopilot, state: AutopilotState, *, everything: bool = False) ->
     """Return the state with a new job, if there is one. ``everything`` is a weekly release."""
     channel = channels.read(pilot.server, pilot.settings.channel)
     inputs = pilot.settings.fingerprint()
-    state = hold_turned_down(state, channel, inputs)
+    state = hold_rejected(state, channel, inputs)
     start = _choose_start(pilot, state, channel)
     last_weekly = state.weekly or datetime.fromtimestamp(start.manifest.source_date_epoch, UTC)
     is_weekly = everything or pilot.settings.weekly.after(last_weekly) <= pilot.now()
     with pilot.step("Looking for updates") as progress:
-        available = _look(pilot, state, start, progress.report)
+        available = _find_updates(pilot, state, start, progress.report)
     all_holds = (*available.holds, *available.other_holds)
     kinds = set(UpdateKind) if is_weekly else pilot.settings.at_once
     selected, waiting = updates.choose(available.updates, all_holds, kinds)
@@ -143,7 +143,9 @@ def _extensions_of(release: Path) -> set[str]:
     return {variant.unqualified(part.name, manifest_of(part).architecture) for part in parts}
 
 
-def _look(pilot: Autopilot, state: AutopilotState, start: _Start, report: Report) -> _Available:
+def _find_updates(
+    pilot: Autopilot, state: AutopilotState, start: _Start, report: Report
+) -> _Available:
     """Ask the mirror for updates, and find out which of them are held."""
     resolve = functools.partial(
         packages.resolve,
@@ -203,7 +205,7 @@ def _next_version(pilot: Autopilot, channel: ChannelStatus, state: AutopilotStat
     return max(following, recipe.load(pilot.settings.recipe).version or following, key=parse)
 
 
-def hold_turned_down(state: AutopilotState, channel: ChannelStatus, inputs: str) -> AutopilotState:
+def hold_rejected(state: AutopilotState, channel: ChannelStatus, inputs: str) -> AutopilotState:
     """Hold the updates of releases that the owner has taken back, withdrawn or rejected."""
     holds = {hold.update.source: hold for hold in state.holds}
     block = state.block
@@ -215,7 +217,7 @@ def hold_turned_down(state: AutopilotState, channel: ChannelStatus, inputs: str)
             releases.append(replace(release, is_held=is_turned_down))
             continue
         releases.append(replace(release, is_held=True, is_told=False))
-        why = channel.why_turned_down(release.version)
+        why = channel.rejection_reason(release.version)
         for update in release.shipped_updates:
             holds[update.source] = Hold(update, f"it is in {release.version}, which {why}")
         if release.new_recipe and parse(release.version) > parse(channel.base):

@@ -131,7 +131,7 @@ def retry(pilot: Autopilot, sources: Sequence[str]) -> list[str]:
     """Forget failures, and the holds of ``sources`` or else all. Return what was held."""
     channel = channels.read(pilot.server, pilot.settings.channel)
     # No run may have seen yet that the owner has turned a release down.
-    state = notice.hold_turned_down(pilot.load(), channel, pilot.settings.fingerprint())
+    state = notice.hold_rejected(pilot.load(), channel, pilot.settings.fingerprint())
     held = [hold.update.source for hold in state.holds]
     if unknown := [source for source in sources if source not in held]:
         hint = (

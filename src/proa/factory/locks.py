@@ -113,7 +113,7 @@ def check(
         message = f"the lock has the build tools for {lock.architecture}, not for {HOST.name}"
         raise UserError(message, hint=f"update it on this computer: {command}")
     for target in (HOST, *plan.targets(architectures)):
-        if problems := "; ".join(_misfits(lock, plan.translated(target), extensions, flavours)):
+        if problems := "; ".join(_mismatches(lock, plan.translated(target), extensions, flavours)):
             raise UserError(f"the lock does not fit the recipe: {problems}", hint=hint)
     for target in plan.targets(architectures):
         for file in plan.source_files(extensions):
@@ -130,7 +130,7 @@ def check(
             )
 
 
-def _misfits(
+def _mismatches(
     whole: Lock, plan: Recipe, extensions: Sequence[str], flavours: Sequence[str]
 ) -> list[str]:
     if (lock := whole.parts.get(plan.architecture.name)) is None:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 from proa.client.server import Server
 from proa.factory import cache
-from proa.factory.remote.mirror import ROUNDS, keeps_asking, upload_all
+from proa.factory.remote.mirror import ROUNDS, upload_all, upload_error
 from proa.factory.signing import candidates
 from proa.progress import SILENT, Progress
 from proa.release import payloads, warnings
@@ -166,4 +166,4 @@ def _upload(
             }
             upload_all(repository.link, uploads, step.report)
             step.report("waiting for the server")
-        raise keeps_asking(repository.name, submitted.missing[0])
+        raise upload_error(repository.name, submitted.missing[0])

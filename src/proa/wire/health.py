@@ -128,7 +128,7 @@ def worse(before: Condition | None, after: Condition, change: Change) -> Conditi
     after = follow(before, after)
     regressions = {}
     for part in sorted({*before, *after}):
-        if change is not Change.CONFIGURATION and is_owners_doing(part, before, after):
+        if change is not Change.CONFIGURATION and is_caused_by_owner(part, before, after):
             continue
         was = before.get(part)
         now = after.get(part)
@@ -143,7 +143,7 @@ def worse(before: Condition | None, after: Condition, change: Change) -> Conditi
     return regressions
 
 
-def is_owners_doing(part: str, before: Condition, after: Condition) -> bool:
+def is_caused_by_owner(part: str, before: Condition, after: Condition) -> bool:
     """Return whether the owner has stopped, replaced or added a part, or one that it needs."""
     was = before.get(part)
     now = after.get(part)
@@ -157,7 +157,7 @@ def is_owners_doing(part: str, before: Condition, after: Condition) -> bool:
     parent = now.parent if now else was.parent if was else ""
     if not parent or (now is not None and now.state is not State.BROKEN):
         return False
-    return is_owners_doing(parent, before, after)
+    return is_caused_by_owner(parent, before, after)
 
 
 def _is_replaced(kind: Kind, was: Finding, now: Finding) -> bool:
@@ -239,7 +239,7 @@ def expected_after_commit(before: Condition, after: Condition) -> Condition:
     """Return ``after`` with what is known from ``before``: a reboot hides a problem for a while."""
     expected = dict(after)
     for part, now in after.items():
-        if is_owners_doing(part, before, after):
+        if is_caused_by_owner(part, before, after):
             expected[part] = _NOT_EXPECTED
         elif Kind.of(part).is_port:  # the trial is too short to see whether it comes and goes
             is_steady = part in before and before[part].role is Role.PERMANENT
@@ -252,7 +252,7 @@ def expected_after_commit(before: Condition, after: Condition) -> Condition:
 
 def without_owners_changes(before: Condition, after: Condition) -> Condition:
     """Return ``before`` for another boot, in which what the owner has stopped need not run."""
-    changed = (part for part in (*before, *after) if is_owners_doing(part, before, after))
+    changed = (part for part in (*before, *after) if is_caused_by_owner(part, before, after))
     return {**before, **dict.fromkeys(changed, _NOT_EXPECTED)}
 
 

@@ -81,12 +81,12 @@ def dump(report: HealthReport) -> str:
 def _with_fitting_apps(report: HealthReport) -> HealthReport:
     """Leave out the applications that do not fit, first those that need no attention."""
 
-    def is_fine(app: ReportedApp) -> bool:
+    def is_healthy(app: ReportedApp) -> bool:
         return app.health is AppHealth.HEALTHY and not app.warnings
 
     kept = []
     length = 0
-    for app in sorted(report.apps, key=is_fine):
+    for app in sorted(report.apps, key=is_healthy):
         length += len(json.dumps(app_report.as_row(app), separators=(",", ":"))) + 1
         if length <= _MAX_APPS_LENGTH:
             kept.append(app)

@@ -104,17 +104,17 @@ def test_the_updates_of_a_release_that_is_taken_back_are_held_once(pilot, server
         rollouts.take_back(server.context, "alpha")
     else:
         server.point("alpha", "1.0.0")
-    state = notice.hold_turned_down(STATE, alpha(pilot), "inputs")
+    state = notice.hold_rejected(STATE, alpha(pilot), "inputs")
     assert state.holds == (Hold(FIX, "it is in 1.1.0, which was taken back"),)
     assert (alpha(pilot).base, state.block) == ("1.0.0", None)
-    assert notice.hold_turned_down(replace(state, holds=()), alpha(pilot), "inputs").holds == ()
+    assert notice.hold_rejected(replace(state, holds=()), alpha(pilot), "inputs").holds == ()
 
 
 def test_a_recipe_that_was_taken_back_is_not_shipped_again(pilot, server):
     state = AutopilotState(releases=(replace(RELEASE, new_recipe=True),))
     publish.start_rollout(pilot, state)
     rollouts.take_back(server.context, "alpha")
-    block = notice.hold_turned_down(state, alpha(pilot), "inputs").block
+    block = notice.hold_rejected(state, alpha(pilot), "inputs").block
     assert notice.still_blocks(block, "inputs", "1.0.0", pilot.now() + timedelta(days=99))
     assert not notice.still_blocks(block, "inputs", "1.1.0", pilot.now())  # shipped after all
 
@@ -193,7 +193,7 @@ def test_a_release_that_messages_leave_out_can_still_be_taken_back(pilot, server
     announce(pilot, AutopilotState(releases=(RELEASE, later)))
     assert [one.version for one in tell.read(pilot, pilot.load()).releases] == ["1.1.1"]
     server.point("alpha", "1.0.0")
-    state = notice.hold_turned_down(pilot.load(), alpha(pilot), "inputs")
+    state = notice.hold_rejected(pilot.load(), alpha(pilot), "inputs")
     assert [hold.update for hold in state.holds] == [FIX]
     assert "1.1.0 was taken back." in message.text(tell.read(pilot, state))
 
@@ -202,7 +202,7 @@ def test_retry_works_before_a_run_has_seen_that_a_release_was_taken_back(pilot, 
     publish.start_rollout(pilot, pilot.save(STATE))
     rollouts.take_back(server.context, "alpha")
     assert steps.retry(pilot, ["openssl"]) == ["openssl"]
-    assert notice.hold_turned_down(pilot.load(), alpha(pilot), "inputs").holds == ()
+    assert notice.hold_rejected(pilot.load(), alpha(pilot), "inputs").holds == ()
 
 
 def test_a_job_ends_if_the_release_that_it_continues_is_turned_down(pilot, server, inputs):
@@ -243,9 +243,9 @@ def test_the_error_of_a_step_and_its_hint_stay_apart_on_one_line():
 def test_a_rejected_release_that_ships_after_all_can_still_be_taken_back(pilot, server):
     state = AutopilotState(releases=(replace(RELEASE, is_held=True),))
     publish.start_rollout(pilot, state)
-    state = notice.hold_turned_down(state, alpha(pilot), "inputs")
+    state = notice.hold_rejected(state, alpha(pilot), "inputs")
     rollouts.take_back(server.context, "alpha")
-    (hold,) = notice.hold_turned_down(state, alpha(pilot), "inputs").holds
+    (hold,) = notice.hold_rejected(state, alpha(pilot), "inputs").holds
     assert hold.update == FIX
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from proa.machine.cloudconfig.examine import as_text, examine
+from proa.machine.cloudconfig.validation import as_text, examine
 from support.key_tables import MARK, PAGES, SECTIONS, TABLES, updated
 
 DOCS = Path(__file__).parents[3] / "docs"

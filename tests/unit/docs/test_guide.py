@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from proa.machine.cloudconfig.document import Problem
-from proa.machine.cloudconfig.plan import Given, Plan, plan_for
+from proa.machine.cloudconfig.plan import Inputs, Plan, plan_for
 from proa.machine.cloudconfig.sources import nocloud
 from support.guide import Example, examples
 
@@ -17,7 +17,7 @@ def plan_example(example: Example) -> tuple[Plan, list[Problem]]:
     problems: list[Problem] = []
     files = {name: text.encode() for name, text in example.files.items()}
     source = nocloud.read("the guide", files.get, problems)
-    return plan_for(Given(source.user_data, metadata=source.metadata)), problems
+    return plan_for(Inputs(source.user_data, metadata=source.metadata)), problems
 
 
 def test_the_page_has_ten_examples() -> None:

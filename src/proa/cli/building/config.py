@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from proa.cli.common import options
-from proa.machine.cloudconfig import examine, schema
+from proa.machine.cloudconfig import schema, validation
 from proa.wire.errors import ErrorKind
 
 EPILOG = """\
@@ -42,5 +42,5 @@ def run(args: argparse.Namespace) -> int:
     if args.action == "schema":
         print(schema.text(), end="")
         return 0
-    valid = examine.validate(args.files, as_json=args.json, strict=args.strict)
+    valid = validation.validate(args.files, as_json=args.json, strict=args.strict)
     return 0 if valid else REJECTED

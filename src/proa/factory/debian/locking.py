@@ -143,7 +143,7 @@ class _ArchitectureLocker:
         self.report("reading the package lists")
         cached_state = snapshot.cached(mirrors, self.caches)
         state = snapshot.fetch(mirrors, self.caches)
-        problem = snapshot.went_back(cached_state, state) if cached_state else ""
+        problem = snapshot.regression(cached_state, state) if cached_state else ""
         if request.old and state.date < request.old.date:
             problem = "the mirror's package lists are older than those of the old lock"
         if problem:

@@ -141,7 +141,7 @@ def current(
                 f"the Debian mirror {problem}; using the package lists of {day(cached_state.date)}"
             )
             return replace(cached_state, warning=warning)
-        if cached_state and (problem := went_back(cached_state, fetched)):
+        if cached_state and (problem := regression(cached_state, fetched)):
             return replace(fetched, warning=problem)
         _adopt(fetched, mirrors, caches)
         return fetched
@@ -182,11 +182,11 @@ def adopt(state: Snapshot, mirrors: archive.Mirrors, caches: Path) -> None:
     """Make ``state`` the current snapshot, unless another process has found a newer one."""
     with file_locks.held(caches / "snapshots.lock"):
         cached_state = cached(mirrors, caches)
-        if not cached_state or not went_back(cached_state, state):
+        if not cached_state or not regression(cached_state, state):
             _adopt(state, mirrors, caches)
 
 
-def went_back(before: Snapshot, after: Snapshot) -> str:
+def regression(before: Snapshot, after: Snapshot) -> str:
     """Describe a suite that is older ``after`` than it was ``before``. Return "" if none is."""
     for suite, date in before.dates.items():
         if after.dates[suite] < date:

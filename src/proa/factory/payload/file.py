@@ -25,7 +25,7 @@ from proa.wire.payload import verity
 from proa.wire.payload.bytecode import PayloadError
 from proa.wire.payload.codec import Codec
 from proa.wire.payload.format import Head, Image
-from proa.wire.payload.unpack import Stored, Workshop, return_freed_memory, unpack
+from proa.wire.payload.unpack import Resources, Stored, return_freed_memory, unpack
 from proa.wire.payload.verity import VerityError
 
 _CHUNK = 1 << 20
@@ -251,8 +251,10 @@ def make_output(
     digest = hashlib.sha256()
     for group in built.groups:
         with contextlib.ExitStack() as stack:
-            workshop = Workshop(read, codec, lambda: stack.enter_context(tempfile.TemporaryFile()))
-            for piece in unpack(_within(body, group.size), workshop):
+            resources = Resources(
+                read, codec, lambda: stack.enter_context(tempfile.TemporaryFile())
+            )
+            for piece in unpack(_within(body, group.size), resources):
                 digest.update(piece)
                 write(piece)
             body.seek(group.size, os.SEEK_CUR)

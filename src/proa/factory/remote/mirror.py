@@ -257,7 +257,7 @@ class Mirror:
                     kind=ErrorKind.INVALID_RELEASE,
                 )
             self._upload(files, report)
-        raise keeps_asking(self.server.name, (*receipt.missing, *receipt.lost)[0])
+        raise upload_error(self.server.name, (*receipt.missing, *receipt.lost)[0])
 
     def _outcome(self, extension: str, targets: Targets, receipt: Receipt) -> Pushed:
         still_lost = {upload.path for upload in receipt.lost}
@@ -294,7 +294,7 @@ def upload_all(link: Transport, files: dict[Upload, Path], report: Report) -> No
         counter.finished += upload.size
 
 
-def keeps_asking(url: str, upload: Upload) -> PublishError:
+def upload_error(url: str, upload: Upload) -> PublishError:
     """Return the error for a file that the server still lacks after several uploads."""
     return PublishError(
         f"{url} keeps asking for {printable(upload.path)}",

@@ -124,8 +124,7 @@ def _highest_with_checksum(series: Series, url: str, texts: Texts) -> str:
             missing = 0
         elif highest:
             missing += 1
-        if missing > _LONGEST_GAP or (
-            patch > 20 and not highest
-        ):  # a mirror may lack the early ones
+        # A mirror may lack the early patch releases.
+        if missing > _LONGEST_GAP or (patch > 20 and not highest):
             break
     return highest

@@ -22,7 +22,7 @@ from proa.wire.words import count
 
 def roll_back(app: App, task: Task, reporter: Reporter) -> Outcome:
     """Return a question. Once it is confirmed, save the present data, and replace it."""
-    trial.check_data_is_whole(app)
+    trial.check_data_is_complete(app)
     volumes.adopt(app)
     current = tasks.running(app)
     snapshot = _choose(app, task)
@@ -48,12 +48,14 @@ def roll_back(app: App, task: Task, reporter: Reporter) -> Outcome:
             Switch(app, current, {}, reporter).hold()
             containers.stop(app, containers.find(app))
             limits = protection.WHILE_STOPPED
-            present = protection.keep_present(app, paths, current.number, Reason.RESTORE, limits)
+            present = protection.snapshot_before_restore(
+                app, paths, current.number, Reason.RESTORE, limits
+            )
         except FAILURES:
             trial.restore(app, reporter)
             raise
         app.change_state(is_replacing_data=True)
-        app.write(snapshots.RETURN_TO, snapshot.id)
+        app.write(snapshots.PENDING_RESTORE, snapshot.id)
         problem = trial.restore(app, reporter)
     problem = problem or (requests.ask_guard(app) if revision.routes else "")
     until = time.strftime("%Y-%m-%d", time.localtime(present.time + snapshots.KEPT_SECONDS))
@@ -61,7 +63,7 @@ def roll_back(app: App, task: Task, reporter: Reporter) -> Outcome:
         outcome,
         verdict=Verdict.INCONCLUSIVE if problem else Verdict.GOOD,
         reason=problem,
-        has_data_returned=not snapshots.to_return_to(app),
+        has_data_returned=not snapshots.pending_restore(app),
         data_note=f"`--with-data --to {current.number}` undoes this until {until}",
     )
 

@@ -103,7 +103,7 @@ def _follow(
         return _follow(app, app_declaration, pins, reporter)
     elif app_declaration is None:
         progress = _begin(app, progress, "")
-        _return_to(app, 0, reporter)
+        _roll_back_to(app, 0, reporter)
         declared_state.save(app, replace(progress, status=Status.DONE, revision=0))
         reporter.note(f"{app.name} is no longer declared, and has stopped; its data stays")
     else:
@@ -141,7 +141,7 @@ def _undo(app: App, progress: DeclaredState, reporter: Reporter) -> None:
     is_untouched |= current.is_from(progress.fingerprint) if current else not progress.fingerprint
     is_kept = not progress.revision_before or app.revision(progress.revision_before) is not None
     if is_untouched and is_kept:
-        _return_to(app, progress.revision_before, reporter)
+        _roll_back_to(app, progress.revision_before, reporter)
     earlier = DeclaredState(
         fingerprint=progress.fingerprint_before,
         status=progress.status_before,
@@ -152,7 +152,7 @@ def _undo(app: App, progress: DeclaredState, reporter: Reporter) -> None:
     reporter.note(f"{app.name}: the configuration was undone")
 
 
-def _return_to(app: App, number: int, reporter: Reporter) -> None:
+def _roll_back_to(app: App, number: int, reporter: Reporter) -> None:
     """Run a kept revision without a verdict, or with 0, stop the application."""
     if app.state().current != number:
         task = Task(action=Action.UNDO, name=app.name, revision=number)

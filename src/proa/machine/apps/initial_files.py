@@ -33,7 +33,7 @@ def follow(app: App, revision: Revision, reporter: Reporter) -> None:
         trees.follow(copy, tree, app.directory, earlier=earlier if is_placed else ())
         later = [other for other in present if other.number > revision.number]
         for undone in _trees(app, later, path):
-            trees.take_back(copy, undone, tree)
+            trees.remove_added(copy, undone, tree)
 
 
 def _trees(app: App, revisions: list[Revision], path: str) -> list[Path]:

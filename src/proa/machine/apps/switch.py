@@ -191,7 +191,7 @@ class Switch:
 
         Return those that must not start before the other services work.
         """
-        if not self._protection.can_return:
+        if not self._protection.can_roll_back:
             return set()
         worker_names = workers.find(self._system, self._revision, self._images, self._containers)
         changed = {
@@ -219,7 +219,7 @@ class Switch:
         self._wait(
             self._started,
             age=readiness.STABLE_SECONDS,
-            unless=lambda: not self._protection.can_return,
+            unless=lambda: not self._protection.can_roll_back,
         )
         if self._started or len(names) > 1:
             self._protection.give_up(f"{min(names)} has run since the snapshot")

@@ -225,7 +225,7 @@ def good_revision(app: App, number: int) -> Revision:
 
 def undo(app: App, task: Task, reporter: Reporter) -> Outcome:
     """Return to the previous revision, because the current one has failed on another machine."""
-    trial.check_data_is_whole(app)
+    trial.check_data_is_complete(app)
     current = app.current() if task.revision and app.revisions() else running(app)
     previous = current.number if current else 0
     if target := app.revision(task.revision):  # it must be able to read the data
@@ -302,7 +302,7 @@ def _confirm(
     outcome = Outcome(name=app.name, revision=current.number, previous=current.number)
     # The owner may have just created the DNS record, and Caddy may wait hours for its next try.
     proxy.sync(app.system, reload=_lacks_certificate(app, current))
-    trial.check_data_is_whole(app)
+    trial.check_data_is_complete(app)
     app.change_state(trial=current.number)  # requests may have to wait
     try:
         switch = Switch(app, current, image_info, reporter)

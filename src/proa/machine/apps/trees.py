@@ -141,7 +141,7 @@ def follow(copy: Path, tree: Path, root: Path, *, earlier: Collection[Path] = ()
         _copy(source, root, f"/{(copy / relative).relative_to(root)}")
 
 
-def take_back(copy: Path, undone: Path, tree: Path) -> None:
+def remove_added(copy: Path, undone: Path, tree: Path) -> None:
     """Remove the files that only an ``undone`` tree has. There must be no :func:`conflict`."""
     for relative, source in _walk(undone):
         content = _content(source)

@@ -58,7 +58,7 @@ def attempt(
     ``image_info`` has Docker's description of each service's image. If the data cannot be saved
     before a new revision, this raises ``Unavailable``, and nothing has changed.
     """
-    check_data_is_whole(app)
+    check_data_is_complete(app)
     runs_new_code = _runs_new_code(revision, app.current(), with_jobs=with_jobs)
     unprotected = contextlib.nullcontext(Protection(app))
     with (
@@ -81,10 +81,10 @@ def attempt(
     return outcome
 
 
-def check_data_is_whole(app: App) -> None:
+def check_data_is_complete(app: App) -> None:
     """Raise :class:`Unavailable` if a revision would start with half of its data."""
     backups.check_not_restoring(app)
-    if snapshots.to_return_to(app):
+    if snapshots.pending_restore(app):
         hint = "free disk space or repair the disk, and run the command again"
         raise Unavailable("the return to its earlier data has not finished", hint=hint)
 
@@ -135,11 +135,11 @@ def _judge(
     with contextlib.suppress(*FAILURES):  # a later revision gets its unnamed volumes
         revision = volumes.observed(app, revision)
     protected.decide()
-    has_data_returned = snapshots.to_return_to(app) is not None
+    has_data_returned = snapshots.pending_restore(app) is not None
     problem = restore(app, reporter)
     outcome = replace(
         outcome,
-        has_data_returned=has_data_returned and not snapshots.to_return_to(app),
+        has_data_returned=has_data_returned and not snapshots.pending_restore(app),
         data_note="" if has_data_returned else protected.blocker,
         has_snapshot=protected.snapshot is not None and not has_data_returned and bool(previous),
     )
@@ -176,9 +176,9 @@ def restore(app: App, reporter: Reporter) -> str:
     If a snapshot is to be put back, that comes first, and its revision becomes the current one.
     """
     try:
-        if snapshots.to_return_to(app) and (served := app.current()):
+        if snapshots.pending_restore(app) and (served := app.current()):
             Switch(app, served, {}, reporter).hold()
-        protection.put_back(app, reporter)
+        protection.roll_back_data(app, reporter)
     except FAILURES as error:
         return str(error)  # the trial goes on, so that every recovery tries again
     current = app.current()
@@ -216,7 +216,7 @@ def recover(system: System, reporter: Reporter) -> None:
         if not state.trial:
             continue
         interrupted = app.revision(state.trial)
-        has_writes = state.is_serving and not snapshots.to_return_to(app)
+        has_writes = state.is_serving and not snapshots.pending_restore(app)
         if interrupted is not None and has_writes and _resume(app, interrupted, reporter):
             reporter.note(f"{app.name}: revision {state.trial} was interrupted, and is completed")
             continue

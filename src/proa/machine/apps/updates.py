@@ -139,7 +139,7 @@ def wanted(state: UpdateState, current: Revision) -> dict[str, Pin]:
     return newer(state.verdicts.good, state, current) or newer(state.newest, state, current)
 
 
-def reason_to_return(state: UpdateState, current: Revision, now: float) -> Rejection | None:
+def reason_to_roll_back(state: UpdateState, current: Revision, now: float) -> Rejection | None:
     """Return why the update that has just been made here was bad on another machine."""
     if state.updated != current.number or now - current.time > RECENT_SECONDS:
         return None

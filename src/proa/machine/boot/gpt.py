@@ -132,14 +132,14 @@ class Table:
 
 
 @dataclass(frozen=True)
-class Found:
+class LoadedTable:
     """The table on a disk. ``intact`` is False if its copies differ or one is damaged."""
 
     table: Table
     intact: bool
 
 
-def load(read: Read, size: int) -> Found:
+def load(read: Read, size: int) -> LoadedTable:
     """Read the table of a disk of ``size`` bytes, from the backup if the primary is damaged."""
     for sector in (512, 4096):
         primary = _copy(read, sector, 1)
@@ -152,7 +152,7 @@ def load(read: Read, size: int) -> Found:
                 (1, primary.array_lba if primary else 2),
             )
             intact = primary is not None and backup is not None and primary.array == backup.array
-            return Found(Table(sector, valid.header, valid.array, places), intact)
+            return LoadedTable(Table(sector, valid.header, valid.array, places), intact)
     raise GptError("both copies of the partition table are damaged or missing")
 
 

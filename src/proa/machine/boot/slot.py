@@ -215,7 +215,7 @@ def table(disk: Path) -> gpt.Table:
     return _load(disk).table
 
 
-def _load(disk: Path) -> gpt.Found:
+def _load(disk: Path) -> gpt.LoadedTable:
     try:
         with disk.open("rb", buffering=0) as device:
             size = device.seek(0, os.SEEK_END)

@@ -18,7 +18,7 @@ from proa.wire.record import dataclass, field
 
 if TYPE_CHECKING:  # a boot without a document loads no changes, and most make no plan
     from proa.machine.cloudconfig.changes import Change
-    from proa.machine.cloudconfig.plan import Given
+    from proa.machine.cloudconfig.plan import Inputs
     from proa.machine.cloudconfig.sources import Source
 
 STATE = "/var/lib/proa/cloudinit.json"
@@ -135,12 +135,12 @@ def apply_and_remember(
     return outcome
 
 
-def plan_input(machine: Machine, source: Source, history: History, *, online: bool) -> Given:
+def plan_input(machine: Machine, source: Source, history: History, *, online: bool) -> Inputs:
     """Return all that the plan for a source depends on."""
-    from proa.machine.cloudconfig.plan import Given
+    from proa.machine.cloudconfig.plan import Inputs
 
     claimed = history.claimed
-    return Given(
+    return Inputs(
         source.user_data,
         source.vendor_data,
         source.metadata,

@@ -106,7 +106,7 @@ def post_form(url: str, data: bytes) -> None:
             raise CommandFailed(error.reason) from None
 
 
-def tell_console(text: str) -> None:
+def print_on_console(text: str) -> None:
     """Print text on the console, but not in the journal. Raises ``OSError``."""
     descriptor = os.open("/dev/console", os.O_WRONLY | os.O_NOCTTY | os.O_CLOEXEC)
     with os.fdopen(descriptor, "wb") as console:
@@ -181,7 +181,7 @@ class Machine:
     """See :func:`run_program`."""
     set_hostname: Callable[[str], None]
     fetch: Callable[[str, Mapping[str, str]], bytes] = fetch_url
-    tell: Report = tell_console
+    tell: Report = print_on_console
     ask: Callable[[Sequence[str], bytes], tuple[int, str]] = ask_program
     start: Callable[[str, float | None], int] = start_unit
     post: Callable[[str, bytes], None] = post_form

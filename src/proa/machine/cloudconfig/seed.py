@@ -10,10 +10,10 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from proa.machine.cloudconfig import examine
+from proa.machine.cloudconfig import validation
 from proa.machine.cloudconfig.changes import AuthorizeKeys, Change, ImportKeys
 from proa.machine.cloudconfig.document import MAX_BYTES, Problem
-from proa.machine.cloudconfig.plan import Given, plan_for
+from proa.machine.cloudconfig.plan import Inputs, plan_for
 from proa.machine.cloudconfig.sources import NOCLOUD_FILES, nocloud
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.progress import Report
@@ -41,10 +41,10 @@ def check(name: str, contents: Mapping[str, bytes], report: Report) -> None:
     """Report warnings about the files, and raise :class:`MachineError` for an error."""
     problems: list[Problem] = []
     source = nocloud.read(name, contents.get, problems)
-    verdict = examine.examine(name, contents["user-data"], source.metadata.network)
-    verdict = examine.Verdict(verdict.name, (*problems, *verdict.problems), verdict.refused)
+    verdict = validation.examine(name, contents["user-data"], source.metadata.network)
+    verdict = validation.Verdict(verdict.name, (*problems, *verdict.problems), verdict.refused)
     if verdict.problems:
-        report(examine.as_text(verdict))
+        report(validation.as_text(verdict))
     if verdict.refused or any(problem.level == "error" for problem in verdict.problems):
         raise MachineError(Code.USAGE, f"{name}: a machine would reject this configuration")
 
@@ -63,7 +63,7 @@ def authorized_keys(files: Mapping[str, bytes]) -> list[str]:
 
 def _changes(files: Mapping[str, bytes]) -> Sequence[Change]:
     metadata = nocloud.read("", files.get, []).metadata
-    inputs = Given(files.get("user-data"), files.get("vendor-data"), metadata)
+    inputs = Inputs(files.get("user-data"), files.get("vendor-data"), metadata)
     return plan_for(inputs).changes
 
 

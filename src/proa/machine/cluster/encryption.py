@@ -126,7 +126,7 @@ def seal(system: System, text: str, others: Collection[Reader]) -> str:
     """Encrypt any text for this machine and the others."""
     everyone = {own_reader(system, ready=True), *others}
     with tempfile.TemporaryDirectory() as directory:
-        recipients = _genuine(system, everyone, Path(directory))
+        recipients = _verified(system, everyone, Path(directory))
         # With -keyid, a machine can still decrypt after it has renewed its certificate.
         options = ("-encrypt", "-binary", "-aes-256-gcm", "-keyid", "-outform", "DER")
         data = openssl("cms", *options, *recipients, stdin=zlib.compress(text.encode()))
@@ -138,7 +138,7 @@ def is_one_certificate(text: str) -> bool:
     return _ONE_CERTIFICATE.fullmatch(text) is not None
 
 
-def _genuine(system: System, everyone: Iterable[Reader], directory: Path) -> Iterator[str]:
+def _verified(system: System, everyone: Iterable[Reader], directory: Path) -> Iterator[str]:
     """Yield a file for each certificate that the cluster's authority has issued."""
     paths = []
     for number, certificate in enumerate({reader.certificate for reader in everyone}):

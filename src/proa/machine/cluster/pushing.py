@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
 
-from proa.machine.cloudconfig import examine, hiding
+from proa.machine.cloudconfig import redaction, validation
 from proa.machine.cloudconfig.changes import (
     ChangePower,
     PhoneHome,
@@ -22,7 +22,7 @@ def warnings(version: Version, up: Mapping[str, KeyValue]) -> Iterator[str]:
     """Yield what the machines that are ``up`` will not do for a version."""
     machines = rollout.of_group(version.group, up)
     older = listed([name for name in machines if earlier_releases.is_older(up[name])])
-    for change in examine.changes(version.document.encode()):
+    for change in validation.changes(version.document.encode()):
         match change:
             case ChangePower():
                 yield f"power_state is ignored; use `proactl reboot --group {version.group}`"
@@ -40,7 +40,7 @@ def without_encryption(
     A local user can invent an older machine, which must not be enough to get the next secret.
     """
     reason = f"a release on {listed(older)} cannot read encrypted versions"
-    if not allowed and encryption.was_used(system) and hiding.has_secrets(version.document):
+    if not allowed and encryption.was_used(system) and redaction.has_secrets(version.document):
         hint = "update or remove these machines, or add --unencrypted to let local users read it"
         raise MachineError(Code.UNEXPECTED, f"the document has secrets, but {reason}", hint)
     return (

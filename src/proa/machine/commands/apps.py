@@ -94,7 +94,7 @@ def _keep_data(app: App) -> None:
     with app.locked("return"):
         if app.state().is_replacing_data:
             raise MachineError(Code.UNEXPECTED, f"the data of {app.name} is being replaced")
-        app.system.files.remove(app.directory / snapshots.RETURN_TO)
+        app.system.files.remove(app.directory / snapshots.PENDING_RESTORE)
 
 
 def _existing(system: System, name: str) -> App:

@@ -99,9 +99,9 @@ def run(system: System, options: argparse.Namespace) -> int:
     if options.action == "status":
         return _status(system, options)
     if options.action == "validate":
-        from proa.machine.cloudconfig import examine
+        from proa.machine.cloudconfig import validation
 
-        valid = examine.validate([options.file], as_json=options.json, strict=options.strict)
+        valid = validation.validate([options.file], as_json=options.json, strict=options.strict)
         return OK if valid else REFUSED
     # These import all of cloud-config.
     from proa.machine.cloudconfig import trial
@@ -173,12 +173,12 @@ def _lines(results: Iterable[Result], **verbs: str) -> list[str]:
 
 def _planned(machine: Machine, options: argparse.Namespace) -> Plan | None:
     """Return the plan for the document; ``None`` if it is rejected, which is printed."""
-    from proa.machine.cloudconfig import examine, manual
+    from proa.machine.cloudconfig import manual, validation
 
-    plan = manual.plan(machine, options.file, examine.content(options.file))
+    plan = manual.plan(machine, options.file, validation.content(options.file))
     if plan.refused:
-        verdict = examine.Verdict(options.file, plan.problems, plan.refused)
-        examine.show(verdict, as_json=options.json)
+        verdict = validation.Verdict(options.file, plan.problems, plan.refused)
+        validation.show(verdict, as_json=options.json)
         return None
     return plan
 

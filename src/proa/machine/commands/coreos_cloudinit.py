@@ -29,11 +29,11 @@ from proa.machine.cloudconfig.document.metadata import NO_METADATA
 from proa.machine.cloudconfig.document.parse import gunzip
 from proa.machine.cloudconfig.document.parts import kind_of
 from proa.machine.cloudconfig.document.values import clean_path
-from proa.machine.cloudconfig.examine import examine
 from proa.machine.cloudconfig.history import plan_input
 from proa.machine.cloudconfig.machine import Machine, run_program
 from proa.machine.cloudconfig.plan import plan_for
 from proa.machine.cloudconfig.sources import Source, find_named
+from proa.machine.cloudconfig.validation import examine
 from proa.machine.commands import sudo
 from proa.machine.system import files
 from proa.wire.record import replace
@@ -284,7 +284,7 @@ def main(
     if "version" in flags:
         print(f"coreos-cloudinit {VERSION}")
         return OK
-    if complaint := _complaint(flags):
+    if complaint := _usage_error(flags):
         print(complaint)
         return USAGE
     machine = machine or Machine(Path("/"), run_program, socket.sethostname)
@@ -308,7 +308,7 @@ def main(
     return _run(flags, machine, source)
 
 
-def _complaint(flags: Mapping[str, str]) -> str:
+def _usage_error(flags: Mapping[str, str]) -> str:
     """Return an error message for an invalid or missing flag, or ""."""
     netconf = flags.get("convert-netconf", "")
     if netconf and netconf not in _FORMATS:

@@ -104,7 +104,7 @@ def _views(system: System, available: Mapping[str, list[str]]) -> list[View]:
         View(
             name=name,
             enabled=name in enabled,
-            downloaded=extensions.is_here(system, name, version),
+            downloaded=extensions.is_downloaded(system, name, version),
             packages=available.get(name, []),
             available=published.get(name),
             merged=extensions.is_merged(system, name),

@@ -139,12 +139,12 @@ def _no_machines(system: System, state: Group, up: Mapping[str, KeyValue]) -> st
 
 def _checked(options: argparse.Namespace) -> str | None:
     """Return the document, or None if the machines of the group would reject it."""
-    from proa.machine.cloudconfig import examine
+    from proa.machine.cloudconfig import validation
 
-    content = examine.content(options.file)
-    verdict = examine.examine(options.file, content)
+    content = validation.content(options.file)
+    verdict = validation.examine(options.file, content)
     if verdict.problems:
-        examine.show(verdict, as_json=options.json)
+        validation.show(verdict, as_json=options.json)
     if not content.strip():
         raise MachineError(Code.USAGE, f"{options.file} is empty")
     return None if verdict.refused else content.decode()
@@ -274,10 +274,10 @@ def _lines(old: Version, new: Version, *, secrets: bool) -> Iterator[str]:
     """Yield a unified diff. A line whose secret has changed is in it, even if that is hidden."""
     import difflib
 
-    from proa.machine.cloudconfig import hiding
+    from proa.machine.cloudconfig import redaction
 
     documents = (old.document, new.document)
-    before, after = (text.splitlines() if secrets else hiding.hidden(text) for text in documents)
+    before, after = (text.splitlines() if secrets else redaction.redact(text) for text in documents)
     names = (f"version {old.number}", f"version {new.number}")
     at_old = 0
     at_new = 0

@@ -45,7 +45,7 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
     system = system or system_from_environment()
     if any(vars(options).values()) and sudo.is_needed(system.root):  # on CoreOS, core needs no sudo
         sudo.restart(system, parser.prog, sys.argv[1:] if arguments is None else arguments)
-        _complain(f"{sudo.NEEDS_ROOT}; {sudo.HINT}")
+        _print_error(f"{sudo.NEEDS_ROOT}; {sudo.HINT}")
         return 1
     try:
         if options.check_for_update:
@@ -60,7 +60,7 @@ def main(arguments: Sequence[str] | None = None, system: System | None = None) -
             print(status(system))
             return 0
     except (MachineError, OSError) as error:
-        _complain(str(error))
+        _print_error(str(error))
         return 1
     except KeyboardInterrupt:
         return 130
@@ -93,7 +93,7 @@ def _start(system: System, *, wait: bool) -> int:
     command = ["systemctl", "start", *([] if wait else ["--no-block"]), _UNIT]
     result = system.run(command, 4 * 3600)
     if result.code != 0:
-        _complain(result.output.strip())
+        _print_error(result.output.strip())
     return 1 if result.code else 0
 
 
@@ -122,12 +122,12 @@ def _watch(system: System) -> int:
 
 def _reset(system: System) -> int:
     with progress.lock(system):
-        if not Trial(system, _complain).advance(Trigger.CANCEL):
+        if not Trial(system, _print_error).advance(Trigger.CANCEL):
             return 1
     return 0
 
 
-def _complain(line: str) -> None:
+def _print_error(line: str) -> None:
     print(f"update_engine_client: {line}", file=sys.stderr)
 
 

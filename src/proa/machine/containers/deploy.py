@@ -333,7 +333,7 @@ def _problem(system: System, container: Container) -> str:
         show = ("systemctl", "show", "--property=NRestarts,ActiveState", container.unit)
         unit = assignments(system.output(*show))
         if unit["NRestarts"] != "0" or unit["ActiveState"] == "failed":
-            return last_words(system, container) or "it exited"
+            return last_output(system, container) or "it exited"
         if unit["ActiveState"] == "inactive" and container.restart != "always":
             return ""  # it has done its work
         health, detail = check(system, container)
@@ -370,7 +370,7 @@ def check(system: System, container: Container) -> tuple[str, str]:
     return health["Status"], last_line(log[-1]["Output"])
 
 
-def last_words(system: System, container: Container) -> str:
+def last_output(system: System, container: Container) -> str:
     """Return the last line that a container has printed, or Docker about it."""
     options = ("--output=cat", "--lines=2", "--no-pager", "--quiet")
     done = system.run(["journalctl", *options, f"_SYSTEMD_UNIT={container.unit}"], 60)

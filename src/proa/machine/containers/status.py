@@ -58,7 +58,7 @@ def _with_failure(system: System, view: View, container: Container) -> View:
         failed = saved.failure.image
         return replace(view, declared=True, image=image, failure=reason, failed_image=failed)
     stopped = view.state in ("restarting", "failed")
-    reason = deploy.last_words(system, container) if stopped else ""
+    reason = deploy.last_output(system, container) if stopped else ""
     return replace(view, declared=True, image=image, failure=reason)
 
 

@@ -28,7 +28,7 @@ _PROBE_SECONDS = 10
 
 
 @dataclass(frozen=True)
-class Seen:
+class ObservedContainer:
     """A container that exists. ``health`` and ``output`` are the result of its health check."""
 
     engine: Engine
@@ -80,7 +80,7 @@ def _seconds(text: str) -> float:
 class Inventory:
     """What an engine knows about its containers."""
 
-    existing: Sequence[Seen]
+    existing: Sequence[ObservedContainer]
     removed: Sequence[Exit]
     """The containers that have ended in this boot and are gone, the oldest first."""
     events_error: str = ""
@@ -103,7 +103,7 @@ def survey(system: System, engine: Engine, began: float) -> Inventory:
         is_running = container["State"]["Status"] == "running"
         is_stopped = not is_running and engine.is_stopped_on_request(system, container)
         health, output = _health(system, engine, container) if is_running else ("", "")
-        seen = Seen(
+        seen = ObservedContainer(
             engine,
             container,
             stopped_on_request=is_stopped,
@@ -139,7 +139,7 @@ def _health(system: System, engine: Engine, container: Inspected) -> tuple[str, 
 
 
 def findings(
-    containers: Sequence[Seen], boot: Survey, now: float, *, quiet: bool
+    containers: Sequence[ObservedContainer], boot: Survey, now: float, *, quiet: bool
 ) -> dict[str, Finding]:
     """Return the findings for containers. After a ``quiet`` update, they predate the boot."""
     return {
@@ -149,13 +149,15 @@ def findings(
     }
 
 
-def _is_about_to_be_removed(container: Seen) -> bool:
+def _is_about_to_be_removed(container: ObservedContainer) -> bool:
     """Return whether a container has ended, and the program that has waited for it knows how."""
     has_ended = container.inspected["State"]["Status"] == "exited"
     return has_ended and _is_attached(container) and not container.stopped_on_request
 
 
-def _one_for_each_swarm_service(containers: Sequence[Seen], began: float) -> Iterator[Seen]:
+def _one_for_each_swarm_service(
+    containers: Sequence[ObservedContainer], began: float
+) -> Iterator[ObservedContainer]:
     """Yield a service's running container last. A swarm replaces containers that have crashed."""
     crashes: Counter[str] = Counter()
     order = sorted(containers, key=lambda c: (c.inspected["State"]["Running"], c.time("StartedAt")))
@@ -171,7 +173,9 @@ def _one_for_each_swarm_service(containers: Sequence[Seen], began: float) -> Ite
             yield replace(container, inspected=counted, stopped_on_request=False)
 
 
-def of_container(container: Seen, boot: Survey, now: float, *, quiet: bool = False) -> Finding:
+def of_container(
+    container: ObservedContainer, boot: Survey, now: float, *, quiet: bool = False
+) -> Finding:
     """Return the finding for a container."""
     inspected = container.inspected
     config = inspected["Config"]
@@ -202,18 +206,18 @@ def of_container(container: Seen, boot: Survey, now: float, *, quiet: bool = Fal
     )
 
 
-def _belongs_to_service(container: Seen) -> bool:
+def _belongs_to_service(container: ObservedContainer) -> bool:
     """Return whether a service creates this container at each start, and waits for it."""
     return _is_attached(container) or bool(_MANAGED & container.labels.keys())
 
 
-def _is_attached(container: Seen) -> bool:
+def _is_attached(container: ObservedContainer) -> bool:
     """Return whether it runs in the foreground of `docker run --rm`."""
     is_removed = container.inspected["HostConfig"].get("AutoRemove")
     return bool(is_removed and container.inspected["Config"].get("AttachStdout"))
 
 
-def _by_state(container: Seen, boot: Survey, now: float, *, quiet: bool) -> Finding:
+def _by_state(container: ObservedContainer, boot: Survey, now: float, *, quiet: bool) -> Finding:
     state = container.inspected["State"]
     if state["Status"] in ("running", "restarting"):
         return _running(container, now)
@@ -227,13 +231,13 @@ def _by_state(container: Seen, boot: Survey, now: float, *, quiet: bool) -> Find
     return _ended(state["ExitCode"], requested=container.stopped_on_request)
 
 
-def has_run(container: Seen, began: float, *, quiet: bool) -> bool:
+def has_run(container: ObservedContainer, began: float, *, quiet: bool) -> bool:
     """Return whether a container that has ended has run in this boot."""
     # After a power cut, Docker takes its own start for the end of all containers.
     return container.time("FinishedAt" if quiet else "StartedAt") >= began
 
 
-def _running(container: Seen, now: float) -> Finding:
+def _running(container: ObservedContainer, now: float) -> Finding:
     state = container.inspected["State"]
     restarts = container.inspected["RestartCount"]
     age = abs(now - container.time("StartedAt")) if state["Status"] == "running" else None

@@ -72,16 +72,16 @@ def settle(
     # The owner's checks run only when everything else has settled.
     checked = {part: was for part, was in (before or {}).items() if Kind.of(part).needs_program}
 
-    def look() -> Condition:
+    def poll() -> Condition:
         observed = watch.follow(states(system, with_workload=full))
         return {part: finding for part, finding in observed.items() if part in only or not only}
 
     while True:
-        seen = look()
+        seen = poll()
         if full and watch.failed(seen):
             # A look takes several questions, between which the owner may stop or restart a unit.
             system.sleep(_POLL)
-            seen = look()
+            seen = poll()
         elapsed = system.uptime - started
         if failed := watch.failed(seen):
             return failed
@@ -166,7 +166,7 @@ class Watch:
         worse = health.worse(self._before, now, self._change)
         watched = {part: finding for part, finding in now.items() if self._matters(part, now)}
         watched |= worse
-        if self._has_hope(watched, worse):
+        if self._may_still_start(watched, worse):
             self._last_hope = elapsed
         if unsolved := {p: new for p, new in worse.items() if not self._is_final(p, now)}:
             # A process that has started in time can still prove that it keeps running.
@@ -186,14 +186,14 @@ class Watch:
     def _matters(self, part: str, now: Condition) -> bool:
         """Return whether a problem of this part would count."""
         before = self._before or {}
-        if self._change is Change.RELEASE and health.is_owners_doing(part, before, now):
+        if self._change is Change.RELEASE and health.is_caused_by_owner(part, before, now):
             return False
         if part in before and before[part].state is not State.STOPPED:
             return before[part].is_up
         is_new = part not in before or self._change is Change.CONFIGURATION
         return is_new and health.must_work_when_new(Kind.of(part), now[part], self._change)
 
-    def _has_hope(self, watched: Condition, worse: Condition) -> bool:
+    def _may_still_start(self, watched: Condition, worse: Condition) -> bool:
         """Return whether something may still be starting, such as an application's database."""
         states = {finding.state for finding in watched.values()}
         if states & {State.STARTING, State.UNHEALTHY}:

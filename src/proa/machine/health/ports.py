@@ -7,7 +7,7 @@ import re
 from collections.abc import Collection, Mapping, Sequence
 
 from proa.machine.health import checks, sockets, units
-from proa.machine.health.containers import Seen
+from proa.machine.health.containers import ObservedContainer
 from proa.machine.health.sockets import Listener
 from proa.machine.system import lingering
 from proa.machine.system.errors import Code, MachineError
@@ -28,7 +28,7 @@ _LXC = re.compile(r"/lxc\.payload\.([^/]+)")
 class Owners:
     """What may own a port. ``containers`` has the part of each container."""
 
-    containers: Sequence[tuple[Seen, str]]
+    containers: Sequence[tuple[ObservedContainer, str]]
     users: Sequence[User]
     of_release: Collection[str]
 
@@ -99,7 +99,7 @@ def _owned(
     return part, Finding(State.RUNNING, role=role, label=label, parent=parent, aliases=(*aliases,))
 
 
-def _published(container: Seen) -> set[str]:
+def _published(container: ObservedContainer) -> set[str]:
     ports: Mapping[str, Sequence[Mapping[str, str]] | None]
     ports = container.inspected["NetworkSettings"].get("Ports") or {}
     return {

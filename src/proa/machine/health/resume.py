@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from proa.machine.containers import deploy, engines
 from proa.machine.health import containers, units
-from proa.machine.health.containers import Seen
+from proa.machine.health.containers import ObservedContainer
 from proa.machine.system import lingering
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
@@ -32,7 +32,9 @@ def start_again(system: System, before: Condition, report: Report) -> float:
     longest = 0.0
     for engine in available:
         try:
-            existing = [Seen(engine, inspected) for inspected in engine.inspected(system)]
+            existing = [
+                ObservedContainer(engine, inspected) for inspected in engine.inspected(system)
+            ]
         except (MachineError, ValueError):
             continue  # the health check reports it
         for container in sorted(existing, key=lambda seen: seen.time("StartedAt")):
@@ -45,7 +47,7 @@ def start_again(system: System, before: Condition, report: Report) -> float:
     return longest
 
 
-def _is_left_behind(system: System, container: Seen, began: float) -> bool:
+def _is_left_behind(system: System, container: ObservedContainer, began: float) -> bool:
     if container.inspected["State"]["Running"] or not container.has_restart_policy:
         return False
     return not containers.has_run(container, began, quiet=system.updated_quietly)

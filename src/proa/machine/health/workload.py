@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 from proa.machine.containers import deploy, engines
 from proa.machine.containers.engines import Engine
 from proa.machine.health import checks, containers, units
-from proa.machine.health.containers import Inventory, Seen
+from proa.machine.health.containers import Inventory, ObservedContainer
 from proa.machine.health.units import Survey
 from proa.machine.system import kubernetes, lingering
 from proa.machine.system.assignments import assignments
@@ -54,7 +54,7 @@ def _findings(
             condition |= units.failed_earlier(system, boot)
         except MachineError as error:
             condition[units.JOURNAL] = Finding(State.BROKEN, error.message)
-    seen: list[Seen] = []
+    seen: list[ObservedContainer] = []
     for engine in engines.available(system, boot.users, docker_runs=docker_runs):
         try:
             inventory = containers.survey(system, engine, boot.began)
@@ -85,7 +85,7 @@ def _findings(
 
 
 def _ports(
-    system: System, boot: Survey, parts: Sequence[tuple[Seen, str]], others: Condition
+    system: System, boot: Survey, parts: Sequence[tuple[ObservedContainer, str]], others: Condition
 ) -> Condition:
     """Return the findings for ports. ``parts`` has each container with the name of its part."""
     from proa.machine.health import ports  # `proactl status` does not need it
@@ -130,7 +130,9 @@ def _stopped_with_container(boot: Survey, inventory: Inventory, condition: Condi
     }
 
 
-def _declared(system: System, seen: Sequence[Seen], condition: Condition) -> dict[str, Finding]:
+def _declared(
+    system: System, seen: Sequence[ObservedContainer], condition: Condition
+) -> dict[str, Finding]:
     """Return the findings for the units of declared containers, with the containers' health."""
     by_part = {container.part: container for container in seen}
     declared = {}

@@ -17,7 +17,7 @@ from proa.machine.system.progress import Report
 _MBR_ID = slice(440, 444)
 
 
-def doomed(
+def to_be_erased(
     system: System, disks: Collection[Path], keep: Collection[str] = ()
 ) -> set[uefi.Signature]:
     """Return the partitions that will be gone when ``disks`` are erased, except those in ``keep``.
@@ -45,7 +45,7 @@ def _signatures(disk: Path, without: Collection[str] = ()) -> list[uefi.Signatur
 
 
 def remove_entries(system: System, erased: Collection[uefi.Signature], report: Report) -> None:
-    """Remove the entries of partitions that :func:`doomed` has returned."""
+    """Remove the entries of partitions that :func:`to_be_erased` has returned."""
     try:
         if erased:
             uefi.remove(system, erased)

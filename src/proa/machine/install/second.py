@@ -41,7 +41,7 @@ def add(system: System, disk: Disk, report: Report, *, erase: bool) -> None:
             sync.spread_usr(system)
         if erase or own is None or choose.has_own_data(own):
             _check(system, source, disk, erase=erase)
-            erased = firmware.doomed(system, [disk.node])
+            erased = firmware.to_be_erased(system, [disk.node])
             report(f"partitioning {disk.node}")
             try:
                 prepare(system, source, disk)

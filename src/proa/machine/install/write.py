@@ -110,7 +110,7 @@ def install(
     for target_disk in disks:
         check_unused(system, target_disk)  # again: the download and a question have taken time
     local = [target_disk.node for target_disk in disks if not drivers.is_image(target_disk)]
-    erased = firmware.doomed(system, local, keep)
+    erased = firmware.to_be_erased(system, local, keep)
     # `proa install` lets a server return to its old system until now.
     system.run(["systemctl", "stop", "proa-return.timer"], 60)
     try:
@@ -122,7 +122,7 @@ def install(
             _write(system, target, release, starts, pieces, mirrors, report, progress)
             disk = _complete(system, disk)
             report("verifying the disk")
-            if not _is_right(system, disk.partitions, release, target, pieces):
+            if not _verify(system, disk.partitions, release, target, pieces):
                 raise OSError(errno.EIO, "it does not contain what was written to it")
             with (
                 contextlib.nullcontext(disk.partitions["ROOT"])
@@ -281,7 +281,7 @@ def _write_files(system: System, device: Path, files: Mapping[str, bytes]) -> No
             system.output("umount", directory)
 
 
-def _is_right(
+def _verify(
     system: System,
     partitions: dict[str, Path],
     release: Release,

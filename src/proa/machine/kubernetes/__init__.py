@@ -4,7 +4,7 @@ Every machine can write to the cluster's etcd, so Kubernetes does not store its 
 not trust what it reads there. The control planes run a separate etcd, with another authority.
 
 1. Every machine asks for an invitation. One member creates the authorities, and invites all members
-   as the first control planes (``founding``).
+   as the first control planes (``bootstrap``).
 2. The *leader*, which is the control plane whose etcd leads, answers each other machine with the
    certificate of that one node, encrypted for that machine.
 3. While control planes are missing, the leader adds a member of the cluster to its etcd, and sends

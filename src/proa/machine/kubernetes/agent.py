@@ -17,8 +17,8 @@ from proa.machine.kubernetes import (
     additions,
     api,
     backup,
+    bootstrap,
     configure,
-    founding,
     invitations,
     model,
     network,
@@ -61,12 +61,12 @@ async def run(system: System, *, is_resumed: bool) -> list[str]:
     agent = _Agent(system, is_resumed=is_resumed)
     while True:
         try:
-            outcome = await agent.take_turn()
+            outcome = await agent.step()
             pause = _pause(system, outcome)
             if outcome is _Outcome.SETTLED:
                 # Only a turn that begins after the fingerprint has seen everything in it.
                 inputs = standby.read_inputs(system, model.require_node(system))
-                if await agent.take_turn() is _Outcome.SETTLED:
+                if await agent.step() is _Outcome.SETTLED:
                     return standby.prepare(system, inputs, pause=pause, limit=_REPAIR_SECONDS)
         except (MachineError, EtcdError, OSError) as error:
             agent.report(str(error))
@@ -113,7 +113,7 @@ class _Agent:
             report(status)
             self._status = status
 
-    async def take_turn(self) -> _Outcome:
+    async def step(self) -> _Outcome:
         """Do what is due."""
         system = self._system
         joined = joining.joined(system)
@@ -182,7 +182,7 @@ class _Agent:
             return node
         if etcd_settings.is_member(system) and await shared.get(invitations.FOUNDER) is None:
             self._first_asked = min(self._first_asked, system.monotonic())
-            await founding.take_turn(system, joined, shared, system.monotonic() - self._first_asked)
+            await bootstrap.step(system, joined, shared, system.monotonic() - self._first_asked)
         self.report("waiting for an invitation from a control plane")
         return None
 
@@ -244,7 +244,7 @@ class _Agent:
             if status.get("leader", "0") == "0":
                 self._leader = None
                 self._recovery = self._recovery or Recovery(system)
-                await self._recovery.take_turn(node)
+                await self._recovery.step(node)
                 return True
             self._recovery = None
             if node.is_alone:  # its next start must keep the members that join from now on
@@ -254,7 +254,7 @@ class _Agent:
             self._leader = (self._leader or Leader(system)) if is_leader else None
             try:
                 leader = self._leader
-                is_busy = leader is not None and await leader.look_after(node, joined, own, shared)
+                is_busy = leader is not None and await leader.reconcile(node, joined, own, shared)
                 backup.save_daily(system, own, status)
                 return is_busy
             except (MachineError, EtcdError) as error:  # this node must still follow the overview
@@ -284,7 +284,7 @@ class _Agent:
         if overview.upgrading == node.name:
             from proa.machine.kubernetes import upgrade  # large, and rarely needed
 
-            upgrade.take_turn(system, client, node, overview.version)
+            upgrade.step(system, client, node, overview.version)
         self.report(_role(node))
         return overview
 

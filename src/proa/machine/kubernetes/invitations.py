@@ -104,7 +104,7 @@ def _opened(system: System, entry: KeyValue) -> Invitation | None:
 # --- A machine that answers ---------------------------------------------------------------------
 
 
-async def found(
+async def bootstrap(
     system: System, etcd: Etcd, founder: str, answers: Mapping[Request, Invitation]
 ) -> bool:
     """Send the first invitations. Return False if another machine has been faster."""
@@ -115,7 +115,7 @@ async def found(
     return await etcd.create(FOUNDER, founder, along_with=sealed)
 
 
-async def prevent_founding(etcd: Etcd) -> None:
+async def prevent_bootstrap(etcd: Etcd) -> None:
     """Make sure that no machine founds a second cluster, even if the key was deleted."""
     if await etcd.get(FOUNDER) is None:
         await etcd.put(FOUNDER, "")

@@ -42,7 +42,7 @@ class Leader:
         self._dns_planes: set[str] = set()
         """The control planes that took pods when CoreDNS was last spread."""
 
-    async def look_after(self, node: Node, joined: Answer, own: Etcd, shared: Etcd) -> bool:
+    async def reconcile(self, node: Node, joined: Answer, own: Etcd, shared: Etcd) -> bool:
         """Do one round, and return whether more work is expected soon.
 
         ``own`` is the etcd of Kubernetes, and ``shared`` that of the cluster.
@@ -109,7 +109,7 @@ class Leader:
             with contextlib.suppress(EtcdError):  # it is still copying the data
                 await members.promote(own, learner.id)
         addresses = await store.voters(shared)
-        await invitations.prevent_founding(shared)
+        await invitations.prevent_bootstrap(shared)
         requests = await invitations.unanswered(self._system, shared)
         for request in requests:
             if not request.has_joined:

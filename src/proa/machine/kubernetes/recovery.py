@@ -22,7 +22,7 @@ class Recovery:
         self._began = system.monotonic()
         self._timeout = _START_SECONDS
 
-    async def take_turn(self, node: Node) -> None:
+    async def step(self, node: Node) -> None:
         """Become a worker if the others continue without this node, or help its etcd to start.
 
         After its disk was restored from a backup, it has less data than the leader remembers, and

@@ -20,7 +20,7 @@ from proa.wire.kubernetes import extension, is_version
 _RETRY_SECONDS = 60
 
 
-def take_turn(system: System, client: Api, node: Node, version: str) -> None:
+def step(system: System, client: Api, node: Node, version: str) -> None:
     """Begin the upgrade of this node. If that fails, `proactl kubernetes status` says why."""
     try:
         ensure_version(system, version)

@@ -37,7 +37,7 @@ class _Turn:
 def take(system: System, config: Config, app: str, until: float) -> str:
     """Wait for the turn until a time. Return "" if the machine has it, or else what it waits for.
 
-    Either way, and also after an error, :func:`give_back` must follow.
+    Either way, and also after an error, :func:`release` must follow.
     """
     fleet_lock = config.fleet_lock if config.reboot_strategy == "fleet-lock" else ""
     turn = _Turn(ticket=secrets.token_hex(8), group=config.group, fleet_lock=fleet_lock)
@@ -67,13 +67,13 @@ async def _wait(
         await lock.wait(min(wait.seconds, _RETRY_SECONDS))
 
 
-def give_back(system: System, config: Config) -> None:
+def release(system: System, config: Config) -> None:
     """Leave the queue or end the turn, if this machine has asked for one."""
     saved = gates.read(system, apps.TURN)
     if saved:
         turn = _Turn(**known_fields(_Turn, saved))
         if _is_still_used(system, config, turn):
-            asyncio.run(_connect(system, turn).give_back(turn.ticket))
+            asyncio.run(_connect(system, turn).release(turn.ticket))
     system.files.remove(system.path(apps.TURN))
 
 

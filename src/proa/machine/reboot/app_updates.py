@@ -79,7 +79,7 @@ def run(system: System) -> None:
     for app in updates.enabled(system):
         before = (app.state(), updates.problem(app))
         try:
-            _look_after(app, config, period)
+            _update_app(app, config, period)
         except _FAILURES as error:
             _log(f"{app.name}: {error}")
             if period is not None and period.contains(system.now()):
@@ -126,10 +126,10 @@ def _end_turn(system: System, config: Config) -> None:
     for app in updates.enabled(system):
         with contextlib.suppress(*FAILURES):  # a full disk must not stop the whole group
             _exchange(app)
-    app_turn.give_back(system, config)
+    app_turn.release(system, config)
 
 
-def _look_after(app: App, config: Config, period: Period | None) -> None:
+def _update_app(app: App, config: Config, period: Period | None) -> None:
     system = app.system
     if app.state().trial:  # the end of that change runs this program again
         return
@@ -163,7 +163,7 @@ def _has_work(state: UpdateState, current: Revision, period: Period, now: float)
     """Return whether to change an application. The return from a bad update needs no window."""
     may_update = period.contains(now) and state.tried != period.opening
     is_outdated = may_update and bool(updates.wanted(state, current))
-    return is_outdated or updates.reason_to_return(state, current, now) is not None
+    return is_outdated or updates.reason_to_roll_back(state, current, now) is not None
 
 
 def _exchange(app: App) -> tuple[UpdateState, Revision]:
@@ -203,7 +203,7 @@ def _ask_registries(app: App, current: Revision, period: Period) -> UpdateState:
 def _perform(app: App, state: UpdateState, current: Revision, period: Period) -> None:
     """Deploy new images, or return from those that another machine has rejected."""
     now = app.system.now()
-    if rejection := updates.reason_to_return(state, current, now):
+    if rejection := updates.reason_to_roll_back(state, current, now):
         _change(app, updated=0)  # once, even if the previous revision does not work any more
         outcome = tasks.rollback(app, 0, _REPORTER)
         reason = f"the update was bad on {rejection.machine}: {rejection.reason}"

@@ -57,7 +57,7 @@ class Lock(Protocol):
     async def explain(self, ticket: str, problem: str) -> None:
         """Let operators see why this machine keeps its permission after the reboot."""
 
-    async def give_back(self, ticket: str) -> None:
+    async def release(self, ticket: str) -> None:
         """Let other machines reboot. This can be repeated."""
 
 
@@ -96,7 +96,7 @@ class EtcdLock:
 
     async def take(self, reboot: Reboot, ticket: str, *, keep: bool = False) -> Wait | None:
         renewed = await self._renew()
-        now = await self._look()
+        now = await self._read_situation()
         if self._mine is not None and self._mine.ticket not in ("", ticket, LOCKED_BY_HAND):
             reason = f"another machine with the name {self._me.name} is rebooting"
             return Wait(reason, _OWN_SECONDS, self._mine.since)
@@ -114,7 +114,7 @@ class EtcdLock:
             keep = False
             blocker = await self._blocker(now, request)
             if await self._enter(request, blocker, again=not renewed):
-                now = await self._look()
+                now = await self._read_situation()
                 blocker = await self._blocker(now, request)
             if blocker:
                 return _wait_for(blocker)
@@ -127,7 +127,7 @@ class EtcdLock:
                 return _wait_for(blocker)
         if self._mine is not None and self._mine != started:
             await self._move(STARTED, started)
-            now = await self._look()
+            now = await self._read_situation()
         # This look decides, and not the answers to requests, which can get lost.
         if self._mine is None or self._mine.ticket != ticket:
             return _LOST
@@ -169,7 +169,7 @@ class EtcdLock:
         await self._move(prefix, request)
         return True
 
-    async def _look(self) -> Situation:
+    async def _read_situation(self) -> Situation:
         """Read what other machines do, and the place of this one."""
         name = self._me.name
         group = self._me.group
@@ -267,15 +267,15 @@ class EtcdLock:
             await asyncio.sleep(_TURN_SECONDS)
 
     async def explain(self, ticket: str, problem: str) -> None:
-        await self._look()
+        await self._read_situation()
         if self._mine is not None and self._mine.ticket == ticket:
             explained = replace(self._mine, problem=problem[: turns.MAX_TEXT])
             if explained != self._mine:
                 await self._move(STARTED, explained)
 
-    async def give_back(self, ticket: str) -> None:
+    async def release(self, ticket: str) -> None:
         while True:
-            await self._look()
+            await self._read_situation()
             # The other one is the place of another machine with this name.
             if self._mine is None or self._mine.ticket not in ("", ticket):
                 return
@@ -312,7 +312,7 @@ class FleetLock:
     async def explain(self, ticket: str, problem: str) -> None:
         return
 
-    async def give_back(self, ticket: str) -> None:
+    async def release(self, ticket: str) -> None:
         if refusal := await asyncio.to_thread(self._post, "steady-state"):
             raise FetchError(refusal, place=http.shown(self.url))
 

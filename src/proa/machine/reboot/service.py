@@ -124,25 +124,25 @@ class Service:
         blocked = await self._follow_group(config)
         pending = gates.find(system, config)
         # If this machine is not healthy, a reboot may help, and it still has its permission.
-        if (problem := await self._give_back_after_reboot(config)) and pending is None:
+        if (problem := await self._release_after_reboot(config)) and pending is None:
             others = "other machines wait until this one is healthy: " if self._permission() else ""
             return Wait(f"{others}{problem}", 5)
         if pending is None:
-            if problem := await self._give_up_turn(config):
+            if problem := await self._cancel_turn(config):
                 return Wait(problem)
             return Wait("") if unreported or blocked else None
         if wait := _wait_for_boot(system, pending) or gates.blocker(system, config, pending):
-            await self._give_up_turn(config)
+            await self._cancel_turn(config)
             return wait
         # Otherwise, a newer version could need a second reboot soon.
         if not pending.by and await self._check_again(pending, _CHECK_SECONDS):
             return Wait("checking for a newer version", 0)
         await asyncio.to_thread(progress.wait_for_check, system)
         if progress.read(system).operation != "idle":
-            await self._give_up_turn(config)
+            await self._cancel_turn(config)
             return Wait("an update is being installed")
         if system.path(CONFIG_TRIAL).exists() and pending.waits_for_trial:
-            await self._give_up_turn(config)
+            await self._cancel_turn(config)
             return gates.ON_TRIAL
         if wait := await self._ask_for_turn(config, pending):
             return wait
@@ -156,7 +156,7 @@ class Service:
         quietly = config.quiet and pending.is_update and self._may_be_quiet(pending)
         run_hooks = partial(hooks.before, system, config.hook_timeout, is_quiet=quietly)
         if problem := await asyncio.to_thread(run_hooks):
-            await self._give_up_turn(config)
+            await self._cancel_turn(config)
             return Wait(problem, 60)
         # The programs may have taken minutes.
         if gates.find(system, config) != pending or gates.blocker(system, config, pending):
@@ -167,7 +167,7 @@ class Service:
         problem = await asyncio.to_thread(self._reboot, pending, before, quietly)
         if quietly and self._not_quiet == pending:  # the programs must prepare a real reboot
             return Wait("preparing a reboot instead of a quiet update", 0)
-        await self._give_up_turn(config)
+        await self._cancel_turn(config)
         return Wait(problem)
 
     def _may_be_quiet(self, pending: Reboot) -> bool:
@@ -300,7 +300,7 @@ class Service:
             )
         if not used:
             with contextlib.suppress(EtcdError, FetchError, MachineError):
-                await self._give_back(saved, config)
+                await self._release(saved, config)
             self._system.path(manager.PERMISSION).unlink(missing_ok=True)
 
     async def _ask_for_turn(self, config: Config, pending: Reboot) -> Wait | None:
@@ -336,7 +336,7 @@ class Service:
         earlier = permission.boot != system.boot_id
         return await self._lock.take(pending, permission.ticket, keep=earlier)
 
-    async def _give_back_after_reboot(self, config: Config) -> str:
+    async def _release_after_reboot(self, config: Config) -> str:
         """Return the permission for the last reboot, or why this machine has to keep it."""
         saved = self._permission()
         if saved is None or saved.boot == self._system.boot_id:
@@ -348,7 +348,7 @@ class Service:
                 await lock.explain(saved.ticket, problem)
             return problem
         await asyncio.to_thread(self._report)
-        await self._give_back(saved, config)
+        await self._release(saved, config)
         return ""
 
     async def _finish_without_permission(self, config: Config) -> str:
@@ -360,7 +360,7 @@ class Service:
     async def _run_hooks_after(self, config: Config) -> str:
         return await asyncio.to_thread(hooks.after, self._system, config.hook_timeout)
 
-    async def _give_up_turn(self, config: Config) -> str:
+    async def _cancel_turn(self, config: Config) -> str:
         """Undo the preparations of a reboot that does not happen now; return why that fails.
 
         Other machines may then go first, unless this one has to keep its permission.
@@ -368,12 +368,12 @@ class Service:
         problem = "" if hooks.has_rebooted(self._system) else await self._run_hooks_after(config)
         saved = self._permission()
         if saved is not None and saved.boot == self._system.boot_id:
-            await self._give_back(saved, config)
+            await self._release(saved, config)
         return problem
 
-    async def _give_back(self, saved: Permission, config: Config) -> None:
+    async def _release(self, saved: Permission, config: Config) -> None:
         if lock := self._connect(saved, config):
-            await lock.give_back(saved.ticket)
+            await lock.release(saved.ticket)
         self._system.path(manager.PERMISSION).unlink()
 
     def _connect(self, saved: Permission, config: Config) -> Lock | None:

@@ -32,7 +32,7 @@ class NoSpace(FileProblem):
 
 
 @dataclass(frozen=True)
-class Found:
+class RegularFile:
     """A regular file as it is on disk."""
 
     content: bytes
@@ -78,7 +78,7 @@ def _parent(
         os.close(here)
 
 
-def read(root: Path, path: str, limit: int) -> Found | None:
+def read(root: Path, path: str, limit: int) -> RegularFile | None:
     """Return the regular file at ``path``, or None if nothing is there.
 
     Raises :class:`FileProblem` for a link, a device, or more than ``limit`` bytes.
@@ -105,7 +105,7 @@ def read(root: Path, path: str, limit: int) -> Found | None:
             content += file.read(limit + 1 - len(content))
     if len(content) > limit:
         raise FileProblem(f"{path} is larger than {limit // 1024} KiB")
-    return Found(
+    return RegularFile(
         content, stat.S_IMODE(status.st_mode), status.st_uid, status.st_gid, status.st_nlink
     )
 

@@ -272,7 +272,7 @@ class Arguments:
         if phase is ArgumentPhase.ON_TRIAL:
             return
         if phase is ArgumentPhase.RETURNED and tried and not tried.failure:
-            self._record_failure(self._why_returned(tried))
+            self._record_failure(self._rollback_reason(tried))
         if phase in (ArgumentPhase.ARMED, ArgumentPhase.RETURNED):
             # This also undoes a commit that a power cut has interrupted.
             self._loaders.commit_arguments(self._trial.slot, view.committed)
@@ -281,7 +281,7 @@ class Arguments:
         if self.are_due:
             trial.expect_reboot(self._system)
 
-    def _why_returned(self, tried: ArgumentTrial) -> str:
+    def _rollback_reason(self, tried: ArgumentTrial) -> str:
         from proa.machine.update import boot_log  # rarely needed, and slow to import
 
         if self._loaders.argument_tries():

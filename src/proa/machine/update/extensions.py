@@ -56,7 +56,7 @@ def change_by_hand(system: System, name: str, *, enable: bool) -> None:
     system.files.replace(path, "".join(f"{extension}\n" for extension in sorted(names)).encode())
 
 
-def is_here(system: System, name: str, version: str) -> bool:
+def is_downloaded(system: System, name: str, version: str) -> bool:
     """Return whether an extension of a version is downloaded."""
     return system.path(f"{IMAGES}/{name}-{version}.roothash").exists()
 
@@ -85,7 +85,7 @@ def merge_error(system: System, name: str) -> str:
 def remove_if_damaged(system: System, name: str) -> None:
     """Remove the running version's image if it does not match its root hash."""
     version = str(running(system).version)
-    if not is_here(system, name, version):
+    if not is_downloaded(system, name, version):
         return
     kinds = ("roothash", "raw", "verity")
     root_hash, *data = (system.path(f"{IMAGES}/{name}-{version}.{kind}") for kind in kinds)
@@ -103,7 +103,7 @@ def fetch_for_running(system: System, timeouts: downloads.Timeouts, report: Repo
 def fetch_one(system: System, name: str, timeouts: downloads.Timeouts, report: Report) -> None:
     """Download an extension of the running version, even if it is not enabled."""
     offer = Offer(running(system).version, (_repository(system),))
-    if not is_here(system, name, str(offer.version)):
+    if not is_downloaded(system, name, str(offer.version)):
         _fetch(system, name, offer, timeouts, report)
 
 
@@ -161,14 +161,14 @@ def fetch(
     is_running = version == running_version
     included = built_in(system)
     for name in enabled(system):
-        if is_here(system, name, version):
+        if is_downloaded(system, name, version):
             continue
         if name in included and (is_running or {*known(system)[name]} <= {*packages}):
             continue
         try:
             _fetch(system, name, offer, timeouts, report)
         except MachineError as error:
-            if is_running or name in included or is_here(system, name, running_version):
+            if is_running or name in included or is_downloaded(system, name, running_version):
                 raise
             report(error.message)
 
@@ -257,7 +257,7 @@ def _apply(
     with contextlib.ExitStack() as stack:
         target = stack.enter_context(system.files.target(image, create=True))
         target.truncate(0)
-        pieces = opened.output(built, 0, payload.workshop(system, images, stack))
+        pieces = opened.output(built, 0, payload.open_resources(system, images, stack))
         offset = 0
         for data in payload.checked(pieces, built, 0):
             target.write(offset, bytes(data))

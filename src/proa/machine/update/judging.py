@@ -317,7 +317,7 @@ def _wait_for_verdict(system: System, trial: Trial, report: Report) -> BootResul
         if remaining <= 0:
             break
         system.sleep(10)
-    if phase is Phase.RETURNED or (left is None and _is_held_up(system)):
+    if phase is Phase.RETURNED or (left is None and _is_boot_delayed(system)):
         return _check(system, trial, report, 0)
     reason = f"the health check did not finish within {timeout / 60:.0f} min"
     if arguments and arguments.on_trial:
@@ -326,7 +326,7 @@ def _wait_for_verdict(system: System, trial: Trial, report: Report) -> BootResul
     return _fail(system, trial, (reason,), report)
 
 
-def _is_held_up(system: System) -> bool:
+def _is_boot_delayed(system: System) -> bool:
     """Return whether the boot is unfinished, and there is an earlier condition to compare with."""
     state = Store(system).load()
     is_recorded = state.before or (state.arguments and not state.arguments.failure)

@@ -24,7 +24,7 @@ from proa.wire.payload import format as form
 from proa.wire.payload.bytecode import PayloadError
 from proa.wire.payload.codec import Codec, CodecError, Zstd
 from proa.wire.payload.format import Image
-from proa.wire.payload.unpack import PIECE, Stored, Workshop, return_freed_memory, unpack
+from proa.wire.payload.unpack import PIECE, Resources, Stored, return_freed_memory, unpack
 
 # What messages call the files of a release when they are downloaded without a payload.
 RAW_IMAGE = "raw image"
@@ -172,7 +172,7 @@ class Payload:
             self._urls = (url, *(other for other in self._urls if other != url))
             yield kept
 
-    def output(self, built: form.Built, start: int, shop: Workshop) -> Iterator[bytes]:
+    def output(self, built: form.Built, start: int, shop: Resources) -> Iterator[bytes]:
         """Yield the bytes of usr or the boot image from ``start`` on.
 
         Raises :class:`Unusable` and :class:`http.FetchError`.
@@ -282,9 +282,9 @@ class PartialBlob:
 # --- Unpacking ------------------------------------------------------------------------------------
 
 
-def workshop(
+def open_resources(
     system: System, images: Mapping[Image, Path | None], stack: contextlib.ExitStack
-) -> Workshop:
+) -> Resources:
     """Return what unpacking needs; its files stay open until ``stack`` is closed.
 
     ``images`` are the partitions and files that a payload copies from.
@@ -310,7 +310,7 @@ def workshop(
         system.state_dir.mkdir(parents=True, exist_ok=True)
         return cast(BinaryIO, stack.enter_context(tempfile.TemporaryFile(dir=system.state_dir)))
 
-    return Workshop(read, Codec(), scratch)
+    return Resources(read, Codec(), scratch)
 
 
 def checked(pieces: Iterable[bytes], built: form.Built, start: int) -> Iterator[memoryview]:

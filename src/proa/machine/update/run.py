@@ -211,7 +211,7 @@ class _Updater:
         check_clock(self._system, self._running.built)
         last_trial = Trial(self._system, self._report)
         last_trial.settle()
-        observed = watch.look(self._system, self._store.load())
+        observed = watch.observe_and_save(self._system, self._store.load())
         try:
             self._answer = self._server.answer(self._store, observed)
             offer = self._server.offer_in(self._answer)

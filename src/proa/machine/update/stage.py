@@ -314,7 +314,7 @@ class Staging:
             Image.NEW_USR: disk.passive.usr.node,
         }
         with contextlib.ExitStack() as stack:
-            workshop = payload.workshop(self._system, images, stack)
+            resources = payload.open_resources(self._system, images, stack)
             tree = verity.Tree(head.verity.salt)
             with self._output(manifest.USR, opened.settle) as output:
                 # It may be from a raw image, which is written before it is checked.
@@ -322,14 +322,14 @@ class Staging:
                     for data in payload.checked(output.earlier, head.usr, 0):
                         output.keep(data)
                         tree.update(data)
-                pieces = opened.output(head.usr, output.size, workshop)
+                pieces = opened.output(head.usr, output.size, resources)
                 for data in payload.checked(pieces, head.usr, output.size):
                     output.add(data)
                     tree.update(data)
             if tree.finish() != release.root_hash:
                 raise Unusable("it produces a usr image with the wrong root hash")
             self._write_small(manifest.USR_VERITY, tree.device(UUID(bytes=head.verity.uuid)))
-            self._write_small(manifest.UKI, opened.output(head.uki, 0, workshop))
+            self._write_small(manifest.UKI, opened.output(head.uki, 0, resources))
 
     def _write_small(self, name: str, pieces: Iterable[bytes]) -> None:
         """Write a file from the start, unless an earlier run has completed it."""

@@ -27,7 +27,7 @@ START_SECONDS = 300
 _CLOCK_DRIFT = 60
 
 
-def look(system: System, state: UpdaterState) -> Observation:
+def observe_and_save(system: System, state: UpdaterState) -> Observation:
     """Observe the machine, and save the result. If that fails, its health is unknown."""
     last = observation.load(system)
     unknown = replace(last, health=health_report.UNKNOWN, problems={})
@@ -185,7 +185,7 @@ def worse(baseline: Condition | None, now: Condition) -> Mapping[str, str]:
 def _problems(now: Condition) -> dict[str, str]:
     """Return the problems that `proactl status` shows, without what the owner has stopped."""
     problems = health.problems(now).items()
-    return {part: text for part, text in problems if not health.is_owners_doing(part, now, now)}
+    return {part: text for part, text in problems if not health.is_caused_by_owner(part, now, now)}
 
 
 def _down(baseline: Condition | None, now: Condition) -> set[str]:

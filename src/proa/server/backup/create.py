@@ -58,9 +58,9 @@ def save(chunks: Iterator[bytes], path: Path, *, force: bool = False) -> BackupS
     """
     earlier_releases.remove_unfinished(path.parent)
     with archive.replacing(path, chunks, 0o600) as written, archive.opened(written) as backup:
-        if not force and (objection := replacement.objection(path, written)):
+        if not force and (reason_to_keep := replacement.reason_to_keep(path, written)):
             raise UserError(
-                f"{path} {objection}",
+                f"{path} {reason_to_keep}",
                 hint="If the server has lost data, restore this file. Otherwise, check --db and "
                 "--repo, choose another name, or add --force. Nothing was changed.",
                 kind=ErrorKind.WOULD_LOSE_DATA,

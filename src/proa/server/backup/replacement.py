@@ -16,7 +16,7 @@ from proa.server.repository.metadata import TIMESTAMP
 from proa.server.store.settings import DATABASE_ID
 
 
-def objection(old: Path, new: Path) -> str:
+def reason_to_keep(old: Path, new: Path) -> str:
     """Say what would be lost if the backup ``new`` replaced ``old``, or return ""."""
     with tempfiles.directory() as directory:
         old_database = directory / "old.db"

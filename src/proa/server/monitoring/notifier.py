@@ -56,12 +56,12 @@ class Notifier:
             while self._send_next():
                 pass
         except Unavailable as error:
-            self._tell_database_failure(error.message)
+            self._notify_database_failure(error.message)
             raise
         if failure := self._context().store.write_failure:
-            self._tell_database_failure(failure)
+            self._notify_database_failure(failure)
         else:
-            self._tell_database_recovery()
+            self._notify_database_recovery()
 
     def _send_next(self) -> bool:
         """Try to send a message. Return False if none is due."""
@@ -82,7 +82,7 @@ class Notifier:
             _record(db, queued, failure, self._context().now)
         return True
 
-    def _tell_database_failure(self, cause: str) -> None:
+    def _notify_database_failure(self, cause: str) -> None:
         """Send one message without the database. Each server does that for itself."""
         now = self._context().now
         self._database_fails_since = self._database_fails_since or now
@@ -94,7 +94,7 @@ class Notifier:
             webhook.post(self._url, _message(notification, int(now.timestamp()), stamp(now)))
             self._database_notification = notification
 
-    def _tell_database_recovery(self) -> None:
+    def _notify_database_recovery(self) -> None:
         self._database_fails_since = None
         if self._database_notification:
             now = self._context().now

@@ -169,11 +169,11 @@ class _Batch:
             )
 
         before = self._changed.get(app.machine_id) or self._stored.get(app.machine_id)
-        is_genuine = before is None or enrolment.is_genuine(
+        is_authentic = before is None or enrolment.is_authentic(
             before, check.signed, app.version, self._catalogue
         )
         machine = self._reported(before, app, check.ip)
-        if is_genuine and 0 < len(app.machine_id) <= _MAX_ID:
+        if is_authentic and 0 < len(app.machine_id) <= _MAX_ID:
             machine, decision, interval = self._apply_request(before, machine, app, check)
             machine = self._with_lag(before, machine)
             self._keep(before, machine, app)
@@ -190,7 +190,7 @@ class _Batch:
                 self.log_answer(machine, app, decision)
             else:
                 self.unchanged.append((machine, app, decision))
-        return self._response(machine, app, check, decision, interval, is_genuine=is_genuine)
+        return self._response(machine, app, check, decision, interval, is_authentic=is_authentic)
 
     def _keep(self, before: Machine | None, machine: Machine, app: AppRequest) -> None:
         """Record the result of a genuine request, for the next flush."""
@@ -210,7 +210,7 @@ class _Batch:
         decision: Decision,
         interval: int,
         *,
-        is_genuine: bool,
+        is_authentic: bool,
     ) -> AppResponse:
         status = "ok"
         update_check = None
@@ -223,7 +223,7 @@ class _Batch:
                 withheld = policy.withheld(machine, self._assigner.source(machine).current)
         trust = ""
         if check.signed:
-            trust = machine.trust if is_genuine else REJECTED
+            trust = machine.trust if is_authentic else REJECTED
         return AppResponse(
             app_id=app.app_id,
             status=status,
@@ -234,8 +234,8 @@ class _Batch:
             watch=progress.is_watched(machine),
             trust=trust,
             withheld=withheld,
-            send_health=is_genuine and health.lacks_report(machine, app),
-            enrolment_problem=machine.enrolment_problem if is_genuine and check.signed else "",
+            send_health=is_authentic and health.lacks_report(machine, app),
+            enrolment_problem=machine.enrolment_problem if is_authentic and check.signed else "",
         )
 
     def _reported(self, before: Machine | None, app: AppRequest, ip: str) -> Machine:

@@ -27,7 +27,9 @@ class Replayed(Exception):
         self.last = last
 
 
-def is_genuine(machine: Machine, signed: Signed | None, version: str, catalogue: Catalogue) -> bool:
+def is_authentic(
+    machine: Machine, signed: Signed | None, version: str, catalogue: Catalogue
+) -> bool:
     """Return whether a request may change a machine's record, or raise :class:`Replayed`.
 
     ``version`` is the running version according to the request.

@@ -99,7 +99,7 @@ def create(site: Site) -> FastAPI:
 
     async def failed(request: Request, error: Exception) -> JSONResponse:
         if isinstance(error, Unavailable):
-            site.complain(error.message)
+            site.log_error(error.message)
         if isinstance(error, HTTPException) and error.status_code == 405:
             error.headers = {"Allow": _allowed(app, request)}
         return error_response(error)

@@ -65,7 +65,7 @@ def create(site: Site) -> Starlette:
             versions = len(site.reader.read().releases)
             known = supervisor.probe(site.store)
         except UserError as error:
-            site.complain(error.message)
+            site.log_error(error.message)
             # Anybody can ask, so this names no database. PostgreSQL's errors have host and user.
             reason, _name, cause = error.message.partition(f" {site.store.name}")
             reason += cause if site.store.path else ""
@@ -73,7 +73,7 @@ def create(site: Site) -> Starlette:
         return JSONResponse({"status": "ok", "versions": versions, "machines": known})
 
     async def unavailable(_: Request, error: Exception) -> Response:
-        site.complain(str(error))
+        site.log_error(str(error))
         part = "repository" if isinstance(error, Unreadable) else "database"
         return PlainTextResponse(f"the server's {part} is not available; retry later\n", 503)
 

@@ -56,7 +56,7 @@ class Site:
         """Return the published releases, or raise :class:`Unreadable`."""
         return self.reader.read()
 
-    def complain(self, message: str) -> None:
+    def log_error(self, message: str) -> None:
         """Log an error, but the same one only once a minute: every request may run into it."""
         minute = self.clock().replace(second=0, microsecond=0)
         if self._logged.get(message) != minute:

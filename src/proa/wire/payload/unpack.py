@@ -62,7 +62,7 @@ ReadOld = Callable[[int, int], bytes]
 
 
 @dataclass(frozen=True)
-class Workshop:
+class Resources:
     """The resources for unpacking a group.
 
     ``read`` takes (image, offset, size), and returns exactly ``size`` bytes or raises OSError.
@@ -91,19 +91,19 @@ def held(data: bytes) -> Stored:
     return Stored(len(data), lambda offset, size: data[offset : offset + size])
 
 
-def unpack(stored: Stored, workshop: Workshop) -> Iterator[bytes]:
+def unpack(stored: Stored, resources: Resources) -> Iterator[bytes]:
     """Yield the output of a group's blob in order, in pieces of at most one cluster.
 
     Raises :class:`PayloadError` if the blob is inconsistent, and OSError if an old image cannot be
     read.
     """
-    _, plan, contents = _open_blob(stored, workshop.codec)
+    _, plan, contents = _open_blob(stored, resources.codec)
     lanes: dict[int, _Stream] = {}
     # Start with the last lane: lanes can use later ones.
     for number, items in reversed([*enumerate(plan.lanes)]):
         sections = [_Stream("section", content) for content in contents[number]]
         lanes = {
-            number: _Stream("lane", _lane_content(items, sections, plan, lanes, workshop)),
+            number: _Stream("lane", _lane_content(items, sections, plan, lanes, resources)),
             **lanes,
         }
     held: dict[int, bytes] = {}
@@ -120,7 +120,7 @@ def unpack(stored: Stored, workshop: Workshop) -> Iterator[bytes]:
     for step in plan.steps:
         match step:
             case Copy(offset, length):
-                read = partial(workshop.read, Image.OLD_USR)
+                read = partial(resources.read, Image.OLD_USR)
                 yield from pieces(read, offset, offset + length, PIECE)
             case Zero(length):
                 for start in range(0, length, PIECE):
@@ -129,7 +129,7 @@ def unpack(stored: Stored, workshop: Workshop) -> Iterator[bytes]:
                 yield from take(lane, length)
             case Encode(lane, algorithm, plain, size):
                 encoding = Encoding(algorithm, plan.level, plan.cluster)
-                yield workshop.codec.encode(encoding, b"".join(take(lane, plain)), size)
+                yield resources.codec.encode(encoding, b"".join(take(lane, plain)), size)
             case Hold(lane, length):
                 held[next(numbers)] = b"".join(take(lane, length))
             case Drop(lane, length):
@@ -202,7 +202,7 @@ def _lane_content(
     sections: Sequence[_Stream],
     plan: Plan,
     later_lanes: Mapping[int, _Stream],
-    workshop: Workshop,
+    resources: Resources,
 ) -> Iterator[bytes]:
     """Yield the content of a lane. Its frames are made from ``later_lanes``."""
     from proa.wire.payload import patch  # an update check does not need it
@@ -214,7 +214,7 @@ def _lane_content(
         for item in items:
             if isinstance(item, Frame):
                 plain = later_lanes[item.lane].take(item.plain)
-                frame = workshop.codec.zstd.encode_frame(plain, item.parameters, item.plain)
+                frame = resources.codec.zstd.encode_frame(plain, item.parameters, item.plain)
                 yield from _exactly(item.size, frame, "a frame")
                 continue
             if item.source != open_source:
@@ -223,7 +223,7 @@ def _lane_content(
                 old = _nothing
                 files.close()
                 if item.source:
-                    old = _open(plan.sources[item.source - 1], workshop, files)
+                    old = _open(plan.sources[item.source - 1], resources, files)
             instructions = control.read(item.control)
             yield from patch.apply(instructions, diff.read, extra.read, old, item.size)
     for section in sections:
@@ -234,19 +234,19 @@ def _nothing(offset: int, size: int) -> bytes:
     raise PayloadError("a patch without a source reads old bytes")
 
 
-def _open(source: Source, workshop: Workshop, files: contextlib.ExitStack) -> ReadOld:
+def _open(source: Source, resources: Resources, files: contextlib.ExitStack) -> ReadOld:
     def scratch() -> BinaryIO:
-        return files.enter_context(workshop.scratch())
+        return files.enter_context(resources.scratch())
 
-    read = partial(workshop.read, source.image)
-    file = PlainFile(read, source.extents, workshop.codec, scratch=scratch)
+    read = partial(resources.read, source.image)
+    file = PlainFile(read, source.extents, resources.codec, scratch=scratch)
     inner = source.inner
     if inner is None:
         return file.read
     # Decompress the frame to disk, for random access.
     disk = scratch()
     stored = pieces(file.read, inner.offset, inner.offset + inner.stored, PIECE)
-    plain = workshop.codec.zstd.decode_frame(stored)
+    plain = resources.codec.zstd.decode_frame(stored)
     for piece in _exactly(inner.plain, plain, "an old frame"):
         disk.write(piece)
     disk.flush()

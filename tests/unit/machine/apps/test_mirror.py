@@ -91,7 +91,7 @@ def test_it_follows_any_change_and_takes_it_back(original, tmp_path, seed):
     for _ in range(2):  # as after an interruption
         for _ in range(10):
             change(original, chance)
-        mirror.put_back()
+        mirror.restore()
         assert describe(original) == wanted
 
 
@@ -101,7 +101,7 @@ def test_an_unchanged_file_is_touched_in_neither_direction(original, tmp_path):
     update(mirror)
     before = [(top / "a").stat().st_ctime_ns for top in (original, tmp_path / "copy")]
     update(mirror)
-    mirror.put_back()
+    mirror.restore()
     assert [(top / "a").stat().st_ctime_ns for top in (original, tmp_path / "copy")] == before
 
 
@@ -123,7 +123,7 @@ def test_excluded_paths_are_neither_copied_nor_replaced(original, tmp_path):
     (original / "new").mkdir()
     for name in ("cache", "new/media", "new/other"):
         (original / name).write_text("new")
-    mirror.put_back()
+    mirror.restore()
     assert sorted(describe(original)) == [".", "cache", "new", "new/media"]
     assert (original / "cache").read_text() == "new"
 

@@ -59,7 +59,7 @@ def test_attempts_at_a_repair_do_not_push_out_the_snapshot_of_the_deployment(app
 
 def test_no_snapshot_makes_way_in_vain(app):
     kept = take(app, 1)
-    assert not snapshots.make_way(app, 1)
+    assert not snapshots.free_space(app, 1)
     assert snapshots.read_all(app) == [kept]
 
 
@@ -76,7 +76,7 @@ def test_the_oldest_ones_go_until_the_disk_has_room(app, monkeypatch):
 
 def test_what_is_needed_stays_and_leftovers_go(app):
     promised, sent = take(app, 9 * DAY), take(app, 8 * DAY)
-    app.write(snapshots.RETURN_TO, promised.id)
+    app.write(snapshots.PENDING_RESTORE, promised.id)
     leftover = snapshots.directory(app, "killed")
     leftover.mkdir()
     with snapshots.in_use(app, sent), snapshots.scratch(app) as begun:

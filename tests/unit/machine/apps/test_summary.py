@@ -98,11 +98,11 @@ def test_only_an_unchanged_application_counts_against_the_release(machine):
     app = deployed(system)
     state = committed(system)
     machine.condition = {WEB: SICK, "check app-shop": NO_ANSWER}
-    found = watch.look(system, state)
+    found = watch.observe_and_save(system, state)
     assert "shop-web-1 does not pass its health check" in found.worse
 
     change(app)
-    found = watch.look(system, state)
+    found = watch.observe_and_save(system, state)
     assert (found.health, found.worse) == ("unhealthy", "")
     assert health_report.load(found.report).apps[0].health == "unhealthy"
 
@@ -111,15 +111,15 @@ def test_a_check_during_a_switch_reports_nothing_new(machine):
     system = machine.system()
     app = deployed(system)
     state = committed(system)
-    before = watch.look(system, state)
+    before = watch.observe_and_save(system, state)
     machine.condition = {WEB: SICK, "check app-shop": NO_ANSWER}
     expected = replace(before, health="unknown")
 
     busy = system.path(apps.BUSY)
-    assert watch.look(replace(system, sleep=lambda _: busy.touch()), state) == expected
-    assert watch.look(system, state) == expected
+    assert watch.observe_and_save(replace(system, sleep=lambda _: busy.touch()), state) == expected
+    assert watch.observe_and_save(system, state) == expected
     busy.unlink()
-    assert watch.look(replace(system, sleep=lambda _: change(app)), state) == expected
+    assert watch.observe_and_save(replace(system, sleep=lambda _: change(app)), state) == expected
 
 
 def test_a_declaration_that_is_not_deployed_is_reported(machine):
@@ -153,7 +153,7 @@ def test_a_backup_is_overdue_or_has_failed(machine):
 def test_a_damaged_application_does_not_stop_update_checks(machine):
     system = machine.system()
     deployed(system).write("revisions/4.json", "{")
-    found = watch.look(system, committed(system))
+    found = watch.observe_and_save(system, committed(system))
     assert found.health == "healthy"
     assert health_report.load(found.report).apps[0].health == "unknown"
 

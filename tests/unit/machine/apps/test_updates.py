@@ -94,7 +94,7 @@ def test_a_rollback_is_no_problem():
 def test_a_machine_returns_only_from_its_own_recent_update(updated, reason, hours, returns):
     verdicts = Verdicts(rejected={"id a": Rejection(time=DAY + 60, reason=reason)})
     state = UpdateState(verdicts=verdicts, updated=updated)
-    assert bool(updates.reason_to_return(state, CURRENT, DAY + 3600 * hours)) is returns
+    assert bool(updates.reason_to_roll_back(state, CURRENT, DAY + 3600 * hours)) is returns
 
 
 def test_the_cluster_keeps_the_newest_good_update():

@@ -12,7 +12,7 @@ import pytest
 from proa.machine.cloudconfig.changes import User, WriteFile
 from proa.machine.cloudconfig.document.values import clean_path
 from proa.machine.cloudconfig.keys.units import DropIn, Unit
-from support.cloudconfig import config_of, plan, problems_of, skips, understand
+from support.cloudconfig import config_of, load_config, plan, problems_of, skips
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ9x me@here"
 HASH = "$6$salt$QUtVdqDLMYGfBGrpDXH0mHRhnJcJcBPnBYYcTtkyJ0jqPZ0m1J7hGrNqNaYBtF6EwYc1Vo8T0vPZbJ7Jv1"
@@ -256,7 +256,7 @@ def test_an_item_with_only_an_owner_is_ignored_with_a_warning() -> None:
 
 
 def test_an_invalid_public_key_is_ignored_and_the_others_stay() -> None:
-    config, problems = understand(f"#cloud-config\nssh_authorized_keys: [x, {KEY}]\n".encode())
+    config, problems = load_config(f"#cloud-config\nssh_authorized_keys: [x, {KEY}]\n".encode())
     assert config.ssh_authorized_keys == (KEY,)
     assert [str(problem) for problem in problems] == [
         "line 2: warning: ssh_authorized_keys[0] is not a public SSH key; ignored"

@@ -68,7 +68,7 @@ class Machine:
         return [one[6:].decode("utf-16-le", "replace").split("\0")[0] for one in self.entries()]
 
     def erase(self, *disks, keep=()):
-        erased = firmware.doomed(self.system, disks, keep)
+        erased = firmware.to_be_erased(self.system, disks, keep)
         firmware.remove_entries(self.system, erased, self.warnings.append)
 
 

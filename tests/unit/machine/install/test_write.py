@@ -32,7 +32,7 @@ START = MIB  # of the first partition, the boot partition
 END = 9 * MIB  # of the last one
 
 
-def table_of(image: bytes) -> gpt.Found:
+def table_of(image: bytes) -> gpt.LoadedTable:
     return gpt.load(lambda at, size: image[at : at + size], len(image))
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from proa.machine.cluster import encryption, group, joining
 from proa.machine.cluster.etcd import KeyValue
-from proa.machine.kubernetes import agent, founding, invitations, kubeadm, model, settings
+from proa.machine.kubernetes import agent, bootstrap, invitations, kubeadm, model, settings
 from proa.machine.kubernetes.invitations import Invitation
 from proa.machine.kubernetes.model import Networks, Node, Overview
 from proa.machine.system import CONFIG_TRIAL, KUBERNETES_CONF
@@ -55,8 +55,8 @@ class Keys(dict):
     def ask(self, system, name="new", nonce="nonce", has_joined=True):
         return asyncio.run(invitations.ask(system, self, name, nonce, has_joined=has_joined))
 
-    def found(self, system, waited=0):
-        asyncio.run(founding.take_turn(system, joining.joined(system), self, waited))
+    def bootstrap(self, system, waited=0):
+        asyncio.run(bootstrap.step(system, joining.joined(system), self, waited))
 
     def requests(self, system):
         return asyncio.run(invitations.unanswered(system, self))
@@ -163,7 +163,7 @@ def test_no_cluster_is_founded_with_a_network_that_has_its_machines(new, key):
     with new["a"].path(KUBERNETES_CONF).open("a") as file:
         file.write(f"\n{key.upper()}=10.0.0.0/16")
     with pytest.raises(MachineError, match=f"is in the cluster's network for {key}"):
-        keys.found(new["a"], waited=founding.TIMEOUT + 1)
+        keys.bootstrap(new["a"], waited=bootstrap.TIMEOUT + 1)
     assert invitations.FOUNDER not in keys
 
 
@@ -185,7 +185,7 @@ def test_no_machine_joins_such_a_cluster_whatever_its_own_settings_are(tmp_path)
 def test_all_members_become_control_planes_at_once(new):
     keys = Keys()
     for name, system in new.items():
-        keys.found(new["a"])
+        keys.bootstrap(new["a"])
         assert keys.ask(system, name, has_joined=False) is None
     assert keys.ask(new["client"], "client", has_joined=False) is None
     for name in MEMBERS:
@@ -204,9 +204,9 @@ def test_a_member_that_waits_in_vain_begins_alone_and_no_other_does(new):
     keys = Keys()
     for name in "bc":
         keys.ask(new[name], name, has_joined=False)
-    keys.found(new["b"], waited=founding.TIMEOUT - 1)
+    keys.bootstrap(new["b"], waited=bootstrap.TIMEOUT - 1)
     assert invitations.FOUNDER not in keys
     for name in "bc":
-        keys.found(new[name], waited=founding.TIMEOUT + 1)
+        keys.bootstrap(new[name], waited=bootstrap.TIMEOUT + 1)
     assert keys.ask(new["b"], "b", has_joined=False).node.etcd_peers == {"b": MEMBERS["b"]}
     assert keys.ask(new["c"], "c", has_joined=False) is None

@@ -183,7 +183,7 @@ def test_of_the_control_planes_only_the_leader_stays_awake(system, server, units
     async def find_no_work(*_):
         return False
 
-    monkeypatch.setattr(agent.Leader, "look_after", find_no_work)
+    monkeypatch.setattr(agent.Leader, "reconcile", find_no_work)
     monkeypatch.setattr(model, "installed_minor", lambda _: "1.34")
     model.write(system, f"{model.PKI}/ca.key", "")
     model.save_node(system, PLANE)

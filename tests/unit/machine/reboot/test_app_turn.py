@@ -38,7 +38,7 @@ def test_a_reboot_waits_until_the_turn_is_given_back(system, requests):
     reboot = gates.Reboot("1.0.0", "1.0.0", 0, by="alice")
     assert app_turn.take(system, CONFIG, "shop", 0) == ""
     assert gates.blocker(system, CONFIG, reboot).reason == "an application is being updated"
-    app_turn.give_back(system, CONFIG)
+    app_turn.release(system, CONFIG)
     assert gates.blocker(system, CONFIG, reboot) is None
     assert requests == ["pre-reboot", "steady-state"]
 
@@ -46,7 +46,7 @@ def test_a_reboot_waits_until_the_turn_is_given_back(system, requests):
 def test_the_turn_of_a_reboot_is_neither_used_nor_given_back(system, requests):
     system.path(manager.PERMISSION).write_text("{}")
     assert app_turn.take(system, CONFIG, "shop", 0) == "this machine reboots first"
-    app_turn.give_back(system, CONFIG)
+    app_turn.release(system, CONFIG)
     assert requests == []
 
 
@@ -55,7 +55,7 @@ def test_a_turn_is_remembered_while_its_server_is_down_and_still_in_use(system, 
     app_turn.take(system, CONFIG, "shop", 0)
     monkeypatch.setattr(FleetLock, "_post", lambda *_: "the server answered 503")
     with pytest.raises(FetchError):
-        app_turn.give_back(system, CONFIG)
+        app_turn.release(system, CONFIG)
     assert system.path(apps.TURN).exists()
-    app_turn.give_back(system, Config())
+    app_turn.release(system, Config())
     assert not system.path(apps.TURN).exists()

@@ -130,16 +130,16 @@ class Machine:
     def boot(self) -> None:
         """Boot, and return the permission for the reboot."""
         self.down = False
-        self.start(self.give_back())
+        self.start(self.release())
 
     def start(self, work: Coroutine[None, str | None, None]) -> None:
         """Start a program. It is at its first step only after the first ``send``."""
         self.lock = EtcdLock(cast(Etcd, self.model), Access(self.name, []), self.group)
         self.work, self.has_begun = work, False
 
-    async def give_back(self) -> None:
+    async def release(self) -> None:
         if self.ticket:
-            await self.repeat(lambda: self.lock.give_back(self.ticket))
+            await self.repeat(lambda: self.lock.release(self.ticket))
         self.ticket = ""
         await self.reboot()
 
@@ -163,7 +163,7 @@ class Machine:
             self.boot()
         elif event == "crash":
             self.work.close()
-            self.start(self.reboot() if self.ticket else self.give_back())
+            self.start(self.reboot() if self.ticket else self.release())
         else:
             with contextlib.suppress(StopIteration):
                 self.work.send(event if self.has_begun else None)

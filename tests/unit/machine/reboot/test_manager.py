@@ -354,7 +354,7 @@ class Recorder:
         assert keep
         self.calls.append((ticket, reboot.next))
 
-    async def give_back(self, ticket: str) -> None:
+    async def release(self, ticket: str) -> None:
         if not self.is_up:
             self.is_up = True
             raise Unavailable("no leader")

@@ -15,7 +15,7 @@ from proa.machine.system.errors import MachineError
 from proa.machine.update import payload as machine_payload
 from proa.machine.update import stage
 from proa.machine.update.state import MAX_DEATHS, Download, PayloadAttempt, Store
-from proa.wire.payload.unpack import Stored, Workshop, unpack
+from proa.wire.payload.unpack import Resources, Stored, unpack
 from support import payload_machine
 from support.machine import Machine, make_release
 from support.payload_machine import Network, Pair, Stop, only, serve, stage_release
@@ -38,7 +38,7 @@ class Trap:
     def __init__(self, action: Callable[[], object], at: int) -> None:
         self.action, self.at, self.groups = action, at, 0
 
-    def __call__(self, blob: Stored, shop: Workshop) -> Iterator[bytes]:
+    def __call__(self, blob: Stored, shop: Resources) -> Iterator[bytes]:
         self.groups += 1
         if self.groups > self.at:
             self.action()
@@ -85,7 +85,7 @@ def test_a_delta_that_kills_the_updater_is_replaced_by_the_full_image(
     start, end = pair.delta.blob(2)
     deadly, unpacked_blobs = pair.delta.data[start:end], []
 
-    def unpacked(blob: Stored, shop: Workshop) -> Iterator[bytes]:
+    def unpacked(blob: Stored, shop: Resources) -> Iterator[bytes]:
         unpacked_blobs.append(blob.read(0, blob.size))
         if unpacked_blobs[-1] == deadly:
             raise Stop

@@ -33,7 +33,7 @@ def test_an_unreadable_list_removes_no_download(tmp_path, path):
     write(system, f"{extensions.IMAGES}/lvm-1.0.0.roothash")
     with unreadable(system.path(path)), pytest.raises(OSError, match="Input/output"):
         extensions.clean(system, ["1.0.0"])
-    assert extensions.is_here(system, "lvm", "1.0.0")
+    assert extensions.is_downloaded(system, "lvm", "1.0.0")
 
 
 def test_only_a_merged_extension_is_listed_as_enabled(tmp_path, monkeypatch, capsys):

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 
 from proa.machine.cloudconfig.changes import WriteFile
 from proa.machine.cloudconfig.keys import proa
-from proa.machine.cloudconfig.plan import Given, plan_for
+from proa.machine.cloudconfig.plan import Inputs, plan_for
 from proa.machine.identity import identity_files
 from proa.machine.system import etcd_settings
 from proa.machine.system.disk import Files
@@ -94,10 +94,10 @@ def test_proofs_are_sent_only_to_enrol(system: System) -> None:
 def test_only_root_can_read_the_token_of_a_cloud_config() -> None:
     assert report.TOKEN.pattern == proa.ENROL_TOKEN
     document = f"#cloud-config\nproa: {{update: {{enrol_token: {TOKEN}, payload: full}}}}\n"
-    plan = plan_for(Given(document.encode()))
+    plan = plan_for(Inputs(document.encode()))
     assert WriteFile(ENROL_TOKEN, f"{TOKEN}\n".encode(), 0o600) in plan.changes
     assert TOKEN not in repr(plan)
-    invalid = plan_for(Given(document.replace("abcd", "").encode()))
+    invalid = plan_for(Inputs(document.replace("abcd", "").encode()))
     assert invalid.problems and "sss" not in repr(invalid)
 
 

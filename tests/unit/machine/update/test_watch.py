@@ -117,23 +117,23 @@ def machine(tmp_path: Path) -> Machine:
 def test_a_new_problem_must_last_a_few_seconds(machine: Machine) -> None:
     machine.failed_units = "web.service loaded failed failed Web\n"
     recovering = replace(machine.system(), sleep=lambda _: setattr(machine, "failed_units", ""))
-    found = watch.look(recovering, COMMITTED)
+    found = watch.observe_and_save(recovering, COMMITTED)
     assert (found.health, found.worse) == ("healthy", "")
 
     machine.failed_units = "web.service loaded failed failed Web\n"
-    found = watch.look(machine.system(), COMMITTED)
+    found = watch.observe_and_save(machine.system(), COMMITTED)
     assert (found.health, found.worse) == ("unhealthy", "unit web.service failed")
 
     started = machine.now
-    assert watch.look(machine.system(), COMMITTED) == found
+    assert watch.observe_and_save(machine.system(), COMMITTED) == found
     assert machine.now == started
 
 
 def test_the_report_stays_the_same_while_time_passes(machine: Machine) -> None:
-    first = watch.look(machine.system(), COMMITTED)
+    first = watch.observe_and_save(machine.system(), COMMITTED)
     machine.system().sleep(3600)
     machine.now += 1.5
-    assert watch.look(machine.system(), COMMITTED).report == first.report
+    assert watch.observe_and_save(machine.system(), COMMITTED).report == first.report
     assert health_report.load(first.report).booted > 0
 
 
@@ -141,8 +141,8 @@ def test_health_that_cannot_be_read_is_unknown(machine: Machine) -> None:
     def dies(_work):
         raise MachineError(Code.UNEXPECTED, "a process died")
 
-    assert watch.look(machine.system(), COMMITTED).health == "healthy"
-    found = watch.look(replace(machine.system(), apart=dies), COMMITTED)
+    assert watch.observe_and_save(machine.system(), COMMITTED).health == "healthy"
+    found = watch.observe_and_save(replace(machine.system(), apart=dies), COMMITTED)
     assert (found.health, found.report) == ("unknown", "")
     assert found.worse == "cannot check the machine's health: a process died"
 
@@ -160,5 +160,5 @@ def test_health_that_cannot_be_read_is_unknown(machine: Machine) -> None:
 )
 def test_health_is_unknown_until_the_verdict(machine: Machine, state: updater.UpdaterState) -> None:
     machine.failed_units = "web.service loaded failed failed Web\n"
-    assert watch.look(machine.system(), state).health == "unknown"
+    assert watch.observe_and_save(machine.system(), state).health == "unknown"
     assert not machine.commands

@@ -27,7 +27,7 @@ from proa.wire.payload.format import (
     Verity,
     Zero,
 )
-from proa.wire.payload.unpack import Workshop, held, unpack
+from proa.wire.payload.unpack import Resources, held, unpack
 
 DOCUMENT = Path(__file__).parents[4] / "docs/reference/payload-format.md"
 
@@ -103,8 +103,8 @@ def test_the_example_gives_the_documented_result() -> None:
         return OLD[offset : offset + size]
 
     codec = Codec()
-    workshop = Workshop(read, codec, io.BytesIO)
-    assert [b"".join(unpack(held(blob), workshop)) for blob in blobs()] == [NEW, BOOT]
+    resources = Resources(read, codec, io.BytesIO)
+    assert [b"".join(unpack(held(blob), resources)) for blob in blobs()] == [NEW, BOOT]
 
 
 def test_the_specification_has_every_limit() -> None:

@@ -41,7 +41,7 @@ from proa.wire.payload.format import (
     Verity,
     Zero,
 )
-from proa.wire.payload.unpack import Workshop, held, unpack
+from proa.wire.payload.unpack import Resources, held, unpack
 
 LZMA = [{"id": lzma.FILTER_LZMA2, "preset": 6, "dict_size": 1 << 16}]
 LCLPPB = (2 * 5 + 0) * 9 + 3
@@ -567,17 +567,17 @@ def new(data: bytes, source: int = 0) -> tuple[Patch, list[bytes]]:
     return Patch(source, len(data), len(stream)), [stream, b"", data]
 
 
-def make_workshop(old: bytes = OLD) -> Workshop:
+def make_resources(old: bytes = OLD) -> Resources:
     def read(image: Image, offset: int, size: int) -> bytes:
         if offset + size > len(old):
             raise OSError("behind the end")
         return old[offset : offset + size]
 
-    return Workshop(read, Codec(), io.BytesIO)
+    return Resources(read, Codec(), io.BytesIO)
 
 
 def output(plan: Plan, lanes: Sequence[Sequence[bytes]], packing: Packing = Packing.NONE) -> bytes:
-    return b"".join(unpack(held(blob(plan, lanes, packing)), make_workshop()))
+    return b"".join(unpack(held(blob(plan, lanes, packing)), make_resources()))
 
 
 TEXT = b"The quick brown fox jumps over the lazy dog. " * 40
@@ -594,7 +594,7 @@ def test_long_runs_come_in_pieces() -> None:
     plan = plan_of([Zero(1 << 20), Copy(0, 1 << 20)])
     old = bytes(1 << 20)
     empty = [[b""] * 3] * 2
-    pieces = list(unpack(held(blob(plan, empty)), make_workshop(old)))
+    pieces = list(unpack(held(blob(plan, empty)), make_resources(old)))
     assert max(map(len, pieces)) == 1 << 18
     assert b"".join(pieces) == bytes(2 << 20)
 
@@ -672,7 +672,7 @@ def test_a_patch_can_use_the_content_of_an_old_frame() -> None:
     stream = control(30, (10, 4, 0), (20, 500, 0), old=len(TEXT))
     plan = plan_of([Plain(0, 30)], [[Patch(1, 30, len(stream))]], [source])
     data = blob(plan, [[stream, b"", b""]])
-    assert b"".join(unpack(held(data), make_workshop(old))) == TEXT[4:14] + TEXT[500:520]
+    assert b"".join(unpack(held(data), make_resources(old))) == TEXT[4:14] + TEXT[500:520]
 
 
 @pytest.mark.parametrize("difference", [-1, 1])
@@ -681,7 +681,7 @@ def test_an_old_frame_must_have_the_stated_size(difference: int) -> None:
     stream = control(10, (10, 4, 0), old=len(TEXT) + difference)
     plan = plan_of([Plain(0, 10)], [[Patch(1, 10, len(stream))]], [source])
     with pytest.raises(PayloadError, match="an old frame does not have"):
-        b"".join(unpack(held(blob(plan, [[stream, b"", b""]])), make_workshop(old)))
+        b"".join(unpack(held(blob(plan, [[stream, b"", b""]])), make_resources(old)))
 
 
 def test_a_damaged_old_frame_is_rejected() -> None:
@@ -691,7 +691,7 @@ def test_a_damaged_old_frame_is_rejected() -> None:
     stream = control(10, (10, 4, 0), old=len(TEXT))
     plan = plan_of([Plain(0, 10)], [[Patch(1, 10, len(stream))]], [source])
     with pytest.raises(PayloadError, match="zstd"):
-        b"".join(unpack(held(blob(plan, [[stream, b"", b""]])), make_workshop(bytes(damaged))))
+        b"".join(unpack(held(blob(plan, [[stream, b"", b""]])), make_resources(bytes(damaged))))
 
 
 def test_the_file_for_an_old_frame_is_closed() -> None:
@@ -706,8 +706,8 @@ def test_the_file_for_an_old_frame_is_closed() -> None:
     again = control(1, (0, 0, 1))
     items = [Patch(1, 10, len(stream)), Patch(0, 1, len(again)), Patch(1, 10, len(stream))]
     plan = plan_of([Plain(0, 21)], [items], [source])
-    workshop = Workshop(make_workshop(old).read, Codec(), scratch)
-    pieces = list(unpack(held(blob(plan, [[stream + again + stream, b"", b"#"]])), workshop))
+    resources = Resources(make_resources(old).read, Codec(), scratch)
+    pieces = list(unpack(held(blob(plan, [[stream + again + stream, b"", b"#"]])), resources))
     assert b"".join(pieces) == TEXT[4:14] + b"#" + TEXT[4:14]
     assert [file.closed for file in files] == [True, True]
 
@@ -762,7 +762,7 @@ def test_a_section_must_have_the_stated_size(packing: Packing, difference: int) 
     with pytest.raises(
         PayloadError, match=f"a section does not have {len(TEXT) + difference} bytes"
     ):
-        list(unpack(held(data), make_workshop()))
+        list(unpack(held(data), make_resources()))
 
 
 @pytest.mark.parametrize("packing", [Packing.LZMA, Packing.ZSTD])
@@ -780,7 +780,7 @@ def test_an_incomplete_section_is_rejected(packing: Packing, part: str, wrong: s
     else:
         plan = changed, data
     with pytest.raises(PayloadError):
-        list(unpack(held(form.dump_blob(plan, [lane])), make_workshop()))
+        list(unpack(held(form.dump_blob(plan, [lane])), make_resources()))
 
 
 @pytest.mark.parametrize("packing", [Packing.LZMA, Packing.ZSTD])
@@ -793,7 +793,7 @@ def test_a_decompression_bomb_is_rejected_without_using_memory(packing: Packing)
     tracemalloc.start()
     try:
         with pytest.raises(PayloadError, match=f"a section does not have {len(TEXT)} bytes"):
-            list(unpack(held(data), make_workshop()))
+            list(unpack(held(data), make_resources()))
         assert tracemalloc.get_traced_memory()[1] < 4 << 20
     finally:
         tracemalloc.stop()
@@ -805,7 +805,7 @@ def test_a_plan_with_a_decompression_bomb_is_rejected_without_using_memory() -> 
     tracemalloc.start()
     try:
         with pytest.raises(PayloadError, match="a section does not have 100 bytes"):
-            list(unpack(held(data), make_workshop()))
+            list(unpack(held(data), make_resources()))
         assert tracemalloc.get_traced_memory()[1] < 4 << 20
     finally:
         tracemalloc.stop()
@@ -821,4 +821,4 @@ def test_a_frame_of_zstd_with_a_large_window_is_rejected() -> None:
     lane[2] = Section(Packing.ZSTD, len(stored), len(TEXT * 200)), stored
     plan = packed(form.dump_plan(plan_of([Plain(0, len(TEXT * 200))], [[patch]])))
     with pytest.raises(PayloadError, match="zstd: Frame requires too much memory"):
-        list(unpack(held(form.dump_blob(plan, [lane])), make_workshop()))
+        list(unpack(held(form.dump_blob(plan, [lane])), make_resources()))

@@ -34,7 +34,7 @@ def test_a_complete_payload_gives_the_release(
         assert mutations.receive(sample, payload, tmp_path, fake_size=False) == sample.outputs
         for entry, blob in zip(sample.parsed.usr.groups, sample.blobs, strict=False):
             repacked = mutations.open_blob(blob).packed()
-            result = mutations.run_blob(repacked, entry.length, mutations.workshop(sample))
+            result = mutations.run_blob(repacked, entry.length, mutations.open_resources(sample))
             assert result == "some output"
 
 

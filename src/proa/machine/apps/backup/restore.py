@@ -125,12 +125,12 @@ def finish(app: App, reporter: Reporter) -> str:
     plan = record.read(app).restoring
     assert plan is not None  # noqa: S101
     try:
-        _put_back(app, plan, reporter)
+        _restore_data(app, plan, reporter)
     except FAILURES as error:
         failure = error if isinstance(error, AppError) else AppError(str(error))
         failure.hint = f"{app.name} is stopped; the machine tries again every hour"
         if any(snapshot.id == plan.kept for snapshot in snapshots.read_all(app)):
-            app.write(snapshots.RETURN_TO, plan.kept)
+            app.write(snapshots.PENDING_RESTORE, plan.kept)
             record.change(app, restoring=None)
             failure.hint = f"{app.name} returns to revision {plan.previous}, with its data"
         elif plan.saved and plan.previous and plan.snapshot != plan.saved:
@@ -138,7 +138,7 @@ def finish(app: App, reporter: Reporter) -> str:
             way_back = replace(plan, snapshot=plan.saved, revision=plan.previous)
             record.change(app, restoring=way_back)
             with contextlib.suppress(*FAILURES):
-                _put_back(app, way_back, reporter)
+                _restore_data(app, way_back, reporter)
                 failure.hint = f"{app.name} is back at revision {plan.previous}, with its data"
         trial.restore(app, reporter)
         raise failure from None
@@ -255,7 +255,9 @@ def _stop_and_save(
             if current is None:
                 raise
             limits = protection.WHILE_STOPPED
-            kept = protection.keep_present(app, existing, current.number, Reason.RESTORE, limits)
+            kept = protection.snapshot_before_restore(
+                app, existing, current.number, Reason.RESTORE, limits
+            )
             reporter.note(
                 f"{error.message}, so the present data is kept as a snapshot; to get it back:"
                 f" proa apps rollback {app.name} --with-data --to {current.number}"
@@ -307,10 +309,12 @@ def _unnamed_volumes(app: App, revision: Revision) -> dict[str, dict[str, str]]:
     }
 
 
-def _put_back(app: App, plan: Restoring, reporter: Reporter) -> None:
+def _restore_data(app: App, plan: Restoring, reporter: Reporter) -> None:
     """Make the data equal to a backup, and then make its revision the current one."""
     app.change_state(trial=plan.revision)
-    app.system.files.remove(app.directory / snapshots.RETURN_TO)  # this replaces all data anyway
+    app.system.files.remove(
+        app.directory / snapshots.PENDING_RESTORE
+    )  # this replaces all data anyway
     repository = access.stored(app, plan.repository)
     repository.check()
     content = manifest.read(repository, plan.snapshot)

@@ -40,7 +40,7 @@ def back_up(app: App, reason: Reason, reporter: Reporter) -> str:
     while True:
         with _exclusive(app, reporter):  # a deployment ends first
             current = app.current()
-            is_whole = not snapshots.to_return_to(app)
+            is_whole = not snapshots.pending_restore(app)
         if current is None or not is_whole:
             raise AppError(f"{app.name} does not run on this machine")
         with contextlib.suppress(Superseded):

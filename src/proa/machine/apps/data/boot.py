@@ -28,7 +28,7 @@ def hold(system: System) -> None:
     for app in store.all_apps(system):
         current = app.current()
         lacks_mount = current is not None and bool(mounts.missing(system, current))
-        if not lacks_mount and not (app.directory / snapshots.RETURN_TO).exists():
+        if not lacks_mount and not (app.directory / snapshots.PENDING_RESTORE).exists():
             continue
         if lacks_mount:
             app.change_state(is_incomplete=True)

@@ -48,7 +48,7 @@ def frozen(app: App, seconds: float) -> Iterator[None]:
     command = [*UNCONFINED, _THAW, str(int(seconds + _SPARE_SECONDS)), *words]
     with (
         subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as watchdog,
-        _hurried(system),
+        _high_priority(system),
     ):
         if watchdog.stdout is None or not watchdog.stdout.readline():
             raise Unavailable(f"{_THAW} does not start")
@@ -124,7 +124,7 @@ def _thaw(container: _Running) -> None:
 
 
 @contextlib.contextmanager
-def _hurried(system: System) -> Iterator[None]:
+def _high_priority(system: System) -> Iterator[None]:
     """Give this process priority, because requests wait for it. Backups usually have the lowest."""
     group = control_group(system, "self")
     files = [group / name for name in ("cpu.weight", "io.weight")] if group else []

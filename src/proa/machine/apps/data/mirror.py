@@ -67,7 +67,7 @@ class Mirror:
         run.start(self._original, self._copy)
         self.index = run.new_index
 
-    def put_back(self) -> None:
+    def restore(self) -> None:
         """Make the original equal to the copy. After an interruption, this can be repeated."""
         self._original.parent.mkdir(parents=True, exist_ok=True)
         run = _Pass(self.index, self._excluded, lambda: None, settled=None)

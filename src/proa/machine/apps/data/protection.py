@@ -1,7 +1,8 @@
-"""Let the data of a failed revision return with the previous one, if that loses no write.
+"""Roll back the data together with a failed revision, if that loses no write.
 
-The file :data:`snapshots.RETURN_TO` is the promise that nothing was acknowledged since a snapshot.
-It is deleted *before* anything can be: before the gate lets data through, and before a worker runs.
+The file :data:`snapshots.PENDING_RESTORE` guarantees that no write was acknowledged since a
+snapshot. It is deleted *before* one can be: before the gate lets data through, and before a worker
+runs.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from proa.machine.apps import containers, engine
 from proa.machine.apps.data import data_paths, gate, mounts, snapshots, upgrade, volumes
 from proa.machine.apps.data.capture import Capture, Limits, TooCostly
 from proa.machine.apps.data.data_paths import DataPath, Kind
-from proa.machine.apps.data.snapshots import RETURN_TO, Snapshot
+from proa.machine.apps.data.snapshots import PENDING_RESTORE, Snapshot
 from proa.machine.apps.data.upgrade import Upgrade
 from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter
 from proa.machine.apps.store import App, Model, Revision
@@ -53,7 +54,7 @@ class Protection:
         self.snapshot: Snapshot | None = None
 
     @property
-    def can_return(self) -> bool:
+    def can_roll_back(self) -> bool:
         return self._capture is not None and not self.blocker
 
     @property
@@ -78,7 +79,7 @@ class Protection:
         with self._lock:
             self._is_closed = is_closed
             is_counting = self.snapshot is not None
-            if self.can_return:
+            if self.can_roll_back:
                 self._load_gate(is_counting=is_counting)
 
     def _load_gate(self, *, is_counting: bool) -> None:
@@ -94,7 +95,7 @@ class Protection:
             return
         app = self._app
         reporter.progress("taking a snapshot")
-        if self.can_return:
+        if self.can_roll_back:
             self._load_gate(is_counting=True)
         try:
             self.snapshot = self._capture.finish(app.state().current, self._reason)
@@ -106,9 +107,9 @@ class Protection:
             reporter.note(self.blocker)
             return
         snapshots.save(app, self.snapshot)
-        if self.can_return or self.upgrades:  # nothing runs during an upgrade
-            app.write(RETURN_TO, self.snapshot.id)
-        if self.can_return:
+        if self.can_roll_back or self.upgrades:  # nothing runs during an upgrade
+            app.write(PENDING_RESTORE, self.snapshot.id)
+        if self.can_roll_back:
             threading.Thread(target=self._watch, daemon=True).start()
 
     @contextlib.contextmanager
@@ -118,7 +119,7 @@ class Protection:
             self._app.change_state(is_replacing_data=True)
             yield
             self._app.change_state(is_replacing_data=False)
-            if not self.can_return:
+            if not self.can_roll_back:
                 self.give_up()
 
     def _watch(self) -> None:
@@ -126,7 +127,7 @@ class Protection:
             with self._lock:
                 if self._ending.is_set():
                     return
-                if not (self._app.directory / RETURN_TO).exists():
+                if not (self._app.directory / PENDING_RESTORE).exists():
                     self.give_up(_BY_COMMAND)
                 elif gate.has_counted(self._app):
                     self.give_up("it has had connections with the outside since the snapshot")
@@ -136,18 +137,18 @@ class Protection:
         with self._lock:
             self.blocker = self.blocker or blocker
             self._ending.set()
-            self._app.system.files.remove(self._app.directory / RETURN_TO)
+            self._app.system.files.remove(self._app.directory / PENDING_RESTORE)
             if self._has_gate:
                 gate.remove(self._app)
                 self._has_gate = False
 
     def decide(self) -> None:
-        """After a failure, leave the promise in place only if :func:`put_back` loses nothing."""
+        """After a failure, keep the pending restore only if :func:`roll_back_data` loses nothing."""
         self.stop_watching()
         with self._app.locked("return"):
             if self.snapshot is None:
                 self.give_up()
-            elif not (self._app.directory / RETURN_TO).exists():
+            elif not (self._app.directory / PENDING_RESTORE).exists():
                 self.give_up(_BY_COMMAND)
             elif changed := _changed_without_copy(self.snapshot):
                 self.give_up(f"{changed.title} has changed, and is too large for a snapshot")
@@ -224,7 +225,7 @@ def _copy_ahead(
     reporter.progress("copying its data")
     capture = Capture(app, snapshot_id, paths, limits)
     is_urgent = limits is _ROLLBACK  # and its owner may want the last snapshot next
-    if capture.missing_bytes and not is_urgent and snapshots.make_way(app, capture.missing_bytes):
+    if capture.missing_bytes and not is_urgent and snapshots.free_space(app, capture.missing_bytes):
         capture = Capture(app, snapshot_id, paths, limits)
     for planned in upgrades:
         upgrade.check_covered(planned, capture.places)
@@ -276,7 +277,7 @@ def _changed_without_copy(snapshot: Snapshot) -> DataPath | None:
     return next(changed, None)
 
 
-def keep_present(
+def snapshot_before_restore(
     app: App, paths: Sequence[DataPath], revision: int, reason: Reason, limits: Limits
 ) -> Snapshot:
     """Take a snapshot of the data that another one is about to replace."""
@@ -290,13 +291,13 @@ def keep_present(
     return snapshot
 
 
-def put_back(app: App, reporter: Reporter) -> None:
-    """Keep the promise, if there is one: stop the application, and return to the snapshot.
+def roll_back_data(app: App, reporter: Reporter) -> None:
+    """If a restore is pending, stop the application and restore the snapshot.
 
     Its revision becomes the current one.
     """
     with app.locked("return"):
-        if (snapshot := snapshots.to_return_to(app)) is not None:
+        if (snapshot := snapshots.pending_restore(app)) is not None:
             app.change_state(is_replacing_data=True)
     if snapshot is not None:
         reporter.progress("returning to its earlier data")
@@ -308,11 +309,11 @@ def put_back(app: App, reporter: Reporter) -> None:
         if snapshot.revision == app.state().current:
             _keep_absolute_paths(app, snapshot)
         try:
-            snapshots.put_back(app, snapshot)
+            snapshots.restore(app, snapshot)
         except OSError as error:
             raise AppError(f"its data cannot be put back: {error.strerror}") from None
         app.change_state(current=snapshot.revision)
-    app.system.files.remove(app.directory / RETURN_TO)
+    app.system.files.remove(app.directory / PENDING_RESTORE)
     if app.state().is_replacing_data:
         app.change_state(is_replacing_data=False)
     gate.remove(app)
@@ -332,4 +333,4 @@ def _keep_absolute_paths(app: App, snapshot: Snapshot) -> None:
     paths = [data_path for data_path in snapshot.places if data_path.kind == Kind.PATH]
     if paths and not is_kept:
         with contextlib.suppress(*FAILURES):
-            keep_present(app, paths, 0, Reason.FAILURE, _ROLLBACK)
+            snapshot_before_restore(app, paths, 0, Reason.FAILURE, _ROLLBACK)

@@ -29,7 +29,7 @@ from proa.wire.apps import known_fields
 KEPT = 3
 KEPT_SECONDS = 7 * 24 * 3600
 
-RETURN_TO = "return-to"
+PENDING_RESTORE = "return-to"
 """A file with the ID of the snapshot that must be put back if the trial does not succeed."""
 
 _FILE = "snapshot.json"
@@ -160,18 +160,18 @@ def make_room(app: App, snapshot_id: str, number: int, storage: Path) -> Path:
 # --- Putting back ---------------------------------------------------------------------------------
 
 
-def to_return_to(app: App) -> Snapshot | None:
+def pending_restore(app: App) -> Snapshot | None:
     """Return the snapshot that must be put back before the current revision runs again."""
-    snapshot_id = disk.read(app.directory / RETURN_TO)
+    snapshot_id = disk.read(app.directory / PENDING_RESTORE)
     return next((entry for entry in read_all(app) if entry.id.encode() == snapshot_id), None)
 
 
-def put_back(app: App, snapshot: Snapshot) -> None:
+def restore(app: App, snapshot: Snapshot) -> None:
     """Make the data equal to a snapshot. The application must be stopped."""
     for number, data_path in enumerate(snapshot.places):
         copy = copy_of(app, snapshot.id, number)
         index = read_index(app, snapshot.id, number)
-        Mirror(Path(data_path.path), copy, data_path.excluded, index).put_back()
+        Mirror(Path(data_path.path), copy, data_path.excluded, index).restore()
     app.system.output("sync")
 
 
@@ -214,7 +214,7 @@ def expire(system: System) -> list[str]:
     return deleted
 
 
-def make_way(app: App, size: int) -> bool:
+def free_space(app: App, size: int) -> bool:
     """Delete older snapshots of an application if that frees ``size`` bytes for a new one.
 
     Those with the only copy of replaced data stay. Return whether any was deleted.
@@ -241,7 +241,7 @@ def _delete_unless_used(app: App, path: Path, *, only_leftover: bool) -> bool:
     except (BlockingIOError, FileNotFoundError):
         return False
     with lock:
-        is_needed = disk.read(app.directory / RETURN_TO) == path.name.encode()
+        is_needed = disk.read(app.directory / PENDING_RESTORE) == path.name.encode()
         if is_needed or (only_leftover and (path / _FILE).exists()):
             return False
         _remove(app, path)

@@ -56,7 +56,7 @@ def plan(server: Server) -> tuple[Plan, Dump]:
         "pipefail",
         "-c",
         _IF_COMPLETE,
-        dump_plan.last_words,
+        dump_plan.end_marker,
         *dump_plan.command,
     )
     dump = Dump(

@@ -123,7 +123,7 @@ def _plan(login: _Login, version: str, base: str, lower_case: str, page_size: st
     return Plan(
         command=login.server.command(*words, variables=login.variables, user="0"),
         variables=login.variables,
-        last_words="Dump completed",
+        end_marker="Dump completed",
         facts={
             "flavour": "mariadb" if is_mariadb else "mysql",
             "server": shlex.join(settings),

@@ -117,7 +117,7 @@ def plan(server: Server) -> Plan:
     return Plan(
         command=server.command("pg_dumpall", *login.address, *options, variables=login.variables),
         variables=login.variables,
-        last_words="PostgreSQL database cluster dump complete",
+        end_marker="PostgreSQL database cluster dump complete",
         facts=facts,
     )
 

@@ -99,7 +99,7 @@ class Plan:
     """Prints the dump."""
     variables: Mapping[str, str] = field(repr=False)
     """The environment that the command needs."""
-    last_words: str
+    end_marker: str
     """What a complete dump has in its last lines."""
     facts: Mapping[str, str] = field(repr=False)
     """What a new server must know, and the dump lacks."""

@@ -48,9 +48,8 @@ def series(service: Model, image: Model) -> Series | None:
     environment = variables(image)
     for engine, (official, variable, length) in _KNOWN.items():
         if variable in environment or name == official:
-            version = environment.get(variable, tag).rpartition(":")[
-                2
-            ]  # Debian's can have an epoch
+            # Debian's versions can have an epoch.
+            version = environment.get(variable, tag).rpartition(":")[2]
             numbers = re.match(r"[0-9]+(\.[0-9]+)*|", version)
             parts = numbers[0].split(".") if numbers and numbers[0] else []
             return Series(engine, tuple(map(int, parts[:length])))

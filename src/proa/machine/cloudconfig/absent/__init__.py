@@ -150,7 +150,7 @@ class Survey:
             if script := self._scripts.pop(self._executed.pop(), None):
                 self.script(script[0], script[1].decode(errors="replace"))
         for (warn, name), (message, advice) in self._missing.items():
-            if not self._is_brought(name) and advice not in self._extensions:
+            if not self._is_provided(name) and advice not in self._extensions:
                 warn(f"{message}: {advice}")
         self._missing.clear()
         for warn, owner in self._owners:
@@ -162,7 +162,7 @@ class Survey:
                     break
         self._owners.clear()
 
-    def _is_brought(self, name: str) -> bool:
+    def _is_provided(self, name: str) -> bool:
         for vendor in filter(name.startswith, lists.VENDORS):
             if self._runs_unknown_script or any(vendor in url for url in self._downloads):
                 return True

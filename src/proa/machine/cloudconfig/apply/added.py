@@ -85,7 +85,7 @@ def with_claims(
     return kept | {name: "" for name, path in claims.items() if path in written}
 
 
-def tell_boots(record: dict[str, str], change: Change, document: str) -> None:
+def record_for_boots(record: dict[str, str], change: Change, document: str) -> None:
     """Record what boots and earlier releases need to know about a separate change."""
     name = change.identity or ""
     if name == f"file:{SSHD}" and document != GROUP_DOCUMENT:

@@ -31,7 +31,7 @@ def set_up(devices: Devices, array: Array, first_time: bool) -> str:
     missing = []
     for path in array.devices:
         try:
-            member_devices.append(devices.look(path))
+            member_devices.append(devices.get(path))
         except FileProblem as problem:  # an existing array may do without it
             missing.append(problem)
     for device in member_devices:
@@ -120,12 +120,12 @@ def _create(devices: Devices, array: Array, members: Sequence[Device]) -> None:
     create = ("mdadm", "--create", array.path, "--run", "--homehost=any")
     devices.run(*create, *options, *array.options, *paths)
     devices.wait(array.path)
-    devices.erase(devices.look(array.path))  # old data can show through
+    devices.erase(devices.get(array.path))  # old data can show through
     _register(devices, array, members[0].path)
 
 
 def _register(devices: Devices, array: Array, member: str) -> None:
     """Let udev assemble the array under its name, whichever host has created it."""
-    line = f"ARRAY {array.path} UUID={devices.look(member).tags.get('UUID', '')}\n"
+    line = f"ARRAY {array.path} UUID={devices.get(member).tags.get('UUID', '')}\n"
     files.write(devices.machine.root, _CONF.format(array.name), line.encode(), 0o644, *root_ids())
     devices.adopt(member)

@@ -31,24 +31,24 @@ class Block:
 
 def find(machine: Machine, text: str) -> Block:
     """Return the device with this path or, if it ends with ``.N``, its partition N."""
-    block = _look(machine, text)
+    block = _by_path(machine, text)
     stem, dot, number = text.rpartition(".")
     if block is None and dot and re.fullmatch(r"[0-9]{1,3}", number):
-        disk = _look(machine, stem)
+        disk = _by_path(machine, stem)
         if disk is None:
             settle(machine, stem)
-            disk = _look(machine, stem)
+            disk = _by_path(machine, stem)
         if disk is not None:
             return partition_of(machine, disk, int(number))
     if block is None:
         settle(machine, text)
-        block = _look(machine, text)
+        block = _by_path(machine, text)
     if block is None:
         raise FileProblem(f"there is no disk {printable(text, 200)}")
     return block
 
 
-def _look(machine: Machine, text: str) -> Block | None:
+def _by_path(machine: Machine, text: str) -> Block | None:
     devices = os.path.realpath(machine.root / "dev")
     path = os.path.realpath(machine.root / text.lstrip("/"))
     if not path.startswith(f"{devices}/"):

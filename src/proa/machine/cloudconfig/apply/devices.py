@@ -72,7 +72,7 @@ class Devices:
     def exists(self, path: str) -> bool:
         return os.path.exists(self.node(path))  # noqa: PTH110
 
-    def look(self, text: str) -> Device:
+    def get(self, text: str) -> Device:
         """Return the device with this name in the document, or raise :class:`FileProblem`."""
         text = self.aliases.get(text, text)
         if text in self._expected:
@@ -109,7 +109,7 @@ class Devices:
 
     def adopt(self, path: str) -> None:
         """Protect what is on a device now from later documents."""
-        if not self.checking and (uuid := _uuid(self.look(path).tags)) and uuid not in self._own:
+        if not self.checking and (uuid := _uuid(self.get(path).tags)) and uuid not in self._own:
             self._own.add(uuid)
             content = "".join(f"{entry}\n" for entry in sorted(self._own)).encode()
             files.write(self.machine.root, OWN, content, 0o600, *root_ids())

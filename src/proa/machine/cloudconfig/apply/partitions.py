@@ -96,7 +96,7 @@ def script(table: Iterable[TableEntry], sector: int, table_id: str = "") -> str:
 
 def set_up(devices: Devices, table: PartitionTable, first_time: bool) -> str:
     """Give a disk its partitions. Return what was done."""
-    disk = devices.look(table.device)
+    disk = devices.get(table.device)
     if disk.block is None or disk.block.number is not None:
         raise FileProblem("it is a partition, not a disk")
     machine = devices.machine

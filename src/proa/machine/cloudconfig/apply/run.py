@@ -104,7 +104,7 @@ class _Run:
         if name and not (isinstance(change, AuthorizeKeys | ImportKeys) and change.keep):
             self.record[name] = new
         if context.document:
-            added.tell_boots(self.record, change, context.document)
+            added.record_for_boots(self.record, change, context.document)
         if name and isinstance(change, RunScript):
             self.record[f"{name}:unfinished"] = ""
         if change.starts_programs and not self._save() and change.only_once:

@@ -114,7 +114,7 @@ def _machine(devices: Devices) -> Machine:
 
 def _by_shares(devices: Devices, table: Disk, first_time: bool) -> str:
     """Create a table of ``disk_setup``."""
-    disk = devices.look(table.device)
+    disk = devices.get(table.device)
     wipe = table.overwrite and first_time and not devices.is_own(disk)
     status, _ = disks.partition(_machine(devices), replace(table, overwrite=wipe), Context())
     if status == "kept":
@@ -126,10 +126,10 @@ def _by_shares(devices: Devices, table: Disk, first_time: bool) -> str:
 
 
 def _file_system(devices: Devices, change: FileSystem, first_time: bool) -> str:
-    device = devices.look(change.device)
+    device = devices.get(change.device)
     is_disk = device.block is not None and device.block.number is None
     if is_disk and change.partition.isdigit():
-        device = devices.look(f"{change.device}.{change.partition}")
+        device = devices.get(f"{change.device}.{change.partition}")
     elif device.has_table and change.partition != "none":
         return _on_free_partition(devices, change, device, first_time)
     devices.claim(device)
@@ -160,7 +160,7 @@ def _on_free_partition(devices: Devices, change: FileSystem, disk: Device, first
         return ""  # the check cannot see the new partitions
     blocks.reject_if_system(devices.machine, disk.block)
     paths = [f"/dev/{part.name}" for part in blocks.partitions(devices.machine, disk.block)]
-    own = [part.tags.get("TYPE") for part in map(devices.look, paths) if devices.is_own(part)]
+    own = [part.tags.get("TYPE") for part in map(devices.get, paths) if devices.is_own(part)]
     may_replace = first_time and change.replace not in own
     careful = replace(change, overwrite=False, replace=change.replace if may_replace else "")
     context = Context(formatted=devices.formatted)
@@ -171,6 +171,6 @@ def _on_free_partition(devices: Devices, change: FileSystem, disk: Device, first
             raise FileProblem(problem)
         return f"kept {change.device} as it is: {problem}"
     for path in paths:
-        if devices.look(path).tags.get("TYPE") == change.kind:
+        if devices.get(path).tags.get("TYPE") == change.kind:
             devices.adopt(path)
     return f"created {change.kind} {note}" if status == "done" else ""

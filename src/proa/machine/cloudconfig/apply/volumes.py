@@ -44,7 +44,7 @@ def has_new_key(machine: Machine, volume: Volume) -> bool:
 def set_up(devices: Devices, volume: Volume, first_time: bool) -> str:
     """Create the volume, unless its device has it already. Return what was done."""
     devices.aliases |= dict.fromkeys(volume.aliases, volume.path)
-    device = devices.look(volume.device)
+    device = devices.get(volume.device)
     devices.claim(device)
     if volume.tpm2 and not devices.exists("/dev/tpmrm0"):
         raise FileProblem("this machine has no TPM 2.0")
@@ -177,7 +177,7 @@ def _options(volume: Volume, *, tpm: bool) -> str:
 def _register(devices: Devices, volume: Volume, device: Device) -> None:
     """Add the volume to /etc/crypttab, and let systemd open it."""
     machine = devices.machine
-    uuid = devices.look(device.path).tags.get("UUID", "")
+    uuid = devices.get(device.path).tags.get("UUID", "")
     key = "none" if volume.tpm2 else f"{KEYS}/{volume.name}"
     lines = [line for line in _crypttab(machine) if line.split()[:1] != [volume.name]]
     lines.append(f"{volume.name} UUID={uuid} {key} {_options(volume, tpm=volume.tpm2)}")

@@ -15,7 +15,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any
 
 from proa.machine.cloudconfig.document import INVISIBLE, ODD_SPACES, Problem, Refused, printable
-from proa.machine.cloudconfig.document.doubts import doubt
+from proa.machine.cloudconfig.document.yaml_pitfalls import pitfall
 from proa.wire.record import dataclass, replace
 
 MAX_DEPTH = 32
@@ -88,7 +88,7 @@ class Text:
     repeats: int = 0
     place: Place = WHOLE
     key: str = ""
-    doubt: str = ""
+    pitfall: str = ""
     """A warning if YAML made something else of it than its author seems to mean."""
 
     @property
@@ -381,7 +381,9 @@ def _scalar(event: Any, place: Place, lines: list[str]) -> Text:
             raise Refused("!!binary must be followed by valid base64", line, column)
     plain = event.implicit[0] and not event.style  # libyaml says "", Python None
     weight = 1 + len(text) // 100
-    return Text(text, line, column, weight, plain, binary, place=place, doubt=doubt(event, lines))
+    return Text(
+        text, line, column, weight, plain, binary, place=place, pitfall=pitfall(event, lines)
+    )
 
 
 def unbase64(text: str) -> bytes | None:

@@ -66,8 +66,8 @@ class Value:
         self.strict = (
             strict or problems.strict or (problems.strict_translations and self.translated)
         )
-        if isinstance(node, Text) and node.doubt:
-            self.advise(node.doubt)
+        if isinstance(node, Text) and node.pitfall:
+            self.advise(node.pitfall)
 
     @property
     def null(self) -> bool:

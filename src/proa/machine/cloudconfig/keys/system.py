@@ -32,8 +32,8 @@ from proa.machine.cloudconfig.document.types import (
 )
 from proa.machine.cloudconfig.keys.commands import EARLY_SCRIPT, SCRIPT
 from proa.machine.cloudconfig.keys.disks import DiskKeys, Disks, read_disks
-from proa.machine.cloudconfig.keys.elsewhere import IgnoredKeys
 from proa.machine.cloudconfig.keys.ending import EndingKeys
+from proa.machine.cloudconfig.keys.ignored import IgnoredKeys
 from proa.machine.cloudconfig.keys.packages import PACKAGES
 from proa.machine.cloudconfig.keys.write_files import BYTES, decoded
 from proa.wire.record import dataclass, field

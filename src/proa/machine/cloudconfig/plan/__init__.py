@@ -34,9 +34,9 @@ from proa.machine.cloudconfig.document.assemble import Script
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.document.values import is_hostname, keys_in
 from proa.machine.cloudconfig.keys.names import short_and_full
+from proa.machine.cloudconfig.load_config import Inputs as Inputs
+from proa.machine.cloudconfig.load_config import load_config
 from proa.machine.cloudconfig.plan import access, coreos, files, ostree, workload
-from proa.machine.cloudconfig.understand import Given as Given
-from proa.machine.cloudconfig.understand import understand
 from proa.wire.record import dataclass, field, replace
 
 if TYPE_CHECKING:
@@ -55,9 +55,9 @@ class Plan:
     """What was included once, to keep for this instance."""
 
 
-def plan_for(inputs: Given) -> Plan:
+def plan_for(inputs: Inputs) -> Plan:
     """Return the plan. It never raises, whatever the bytes are."""
-    config, assembled = understand(inputs)
+    config, assembled = load_config(inputs)
     refused = inputs.unread or any(problem.level == "error" for problem in assembled.problems)
     waiting = inputs.waiting or assembled.needs_network
     login_only = refused or waiting

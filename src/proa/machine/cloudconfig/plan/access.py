@@ -27,8 +27,8 @@ from proa.machine.cloudconfig.document import Problem
 from proa.machine.cloudconfig.document.values import NAME, is_hostname, redirecting
 from proa.machine.cloudconfig.keys.accounts import Unclaimed
 from proa.machine.cloudconfig.keys.ssh import IMAGE_KINDS, Ssh
+from proa.machine.cloudconfig.load_config import Inputs
 from proa.machine.cloudconfig.plan.files import settings_file
-from proa.machine.cloudconfig.understand import Given
 from proa.wire.record import replace
 
 
@@ -80,7 +80,7 @@ def accounts(config: Config, applied: Collection[str]) -> Iterator[Change]:
 
 
 def authorized_keys(
-    config: Config, cloud_keys: tuple[str, ...], inputs: Given, keep: bool
+    config: Config, cloud_keys: tuple[str, ...], inputs: Inputs, keep: bool
 ) -> Iterator[Change]:
     """Set the SSH keys of each user. Users that are no longer listed lose theirs."""
     unclaimed = Unclaimed() if inputs.copied else config.unclaimed

@@ -142,7 +142,7 @@ def _first(
     """Return the first valid source or else the first invalid one, the OEM's, and all attempts."""
     if not candidates.local:
         return None, None, ()
-    from proa.machine.cloudconfig.sources.local import look
+    from proa.machine.cloudconfig.sources.local import read_local
 
     valid: Source | None = None
     oem: Source | None = None
@@ -152,7 +152,7 @@ def _first(
         if (candidate.kind == "oem" and oem) or (candidate.kind != "oem" and valid):
             continue
         start = time.monotonic()
-        source = look(candidate, machine)
+        source = read_local(candidate, machine)
         if source is None:
             outcome = "not found"
         elif candidate.kind == "oem":
@@ -298,9 +298,9 @@ def find_named(
     """
     candidate = Candidate(kind, at, "named", seed={"seedfrom": at})
     if kind in (*detect.LOCAL, "waagent") and "://" not in at:
-        from proa.machine.cloudconfig.sources.local import look
+        from proa.machine.cloudconfig.sources.local import read_local
 
-        return look(candidate, machine)
+        return read_local(candidate, machine)
     return _ask([candidate], machine, timeouts)
 
 

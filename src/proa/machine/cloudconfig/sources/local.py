@@ -16,7 +16,7 @@ from proa.machine.system import CommandFailed
 from proa.machine.system.progress import ignore
 
 
-def look(candidate: Candidate, machine: Machine) -> Source | None:
+def read_local(candidate: Candidate, machine: Machine) -> Source | None:
     """Read a source; return ``None`` if it does not exist, and an error as part of the source."""
     name = f"{LOCAL.get(candidate.kind, candidate.kind)} {candidate.at}".rstrip()
     try:

@@ -51,7 +51,7 @@ def guestinfo(name: str, machine: Machine) -> Source | None:
         return "" if value == "---" else value  # cloud-init's mark for a deleted value
 
     # An owner can set values after the deployment, so they override the OVF environment.
-    source = understand(name, get)
+    source = from_values(name, get)
     if (source and (source.user_data or source.follow)) or not get("ovfEnv"):
         return source
     return from_environment(name, get("ovfEnv").encode(), get)
@@ -79,10 +79,10 @@ def from_environment(name: str, data: bytes, override: Get = lambda _: "") -> So
         # A value and its encoding come from the same place.
         return override(key) if override(key.removesuffix(".encoding")) else values.get(key, "")
 
-    return understand(name, get)
+    return from_values(name, get)
 
 
-def understand(name: str, get: Get) -> Source | None:
+def from_values(name: str, get: Get) -> Source | None:
     """Return the source, or ``None`` if there are no known values."""
     problems: list[Problem] = []
 

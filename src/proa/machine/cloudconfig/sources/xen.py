@@ -34,15 +34,15 @@ _MAX_PAYLOAD = 4096  # XENSTORE_PAYLOAD_MAX
 
 def xenstore(name: str, device: str, machine: Machine) -> Source | None:
     if not device:
-        return understand(name, lambda path: _by_program(path, machine))
+        return from_values(name, lambda path: _by_program(path, machine))
     descriptor = os.open(machine.root / device.lstrip("/"), os.O_RDWR | os.O_CLOEXEC)
     try:
-        return understand(name, lambda path: read(descriptor, path))
+        return from_values(name, lambda path: read(descriptor, path))
     finally:
         os.close(descriptor)
 
 
-def understand(name: str, get: Get) -> Source | None:
+def from_values(name: str, get: Get) -> Source | None:
     """Return the source, or ``None`` if there are no known values."""
 
     def get_file(name: str) -> bytes | None:

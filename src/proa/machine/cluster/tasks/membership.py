@@ -41,7 +41,7 @@ async def run(node: Node) -> None:
                 if silent % _RESCUE_ROUNDS == 2:
                     await _rescue(node, etcd_members)
                 await asyncio.to_thread(_save, node, etcd_members)
-                told = await _tell_server(node, told)
+                told = await _report_members(node, told)
                 report(f"in cluster {told.cluster} as {node.name}")
             except EtcdError as error:
                 report(f"cluster {told.cluster}: {error}")
@@ -135,7 +135,7 @@ def _save(node: Node, etcd_members: Sequence[Member]) -> None:
         node.system.files.replace(path, text)
 
 
-async def _tell_server(node: Node, told: Answer) -> Answer:
+async def _report_members(node: Node, told: Answer) -> Answer:
     """Send the members to the server after a change or a renewal: it may have lost its record."""
     if node.joined != told:
         await certificate.renew(node, tuple(node.joined.members))

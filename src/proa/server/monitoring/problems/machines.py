@@ -109,7 +109,7 @@ def _missing(snapshot: FleetSnapshot, group: GroupSnapshot) -> Iterator[Issue]:
 
 def _failed(snapshot: FleetSnapshot, group: GroupSnapshot, status: Status) -> Iterator[Issue]:
     def has_failed(bucket: Bucket) -> bool:
-        return bucket.status is status and not group.is_dealt_with(bucket)
+        return bucket.status is status and not group.is_acknowledged(bucket)
 
     if not (affected := snapshot.select(group.running, has_failed)):
         return

@@ -39,7 +39,7 @@ class GroupSnapshot:
     """The machines that report."""
     missing: Buckets
 
-    def is_dealt_with(self, bucket: Bucket) -> bool:
+    def is_acknowledged(self, bucket: Bucket) -> bool:
         """Return whether the owner has accepted a failed update, or its rollout has halted."""
         if self.rollout is None or bucket.rollout != self.rollout.id:
             return False

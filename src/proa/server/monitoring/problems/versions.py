@@ -84,7 +84,7 @@ def _rejected(snapshot: FleetSnapshot, group: GroupSnapshot, history: History) -
             issue = of_group(
                 group, IssueKind.RELEASE_REJECTED, affected, predicate, _pin, version=version
             )
-            command = _way_out(snapshot, group, first) or issue.command
+            command = _remedy(snapshot, group, first) or issue.command
             yield replace(issue, id=f"{issue.id}/{version}", command=command)
 
 
@@ -110,7 +110,7 @@ def _pin(machine: Machine) -> str:
     return "pinned" if machine.pin else ""
 
 
-def _way_out(snapshot: FleetSnapshot, group: GroupSnapshot, machine: Machine) -> str:
+def _remedy(snapshot: FleetSnapshot, group: GroupSnapshot, machine: Machine) -> str:
     """Return the command that lets a machine leave a rejected release, or ""."""
     rollout = group.rollout
     if machine.pin == machine.version:

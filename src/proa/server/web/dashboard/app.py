@@ -86,7 +86,7 @@ def _guarded(site: Site, request: Request, values: QueryParams, answer: _Answer)
             raise UserError("a parameter has characters that are not text", kind=ErrorKind.USAGE)
         return answer(visitor, values)
     except Unavailable as error:
-        site.complain(error.message)
+        site.log_error(error.message)
         public = UserError("the server's database is not available", hint="See the server's log.")
         return _error(request, visitor, 503, public)
     except UserError as error:

@@ -83,7 +83,7 @@ class _Steps:
 
     def _broken(self, request: Request, error: UserError) -> Response:
         config = self.provider.config
-        self.site.complain(f"cannot use the OpenID provider {config.issuer}: {error.message}")
+        self.site.log_error(f"cannot use the OpenID provider {config.issuer}: {error.message}")
         hint = "Try again, or use a password. The server's log has the reason."
         # Reverse proxies often replace pages that have the status 502.
         return self._failed(request, 503, UserError(f"cannot log in with {config.host}", hint=hint))

@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from proa.machine.cloudconfig import history, trial
-from proa.machine.cloudconfig.plan import Given, plan_for
+from proa.machine.cloudconfig.plan import Inputs, plan_for
 from proa.machine.system import CommandFailed
 from support.cloudconfig import plan
 from support.cloudconfig_disks import FakeMachine, notes
@@ -66,7 +66,7 @@ WAYS = ["at once", "job canceled", "systemd is gone", "script killed", "script e
 @pytest.mark.parametrize("way", WAYS)
 def test_each_script_that_reboots_runs_once_and_the_rest_follows(tmp_path, way):
     fake = Rebooting(tmp_path, way)
-    changes = plan_for(Given(PARTS, b"#!/bin/sh\nshutdown -r now\n")).changes
+    changes = plan_for(Inputs(PARTS, b"#!/bin/sh\nshutdown -r now\n")).changes
     outcomes = [fake.boot_once(changes) for _ in range(8)]
     assert len(fake.ran) == len(set(fake.ran)) == 6
     assert len(fake.posts) == 1

@@ -10,7 +10,7 @@ import pytest
 
 from proa.machine.cloudconfig.document import MAX_BYTES, Refused, printable
 from proa.machine.cloudconfig.document.parse import Items, Table, load
-from support.cloudconfig import plan, understand
+from support.cloudconfig import load_config, plan
 
 HEAD = b"#cloud-config\n"
 
@@ -25,7 +25,7 @@ def refusal(document: bytes) -> str:
 
 
 def hostname(document: bytes) -> str:
-    config, problems = understand(document)
+    config, problems = load_config(document)
     assert problems == ()
     return config.names.hostname
 
@@ -47,7 +47,7 @@ def test_an_unknown_format_is_rejected() -> None:
     "header", [b"#cloud-config for web-1", b"#Cloud-Config", b"#cloud-config #"]
 )
 def test_other_text_on_the_first_line_is_a_warning(header: bytes) -> None:
-    config, problems = understand(header + b"\nhostname: web-1\n")
+    config, problems = load_config(header + b"\nhostname: web-1\n")
     assert config.names.hostname == "web-1"
     assert [str(problem) for problem in problems] == [
         'line 1: warning: the first line should be "#cloud-config" and nothing else'
@@ -100,7 +100,7 @@ def test_the_last_of_two_equal_keys_applies_but_lists_are_joined() -> None:
     """As with cloud-init, and with coreos-cloudinit."""
     files = b"write_files: [{path: /a}]\nwrite-files: [{path: /b}]\n"
     users = b"users: [a]\nusers: [b]\n"
-    config, problems = understand(HEAD + b"hostname: a\nhostname: b\n" + files + users)
+    config, problems = load_config(HEAD + b"hostname: a\nhostname: b\n" + files + users)
     assert config.names.hostname == "b"
     assert [file.path for file in config.write_files] == ["/a", "/b"]
     assert [user.name for user in config.users] == ["b"]
@@ -114,7 +114,7 @@ def test_the_last_of_two_equal_keys_applies_but_lists_are_joined() -> None:
 def test_two_coreos_sections_both_apply() -> None:
     first = b"coreos:\n  units: [{name: a.service}]\n  update: {group: a}\n"
     second = b"coreos:\n  units: [{name: b.service}]\n  update: {group: b}\n"
-    config, _ = understand(HEAD + first + second)
+    config, _ = load_config(HEAD + first + second)
     assert [unit.name for unit in config.units] == ["a.service", "b.service"]
     assert config.update == (("GROUP", "b"),)
 
@@ -164,7 +164,7 @@ def test_damaged_gzip_is_rejected(damage: slice) -> None:
 def test_explicit_keys_override_merge_keys() -> None:
     common = b"x: &x {permissions: '0600', owner: core}\n"
     files = b"write_files:\n- {<<: *x, path: /srv/a, owner: root}\n"
-    config, _ = understand(HEAD + common + files)
+    config, _ = load_config(HEAD + common + files)
     assert (config.write_files[0].mode, config.write_files[0].owner) == (0o600, "root:0")
 
 

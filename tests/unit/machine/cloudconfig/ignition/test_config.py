@@ -31,7 +31,7 @@ from proa.machine.cloudconfig.document import Problem
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.document.resource import Resource
 from proa.machine.cloudconfig.plan import Plan
-from support.cloudconfig import plan, understand
+from support.cloudconfig import load_config, plan
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ9x me@here"
 HASH = "$6$salt$QUtVdqDLMYGfBGrpDXH0mHRhnJcJcBPnBYYcTtkyJ0jqPZ0m1J7hGrNqNaYBtF6EwYc1Vo8T0vPZbJ7Jv1"
@@ -703,7 +703,7 @@ def test_messages_contain_no_secrets() -> None:
     result = plan(text.encode())
     assert result.refused
     assert "secret" not in str(result).lower()
-    assert "secret" not in repr(understand(text.encode())).lower()
+    assert "secret" not in repr(load_config(text.encode())).lower()
 
 
 # Any input.

@@ -16,7 +16,7 @@ from proa.machine.cloudconfig.changes import (
     Volume,
     fingerprint,
 )
-from proa.machine.cloudconfig.plan import Given, Plan, plan_for
+from proa.machine.cloudconfig.plan import Inputs, Plan, plan_for
 from support.cloudconfig import plan, problems_of
 
 HEAD = "variant: fcos\nversion: 1.5.0\n"
@@ -80,7 +80,7 @@ def test_a_key_is_downloaded_before_anything_is_changed() -> None:
     config = f"{HEAD}storage: {{luks: [{luks}]}}".encode()
     offline = plan(config)
     assert (offline.needs_network, offline.changes) == (True, ())
-    online = plan_for(Given(config, fetch=lambda url: b"\xff\n"))
+    online = plan_for(Inputs(config, fetch=lambda url: b"\xff\n"))
     assert storage_of(online).volumes[0].key == b"\xff\n"
 
 

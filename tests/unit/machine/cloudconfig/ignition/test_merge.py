@@ -13,9 +13,9 @@ import pytest
 from proa.machine.cloudconfig.changes import Directory, EnsureUser, Link, User, WriteFile
 from proa.machine.cloudconfig.config import Config
 from proa.machine.cloudconfig.keys.units import DropIn
-from proa.machine.cloudconfig.plan import Given, plan_for
+from proa.machine.cloudconfig.plan import Inputs, plan_for
 from proa.machine.system import FetchError
-from support.cloudconfig import plan, understand
+from support.cloudconfig import load_config, plan
 
 
 def config(version: str = "3.4.0", **sections: Any) -> dict[str, Any]:
@@ -33,7 +33,7 @@ def with_children(parent: dict[str, Any], *children: Any) -> dict[str, Any]:
 
 
 def parsed(document: Any) -> Config:
-    result, found = understand(json.dumps(document).encode())
+    result, found = load_config(json.dumps(document).encode())
     assert found == ()
     return result
 
@@ -274,7 +274,7 @@ def test_children_are_downloaded_with_their_own_children() -> None:
         grandchild: json.dumps(config(storage={"files": [file("/srv/b", "y")]})).encode(),
     }
     text = json.dumps(remote(child))
-    result = plan_for(Given(text.encode(), fetch=pages.__getitem__))
+    result = plan_for(Inputs(text.encode(), fetch=pages.__getitem__))
     assert (result.problems, result.needs_network) == ((), False)
     assert [f.path for f in result.changes] == ["/srv/a", "/srv/b"]
 
@@ -282,9 +282,9 @@ def test_children_are_downloaded_with_their_own_children() -> None:
 def test_nothing_is_applied_before_all_children_are_downloaded() -> None:
     child = config(passwd={"users": [{"name": "core"}]})
     document = json.dumps(remote(child)).encode()
-    offline = plan_for(Given(document))
+    offline = plan_for(Inputs(document))
     assert (offline.changes, offline.problems, offline.needs_network) == ((), (), True)
-    online = plan_for(Given(document, fetch={URL: json.dumps(child).encode()}.__getitem__))
+    online = plan_for(Inputs(document, fetch={URL: json.dumps(child).encode()}.__getitem__))
     assert online.changes == (EnsureUser(User("core", create_groups=False)),)
     assert not (online.refused or online.needs_network)
 
@@ -292,7 +292,7 @@ def test_nothing_is_applied_before_all_children_are_downloaded() -> None:
 def test_problems_are_reported_before_children_are_downloaded() -> None:
     document = remote(config())
     document["systemd"] = {"units": [{"name": "a.service", "enable": True}]}
-    offline = plan_for(Given(json.dumps(document).encode()))
+    offline = plan_for(Inputs(json.dumps(document).encode()))
     assert offline.needs_network
     assert [str(p) for p in offline.problems] == [
         "line 1: warning: systemd.units[0].enable is not a known key; ignored;"
@@ -303,7 +303,7 @@ def test_problems_are_reported_before_children_are_downloaded() -> None:
 def test_a_config_that_will_be_replaced_reports_no_problems() -> None:
     document = config(systemd={"units": [{"name": "a"}]})
     document["ignition"]["config"] = {"replace": {"source": URL}}
-    offline = plan_for(Given(json.dumps(document).encode()))
+    offline = plan_for(Inputs(json.dumps(document).encode()))
     assert (offline.needs_network, offline.problems) == (True, ())
 
 
@@ -316,7 +316,7 @@ def test_a_child_that_is_unavailable_or_modified_rejects_the_config() -> None:
         (fails, "could not be fetched: example.com does not answer"),
         (lambda url: b"{}", "is invalid: its sha512 does not match the verification hash"),
     ):
-        result = plan_for(Given(document, fetch=fetch))
+        result = plan_for(Inputs(document, fetch=fetch))
         assert result.refused
         (problem,) = result.problems
         assert problem.message == f"ignition.config.merge[0] {expected}"
@@ -334,7 +334,7 @@ def test_the_number_of_downloaded_configs_is_limited() -> None:
 
     first = config()
     first["ignition"]["config"] = {"merge": [{"source": "https://example.com/"}]}
-    result = plan_for(Given(json.dumps(first).encode(), fetch=fetch))
+    result = plan_for(Inputs(json.dumps(first).encode(), fetch=fetch))
     assert result.refused
     assert "exceeds the limit for nested configs" in str(result.problems)
     assert len(calls) == len(set(calls)) <= 32

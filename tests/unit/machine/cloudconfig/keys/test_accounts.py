@@ -25,13 +25,13 @@ from support import effort
 from support.cloudconfig import (
     Fake,
     config_of,
+    load_config,
     mode_of,
     only_login,
     plan,
     problems_of,
     skips,
     statuses,
-    understand,
 )
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ9x me@here"
@@ -100,7 +100,7 @@ def test_account_keys_of_cloud_init_reach_useradd(fake: Fake) -> None:
 
 
 def test_a_missing_shell_is_replaced_by_bash() -> None:
-    config, (problem,) = understand(b"#cloud-config\nusers: [{name: a, shell: /usr/bin/zsh}]\n")
+    config, (problem,) = load_config(b"#cloud-config\nusers: [{name: a, shell: /usr/bin/zsh}]\n")
     assert config.users[0].shell == "/bin/bash"
     assert str(problem) == (
         'line 2: warning: users[0].shell "/usr/bin/zsh" is not available on Proa; /bin/bash is used'
@@ -111,7 +111,7 @@ def test_a_missing_shell_is_replaced_by_bash() -> None:
 def test_invalid_values_of_old_cloud_init_examples_are_ignored(
     said_of_it: str,
 ) -> None:
-    config, problems = understand(f"#cloud-config\nusers: [{{name: a, {said_of_it}}}]\n".encode())
+    config, problems = load_config(f"#cloud-config\nusers: [{{name: a, {said_of_it}}}]\n".encode())
     assert config.users == (User("a"),)
     (problem,) = problems
     assert (problem.level, "ignored" in problem.message) == ("warning", True)
@@ -361,7 +361,7 @@ def test_the_old_chpasswd_list_may_have_lines_or_items() -> None:
         "chpasswd:\n  list: |\n" + "".join(f"    {line}\n" for line in lines),
         "chpasswd:\n  list:\n" + "".join(f"  - '{line}'\n" for line in lines),
     ):
-        config, problems = understand(f"#cloud-config\n{body}".encode())
+        config, problems = load_config(f"#cloud-config\n{body}".encode())
         assert config.passwords == passwords
         assert ["plain text" in str(problem) for problem in problems] == [True]
 

@@ -5,7 +5,7 @@ from dataclasses import fields
 
 import pytest
 
-from proa.machine.cloudconfig import examine
+from proa.machine.cloudconfig import validation
 from proa.machine.cloudconfig.changes import WriteFile
 from proa.machine.cloudconfig.keys.apps import AppKeys
 from proa.wire.app_settings import Settings
@@ -24,8 +24,8 @@ def test_each_setting_is_a_key():
 
 def test_only_root_can_read_the_declaration():
     data = document(files={"./a/b": "text"}, secrets=".env", domain="a.example", beside=False)
-    assert examine.examine("", data).problems == ()
-    changes = [change for change in examine.changes(data) if isinstance(change, WriteFile)]
+    assert validation.examine("", data).problems == ()
+    changes = [change for change in validation.changes(data) if isinstance(change, WriteFile)]
     (file,) = [change for change in changes if change.path == "/etc/proa/apps/boot.json"]
     assert file.mode == 0o600
     assert json.loads(file.content) == [
@@ -56,10 +56,10 @@ def test_only_root_can_read_the_declaration():
     ],
 )
 def test_an_invalid_entry_rejects_the_document_instead_of_stopping_the_application(keys, message):
-    verdict = examine.examine("", document(**keys))
+    verdict = validation.examine("", document(**keys))
     assert verdict.refused
-    assert message in examine.as_text(verdict)
-    assert "hunter2" not in examine.as_text(verdict)
+    assert message in validation.as_text(verdict)
+    assert "hunter2" not in validation.as_text(verdict)
 
 
 @pytest.mark.parametrize(
@@ -81,7 +81,7 @@ def test_an_invalid_entry_rejects_the_document_instead_of_stopping_the_applicati
     ],
 )
 def test_a_mistake_in_the_compose_file_is_a_warning(keys, message):
-    verdict = examine.examine("", document(**keys))
+    verdict = validation.examine("", document(**keys))
     (problem,) = verdict.problems
     assert not verdict.refused
     assert message in problem.message
@@ -102,4 +102,4 @@ def test_a_mistake_in_the_compose_file_is_a_warning(keys, message):
     ],
 )
 def test_a_correct_compose_file_gets_no_warning(keys):
-    assert examine.examine("", document(**keys)).problems == ()
+    assert validation.examine("", document(**keys)).problems == ()

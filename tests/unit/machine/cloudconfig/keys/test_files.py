@@ -19,7 +19,7 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.document.resource import Resource
 from proa.machine.cloudconfig.keys.names import Names, short_and_full
-from support.cloudconfig import Fake, mode_of, plan, problems_of, skips, statuses, understand
+from support.cloudconfig import Fake, load_config, mode_of, plan, problems_of, skips, statuses
 
 URL = "https://files.example/a"
 
@@ -288,4 +288,4 @@ def test_each_change_has_its_stage() -> None:
 def test_a_deferred_file_has_its_own_stage() -> None:
     body = "write_files: [{path: /srv/a, content: x}, {path: /srv/b, defer: true, content: y}]\n"
     assert [change.stage for change in changes_of(body)] == ["local", "final"]
-    assert understand(f"#cloud-config\n{body}".encode())[1] == ()
+    assert load_config(f"#cloud-config\n{body}".encode())[1] == ()

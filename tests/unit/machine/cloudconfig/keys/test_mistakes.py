@@ -7,14 +7,14 @@ import pytest
 from proa.machine.cloudconfig.changes import AuthorizeKeys
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.network import forms
-from support.cloudconfig import config_of, plan, problems_of, understand
+from support.cloudconfig import config_of, load_config, plan, problems_of
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ9x me@here"
 WHOLE_KEY = f"ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAI{'B' * 43}"
 
 
 def read(body):
-    config, problems = understand(f"#cloud-config\n{body}\n".encode())
+    config, problems = load_config(f"#cloud-config\n{body}\n".encode())
     assert {problem.level for problem in problems} == {"warning"}
     return config
 
@@ -97,7 +97,7 @@ def test_a_mistake_does_not_replace_a_file_with_the_wrong_content(written):
 def test_a_misspelt_restriction_of_butane_still_applies(written, mode):
     storage = f"storage: {{files: [{{path: /a, contents: {{inline: a}}, {written}}}]}}"
     passwd = "passwd: {users: [{name: a, Shell: /bin/false}]}"
-    config, _ = understand(f"variant: flatcar\nversion: 1.0.0\n{storage}\n{passwd}".encode())
+    config, _ = load_config(f"variant: flatcar\nversion: 1.0.0\n{storage}\n{passwd}".encode())
     assert (config.write_files[0].mode, config.users[0].shell) == (mode, "/bin/false")
 
 
@@ -109,7 +109,7 @@ def test_a_misspelt_restriction_of_butane_still_applies(written, mode):
     ],
 )
 def test_a_restricted_default_user_cannot_become_root(written):
-    config, _ = understand(f"#cloud-config\nuser: {{name: bob, {written}}}".encode())
+    config, _ = load_config(f"#cloud-config\nuser: {{name: bob, {written}}}".encode())
     assert not {"sudo", "docker"} & {*config.users[0].groups}
 
 
@@ -273,7 +273,7 @@ def test_a_syntax_error_says_what_to_do(body, advice):
     ],
 )
 def test_a_mistyped_secret_is_not_repeated(body):
-    _, problems = understand(f"#cloud-config\n{body}\n".encode())
+    _, problems = load_config(f"#cloud-config\n{body}\n".encode())
     assert problems
     assert "hunter2" not in repr(problems)
 

@@ -25,7 +25,7 @@ from proa.machine.cloudconfig.apply.authorized import published_keys, with_keys
 from proa.machine.cloudconfig.changes import SSHD, AuthorizeKeys, WriteFile
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.keys.ssh import Ssh, public_part
-from support.cloudconfig import Fake, mode_of, plan, problems_of, skips, statuses, understand
+from support.cloudconfig import Fake, load_config, mode_of, plan, problems_of, skips, statuses
 
 KEY = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ9x me@here"
 KEY2 = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJ9y me@there"
@@ -312,7 +312,7 @@ def test_a_redirection_without_keys_of_the_cloud_causes_a_warning() -> None:
 
 def test_keys_may_be_a_text_or_a_mapping_too() -> None:
     for form in (f"'{KEY}'", f"{{laptop: '{KEY}'}}"):
-        config, problems = understand(f"#cloud-config\nssh_authorized_keys: {form}\n".encode())
+        config, problems = load_config(f"#cloud-config\nssh_authorized_keys: {form}\n".encode())
         assert (config.ssh_authorized_keys, problems) == ((KEY,), ())
 
 
@@ -329,7 +329,7 @@ def test_unsupported_ssh_keys_are_reported(key: str) -> None:
 
 def test_ssh_keys_that_match_the_default_cause_no_warning() -> None:
     body = "no_ssh_fingerprints: true\nssh_quiet_keygen: true\ndisable_root: true\n"
-    config, problems = understand(f"#cloud-config\n{body}".encode())
+    config, problems = load_config(f"#cloud-config\n{body}".encode())
     assert (config.ssh, problems) == (Ssh(), ())
     assert "no_ssh_fingerprints" in problems_of("no_ssh_fingerprints: false\n")[0]
 

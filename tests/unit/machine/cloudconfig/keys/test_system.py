@@ -24,11 +24,11 @@ from proa.machine.cloudconfig.changes import (
 from proa.machine.cloudconfig.config import Config
 from proa.machine.cloudconfig.document.pem import certificates_in
 from proa.machine.cloudconfig.keys.commands import quote
-from proa.machine.cloudconfig.keys.elsewhere import IgnoredKeys
 from proa.machine.cloudconfig.keys.ending import POSTS
+from proa.machine.cloudconfig.keys.ignored import IgnoredKeys
 from proa.machine.cloudconfig.keys.system import System
 from support import cloudconfig
-from support.cloudconfig import plan, problems_of, skips, understand
+from support.cloudconfig import load_config, plan, problems_of, skips
 
 PEM = """-----BEGIN CERTIFICATE-----
 MIIBfzCCASWgAwIBAgIUZ7a0Xn1m0nC3QWxY1Q2xk5yQm8kwCgYIKoZIzj0EAwIw
@@ -280,7 +280,7 @@ def test_an_empty_list_of_mounts_differs_from_none() -> None:
 def test_an_invalid_mount_is_ignored(line: str) -> None:
     body = f"mounts: [{line}, [sdd, /good]]\n"
     assert skips(body)
-    config, _ = understand(f"#cloud-config\n{body}".encode())
+    config, _ = load_config(f"#cloud-config\n{body}".encode())
     assert config.system is not None
     (mount,) = config.system.disks.mounts or ()
     assert mount.where == "/good"
@@ -289,7 +289,7 @@ def test_an_invalid_mount_is_ignored(line: str) -> None:
 def test_the_last_of_two_mounts_on_the_same_path_applies() -> None:
     body = "mounts: [[sdb, /data], [sdc, /data]]\n"
     assert "/data is listed twice; the last line applies" in problems_of(body)[0]
-    config, _ = understand(f"#cloud-config\n{body}".encode())
+    config, _ = load_config(f"#cloud-config\n{body}".encode())
     assert config.system is not None
     assert [line.device for line in config.system.disks.mounts or ()] == ["/dev/sdc"]
 
@@ -356,7 +356,7 @@ def test_unsupported_ntp_options_are_reported() -> None:
 def test_an_invalid_server_is_ignored(server: str) -> None:
     ntp = f"ntp: {{servers: [{server}, good]}}\n"
     resolver = f"manage_resolv_conf: true\nresolv_conf: {{nameservers: [{server}, good]}}\n"
-    config, _ = understand(f"#cloud-config\n{ntp}{resolver}".encode())
+    config, _ = load_config(f"#cloud-config\n{ntp}{resolver}".encode())
     assert skips(ntp)
     assert skips(resolver)
     assert config.system is not None
@@ -559,7 +559,7 @@ def test_a_misspelt_key_gets_a_suggestion() -> None:
 
 
 def test_secrets_are_in_no_repr() -> None:
-    config, _ = understand(
+    config, _ = load_config(
         b"#cloud-config\nruncmd: [echo s3cret]\nbootcmd: [echo s3cret]\n"
         b"phone_home: {url: 'http://u:s3cret@a'}\nrandom_seed: {data: s3cret}\n"
         b"power_state: {mode: halt, condition: echo s3cret}\n"

@@ -9,7 +9,7 @@ import pytest
 from proa.machine.cloudconfig.document.metadata import Metadata
 from proa.machine.cloudconfig.network import netplan, values
 from proa.machine.cloudconfig.network.forms import read
-from proa.machine.cloudconfig.plan import Given, plan_for
+from proa.machine.cloudconfig.plan import Inputs, plan_for
 from support.network_examples import DATA
 from support.networks import file, names, network_of, problems_of
 
@@ -73,7 +73,7 @@ def test_an_error_leaves_out_only_its_interface(form, text, key):
 
 
 def test_the_plan_has_the_interfaces_without_errors():
-    plan = plan_for(Given(b"", metadata=Metadata(network=("v2", (V2 % "dhcp").encode()))))
+    plan = plan_for(Inputs(b"", metadata=Metadata(network=("v2", (V2 % "dhcp").encode()))))
     assert any("10-proa-eth0.network" in change.describe() for change in plan.changes)
 
 

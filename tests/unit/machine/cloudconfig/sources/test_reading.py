@@ -191,14 +191,14 @@ def test_any_guestinfo_is_read_or_rejected(
 ) -> None:
     values = {name: value.decode("utf-8", "replace") for name, value in encoded.items()}
     values |= {name: value.encode("utf-8", "replace").decode() for name, value in plain.items()}
-    source = vmware.understand("guestinfo", lambda name: values.get(name, ""))
+    source = vmware.from_values("guestinfo", lambda name: values.get(name, ""))
     if source is not None:
         check(source)
 
 
 @given(st.dictionaries(st.sampled_from(["user-data", "meta-data", "hostname", "userdata"]), _BYTES))
 def test_any_xenstore_is_read_or_rejected(values: dict[str, bytes]) -> None:
-    source = xen.understand("xen", lambda path: values.get(path.removeprefix("vm-data/")))
+    source = xen.from_values("xen", lambda path: values.get(path.removeprefix("vm-data/")))
     if source is not None:
         check(source)
 

@@ -1,4 +1,4 @@
-"""Report the problems in a document to its author, on a machine or a workstation."""
+"""Validate a document and report its problems, on a machine or a workstation."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ from typing import Any
 from proa.machine.cloudconfig.changes import Change, WriteFile
 from proa.machine.cloudconfig.document import MAX_BYTES, Problem
 from proa.machine.cloudconfig.document.metadata import Metadata
-from proa.machine.cloudconfig.plan import Given, plan_for
-from proa.machine.cloudconfig.understand import understand
+from proa.machine.cloudconfig.load_config import load_config
+from proa.machine.cloudconfig.plan import Inputs, plan_for
 from proa.machine.system.errors import Code, MachineError
 from proa.wire.record import asdict, dataclass, replace
 
@@ -90,7 +90,7 @@ def examine(name: str, data: bytes, network: tuple[str, bytes] | None = None) ->
     ``network`` is the format and the text of a network configuration to check, too.
     """
     metadata = replace(_CLOUD, network=network)
-    plan = plan_for(Given(data, metadata=metadata, environment=_STAND_INS))
+    plan = plan_for(Inputs(data, metadata=metadata, environment=_STAND_INS))
     problems = plan.problems
     if plan.needs_network:
         message = "it includes documents from URLs, which were not downloaded and not checked"
@@ -100,13 +100,13 @@ def examine(name: str, data: bytes, network: tuple[str, bytes] | None = None) ->
 
 def joins_cluster(data: bytes) -> bool:
     """Return whether a document names a cluster, or has options for etcd."""
-    config, _ = understand(Given(data, metadata=_CLOUD, environment=_STAND_INS))
+    config, _ = load_config(Inputs(data, metadata=_CLOUD, environment=_STAND_INS))
     return bool(config.proa.cluster or config.etcd.variables)
 
 
 def changes(data: bytes) -> tuple[Change, ...]:
     """Return what a document changes on any machine."""
-    return plan_for(Given(data, metadata=_CLOUD, environment=_STAND_INS)).changes
+    return plan_for(Inputs(data, metadata=_CLOUD, environment=_STAND_INS)).changes
 
 
 def written_files(data: bytes) -> set[str]:

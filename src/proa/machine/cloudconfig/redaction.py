@@ -1,4 +1,4 @@
-"""Hide the secrets in a document, to show it to people."""
+"""Redact the secrets in a document, so that it can be shown."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _PUBLIC_MODE = re.compile(r"0o?[0-7]{2,3}[4-7]|644|755|420|493")
 _IN_TEXT = re.compile(r"(enrol[_-]token\W+[0-9a-f]{8}\.)[\w-]+|(://[^\s/:@]+:)[^\s/]+(?=@)")
 
 
-def hidden(document: str) -> list[str]:
+def redact(document: str) -> list[str]:
     """Return the lines of a document without passwords, tokens and the content of private files.
 
     Of a document in another format, such as a script or a MIME message, everything is hidden.
@@ -39,7 +39,7 @@ def hidden(document: str) -> list[str]:
 
 def has_secrets(document: str) -> bool:
     """Return whether a document has something that :func:`hidden` hides."""
-    return hidden(document) != document.splitlines()
+    return redact(document) != document.splitlines()
 
 
 def _spans(node: Any, seen: set[tuple[int, bool]], *, secret: bool) -> Iterator[tuple[int, int]]:

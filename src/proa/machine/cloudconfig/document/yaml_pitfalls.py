@@ -1,4 +1,4 @@
-"""Recognise scalars of which YAML makes something else than their author meant."""
+"""Recognise scalars that YAML reads differently from what their author meant."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ _ONE_PER_LINE = (
 )
 
 
-def doubt(event: Any, lines: Sequence[str]) -> str:
+def pitfall(event: Any, lines: Sequence[str]) -> str:
     """Return a warning about a scalar event of PyYAML, to follow its key; usually none."""
     text: str = event.value
     start = event.start_mark

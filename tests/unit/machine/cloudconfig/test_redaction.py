@@ -2,7 +2,7 @@
 
 import pytest
 
-from proa.machine.cloudconfig import hiding
+from proa.machine.cloudconfig import redaction
 
 
 @pytest.mark.parametrize(
@@ -24,15 +24,15 @@ from proa.machine.cloudconfig import hiding
 )
 def test_a_secret_is_hidden_and_each_line_keeps_its_place(body):
     document = f"#cloud-config\n{body}\nhostname: web\n"
-    lines = hiding.hidden(document)
+    lines = redaction.redact(document)
     assert "swordfish" not in str(lines)
     assert len(lines) == len(document.splitlines())
 
 
 def test_a_script_is_hidden():
-    assert "swordfish" not in str(hiding.hidden("#!/bin/sh\necho user: swordfish\n"))
+    assert "swordfish" not in str(redaction.redact("#!/bin/sh\necho user: swordfish\n"))
 
 
 def test_a_document_without_secrets_is_shown():
     files = "write_files: [{path: /a, content: a}, {path: /b, content: b, permissions: '0755'}]"
-    assert not hiding.has_secrets(f"#cloud-config\n{files}\nusers: [{{lock_passwd: true}}]\n")
+    assert not redaction.has_secrets(f"#cloud-config\n{files}\nusers: [{{lock_passwd: true}}]\n")

@@ -1,4 +1,4 @@
-"""Found Kubernetes: a member of the cluster invites the first control planes, and is one of them.
+"""Bootstrap Kubernetes: a cluster member invites the first control planes, and is one of them.
 
 Their invitations are stored all at once, and nothing is saved before. So any machine may lose its
 power at any moment, and there is never more than one set of authorities.
@@ -20,8 +20,8 @@ TIMEOUT = 30.0
 """For so many seconds, a member waits for the others. Then it begins as the only control plane."""
 
 
-async def take_turn(system: System, joined: Answer, shared: Etcd, waited: float) -> None:
-    """Found the cluster if it is time. This member has asked for ``waited`` seconds."""
+async def step(system: System, joined: Answer, shared: Etcd, waited: float) -> None:
+    """Bootstrap the cluster if it is time. This member has asked for ``waited`` seconds."""
     voters = await store.voters(shared)
     is_overdue = waited > TIMEOUT
     if joined.name != min(voters.values()) and not is_overdue:
@@ -39,7 +39,7 @@ async def take_turn(system: System, joined: Answer, shared: Etcd, waited: float)
     if not requests:
         return
     answers = _invitations(system, requests, await members.size(shared, joined))
-    if await invitations.found(system, shared, joined.name, answers):
+    if await invitations.bootstrap(system, shared, joined.name, answers):
         names = ", ".join(request.machine for request in requests)
         print(f"founded the cluster with {names}", flush=True)
 

@@ -13,7 +13,7 @@ from proa.wire.record import dataclass, field, replace
 
 
 @dataclass(frozen=True)
-class Given:
+class Inputs:
     """Everything that a plan depends on."""
 
     user_data: bytes | None = field(default=None, repr=False)
@@ -40,7 +40,7 @@ class Given:
     """Downloads included documents; ``None`` without a network."""
 
 
-def understand(inputs: Given) -> tuple[Config, Assembled]:
+def load_config(inputs: Inputs) -> tuple[Config, Assembled]:
     """Return the content of all documents together. ``Assembled`` has all the problems in them."""
     assembled = assemble(
         inputs.user_data,
@@ -61,7 +61,7 @@ def understand(inputs: Given) -> tuple[Config, Assembled]:
     vendor_errors = [p for p in problems if p.level == "error" and p.message.startswith(VENDOR)]
     if vendor_errors:
         # The owner did not write it and cannot fix it, so all of it is ignored.
-        config, assembled = understand(replace(inputs, vendor_data=None))
+        config, assembled = load_config(replace(inputs, vendor_data=None))
         note = "the vendor-data is ignored"
         ignored = [
             replace(p, level="warning", message=f"{p.message}; {note}") for p in vendor_errors
