@@ -1,4 +1,9 @@
-"""How long each step of the autopilot takes, from a new package to the first wave of a rollout."""
+"""How long each step of the autopilot takes, from a new package to the first wave of a rollout.
+
+The package is OpenSSL, which the build tools contain too, so they are installed again. The test
+machine runs one container, with a ``health_timeout`` of 100 seconds. The update server and a fleet
+of three machines run on the same host. The time until the next run begins does not count.
+"""
 
 from __future__ import annotations
 

@@ -12,6 +12,9 @@ are measured in real time.
 Both systems boot with UEFI and systemd-boot, have the same kernel and memory, and read their
 configuration from a config drive. The benchmark fails if a system has a failed unit.
 
+To judge a change, compare the line "the same without waiting" of the second boot, which varies by
+about one percent. First boots vary more, because generating SSH keys takes a random time.
+
 ``--against ext4`` replaces Debian with a build of this checkout whose root file system is ext4.
 """
 

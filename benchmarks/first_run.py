@@ -1,4 +1,8 @@
-"""How long the first `./proa up` and `./proa test` take with an empty cache."""
+"""How long the first `./proa up` and `./proa test` take with an empty cache.
+
+`./proa up` counts until the machine accepts SSH. When the machine is healthy, the user core runs
+`proactl status` three times, and the median counts.
+"""
 
 from __future__ import annotations
 

@@ -6,7 +6,12 @@ Each cluster has three control planes and a worker in systemd-nspawn, with the s
 images. The time counts from power-on until all nodes and all pods of Kubernetes are ready. The
 memory is the proportional set size of all processes of an idle machine; its anonymous part cannot
 be read from a disk again. The processor time includes the lab's services. Then a worker of Proa in
-QEMU updates its system.
+QEMU updates its system, which needs an otherwise idle host.
+
+The memory of a control plane is the mean of all three, and the processor time is that of the whole
+host, divided by four. Proa also runs the cluster's agent on each node, and the cluster's etcd on
+each control plane. kubeadm leaves both pods of CoreDNS on the first control plane, where they share
+their program's memory.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Keep DNS working for the pods and containers of a cluster during a quiet update.
 
 They ask systemd-resolved, which stops like all services. So a second Knot DNS stands in for it: it
-has the cluster's names, and passes all others to the machine's name servers.
+has the cluster's names, and passes all others to the machine's name servers. Both versions must
+have ``proa-quiet-names.service``, and a client with a TCP connection for DNS must connect again.
 """
 
 from __future__ import annotations
