@@ -1,4 +1,4 @@
-"""Ask the update server what a channel has, and what has become of a release."""
+"""Ask the update server what a channel has, and what the status of a release is."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Say which part of a step has failed, in one line and with an exit status of the autopilot."""
+"""Report which part of a step has failed, in one line and with an exit status of the autopilot."""
 
 from __future__ import annotations
 

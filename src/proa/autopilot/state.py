@@ -165,7 +165,7 @@ class AutopilotState:
     releases: tuple[ReleaseRecord, ...] = ()
     """The last releases, the oldest first."""
     holds: tuple[Hold, ...] = ()
-    """The updates that have failed the test, or that the owner has turned down."""
+    """The updates that have failed the test, or that the owner has rejected."""
     other_holds: tuple[Hold, ...] = ()
     """The holds of the recipe, and the updates that need a held one."""
     waiting: tuple[Update, ...] = ()

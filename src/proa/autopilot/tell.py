@@ -1,4 +1,4 @@
-"""After each run: tell the server how the autopilot is doing, and send the owner's message once."""
+"""After each run: report the autopilot's status to the server, and notify the owner once."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def _for_webhook(message: Message) -> chat.ChatMessage:
 
 
 def report(pilot: Autopilot, message: Message) -> None:
-    """Tell the server about a run, so that it can raise alerts, also when the runs end."""
+    """Report a run to the server, so that it can raise alerts, also when the runs end."""
     held = [_held(hold) for hold in message.held]
     succeeded = not message.error and not message.stopped
     summary = messages.headline(message)

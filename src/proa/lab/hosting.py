@@ -101,7 +101,7 @@ class Hosting:
             up.wait_for_health_check(self.machines.machines[name], self.machines.shells[name])
 
     def point(self, domain: str, names: Sequence[str]) -> None:
-        """Let a domain lead to these machines."""
+        """Point a domain to these machines."""
         self.authority.set_records(domain, [self.machines.machines[name].address for name in names])
 
     def server(self, domain: str, name: str) -> Server:

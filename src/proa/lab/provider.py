@@ -79,7 +79,7 @@ class Provider:
         return address
 
     def point(self, domain: str, name: str) -> None:
-        """Let a domain lead to a server."""
+        """Point a domain to a server."""
         self.hosting.authority.set_records(domain, [self.addresses[name]])
 
     def run(self, command: str, directory: str = FLEET) -> subprocess.CompletedProcess[str]:

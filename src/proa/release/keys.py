@@ -11,7 +11,7 @@ from proa.factory.signing.signer import DEFAULT_LIFETIMES, Lifetimes
 from proa.release.passphrase import read_passphrase
 
 BACK_LIFETIME = timedelta(days=30)
-"""How long a permission to go back to an older version is valid by default."""
+"""How long a permission to downgrade to an older version is valid by default."""
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Renew a repository's signatures, withdraw a version, and allow going back from one.
+"""Renew a repository's signatures, withdraw a version, and allow a downgrade from one.
 
 Each of these renews all signatures, and publishes the new roots in the key directory.
 """

@@ -216,7 +216,7 @@ class Machine(NamedTuple):
     revoked: int = 0
     """1 if the owner has revoked its approval. ``approve --all`` then skips it."""
     enrolled_key: str = ""
-    """The key that it was enrolled with before it went back to a release that cannot sign."""
+    """The key that it was enrolled with before it was downgraded to a release that cannot sign."""
     signs_lock: int = 0
     """1 if its release signs FleetLock requests."""
     # Most update checks change only these three.
@@ -322,7 +322,7 @@ class Rules:
     silent_seconds: int = 30 * 60
     """How late a machine may report after installing the version before it counts as silent."""
     patience_seconds: int = 24 * 3600
-    """How long a machine may take to start the version before another one gets its place."""
+    """The timeout for a machine to start the version. Then another one gets its place."""
     sizes: tuple[int, ...] = ()
     """The sizes of the first waves after the canaries."""
     approvals: tuple[int, ...] = ()

@@ -100,7 +100,7 @@ def clean_uploads(site: Site) -> Task:
 
 
 def notify(site: Site, url: str) -> Task:
-    """Return the task that tells a webhook about problems."""
+    """Return the task that notifies a webhook about problems."""
     notifier = Notifier(url, lambda: site.context(ACTOR))
 
     def task() -> float:

@@ -1,6 +1,6 @@
 """The test of an update on a machine, which ``proa try`` and the autopilot share.
 
-An update has *failed* only if the machine has got worse after it. A problem of this host, of its
+An update has *failed* only if the machine is less healthy after it. A problem of this host, of its
 SSH connection or of the update server says nothing about the update, and gives *no result*.
 """
 

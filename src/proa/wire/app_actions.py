@@ -13,7 +13,7 @@ _SUMMARIES = {
     "cancel": "end the deployment or job that is running, and return to the previous revision",
     "backup": "make a backup now, and list the backups",
     "drill": "restore the newest backup into an isolated copy, and check it",
-    "restore": "bring back the data and revision of a backup",
+    "restore": "restore the data and revision of a backup",
     "remove": "stop an application and delete its revisions; its volumes stay",
 }
 

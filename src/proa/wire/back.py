@@ -20,7 +20,7 @@ FIELD = "x-proa-back"
 
 @dataclass(frozen=True)
 class WayBack:
-    """The older versions that machines may go back ``to``, the newest first, and ``until`` when."""
+    """The older versions that machines may downgrade ``to``, newest first, and ``until`` when."""
 
     to: tuple[str, ...]
     until: datetime

@@ -95,7 +95,7 @@ def describe_change(repository: Repository) -> str:
 
 
 def describe_back(way: WayBack | None, version: str) -> str:
-    """Say which versions machines may go back to from ``version``."""
+    """Describe the versions to which machines may downgrade from ``version``."""
     if way is None:
         return f"Machines on {version} may not return to an older version"
     until = f"{way.until:%Y-%m-%d %H:%M} UTC"

@@ -78,7 +78,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         action="append",
         default=[],
         metavar="ADDRESS",
-        help="believe X-Forwarded-For from this address or network, as from this host; "
+        help="trust X-Forwarded-For from this address or network, as from this host; "
         "can be repeated",
     )
     parser.add_argument(

@@ -1,4 +1,4 @@
-"""List published releases, renew their signatures, withdraw versions, and allow going back."""
+"""List published releases, renew their signatures, withdraw versions, and allow downgrades."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     withdraw = actions.add_parser("withdraw", help="stop machines from installing a version")
     withdraw.add_argument("version", help="the version to withdraw")
-    back = actions.add_parser("allow-back", help="let machines return to an older version")
+    back = actions.add_parser("allow-back", help="let machines roll back to an older version")
     _add_back(back)
     offer = actions.add_parser("offer", help="give a version to machines without an update server")
     offer.add_argument("channel", help="the channel that they follow, such as stable")

@@ -1,4 +1,4 @@
-"""Run a Compose file on machines, with HTTPS. If any machine gets worse, all return."""
+"""Run a Compose file on machines, with HTTPS. If one machine fails, all are rolled back."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
 EPILOG = """\
 Proa sends the Compose file with the files that it uses, such as .env, over SSH. The machine pulls
 or builds the images, so this computer needs no Docker. Requests wait while a container is replaced.
-Volumes are never deleted. If a revision fails before it has accepted a write, its data returns too.
+Volumes are never deleted. If a revision fails before any write, its data is rolled back too.
 
 A MACHINE is an SSH address, a machine of `proa up`, or after `proa login`, a name that the update
 server knows. Without one, Proa uses those of the last deployment, or else the machine of `proa up`.
@@ -51,7 +51,7 @@ examples:
 EXITS = {
     0: "the revision is good on all machines",
     ErrorKind.FAILED: "a machine has refused it, or could not get its images",
-    app_output.UNDONE: "it does not work, and all machines have returned to the previous revision",
+    app_output.UNDONE: "it does not work, and all machines were rolled back",
     ErrorKind.WOULD_LOSE_DATA: "you have declined a second database behind one domain",
     ErrorKind.WRONG_STATE: "the fleet's directory lacks something that its machines already have",
     ErrorKind.UNREACHABLE: "a machine cannot be reached",

@@ -78,7 +78,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     identity.add_argument(
         "--unsigned",
         action="store_true",
-        help="behave like older releases, which do not sign, go back or accept a check interval",
+        help="behave like older releases, which do not sign, downgrade or accept a check interval",
     )
     options.add(command, "--db", "--json")
 

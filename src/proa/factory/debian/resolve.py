@@ -125,21 +125,21 @@ class Resolver:
         released = {old.source for old in request.before if not request.allows(old)}
         sources = {old.source for old in request.before} - released
         outdated = frozenset(source for source in sources if self._freeze(source))
-        wish = frozenset(source for source in outdated if not request.updates(source))
-        frozen = wish if self._works(wish) else self._compromise(wish, outdated)
+        requested = frozenset(source for source in outdated if not request.updates(source))
+        frozen = requested if self._works(requested) else self._compromise(requested, outdated)
         result = self._attempt(frozen)
         if isinstance(result, Conflict):
             raise self._explain(result)
-        return result, sorted(frozen - wish - {*request.holds})
+        return result, sorted(frozen - requested - {*request.holds})
 
-    def _compromise(self, wish: Frozen, outdated: Frozen) -> Frozen:
-        """Update all that can be updated, then freeze again as much of ``wish`` as possible."""
+    def _compromise(self, requested: Frozen, outdated: Frozen) -> Frozen:
+        """Update all that can be updated, then freeze again as much of ``requested`` as possible."""
         frozen: Frozen = frozenset()
         if not self._works(frozen):
             if not self._works(outdated):
-                return wish
+                return requested
             frozen = approach(outdated, frozen, self._works)
-        return approach(frozen, frozen | wish, self._works)
+        return approach(frozen, frozen | requested, self._works)
 
     def _works(self, frozen: Frozen) -> bool:
         return isinstance(self._attempt(frozen), Lock)

@@ -139,7 +139,7 @@ class Publisher:
 
 
 def _with_revocation(receipt: Receipt, state: State | None, root: Root) -> Receipt:
-    """Tell the audit log if the new root lacks the key of the build machine."""
+    """Write to the audit log if the new root lacks the key of the build machine."""
     before = keys.builder_id(state.root) if state else None
     if receipt.outcome != "published" or before in (None, keys.builder_id(root)):
         return receipt

@@ -296,7 +296,7 @@ def list_versions(repository: Path) -> list[Listed]:
 
 
 def ways_back(repository: Path) -> dict[str, back.WayBack]:
-    """Return the permissions to go back, by the version that machines may leave."""
+    """Return the permissions to downgrade, by the version that machines may leave."""
     return back.load(current_state(repository).targets.unrecognized_fields)
 
 

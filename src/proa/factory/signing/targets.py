@@ -143,7 +143,7 @@ def set_withdrawn(targets: Targets, withdrawn: Mapping[str, str]) -> None:
 
 
 def allow_back(targets: Targets, name: str, until: datetime, to: Sequence[str] = ()) -> None:
-    """Let machines that run the version ``name`` go back ``to`` older ones, by default the last."""
+    """Let machines that run the version ``name`` downgrade ``to`` others, by default the last."""
     published = {version_of(path) for path in targets.targets}
     hint = "`proa repo list` shows the published versions."
     if name not in published and name not in withdrawn_versions(targets):

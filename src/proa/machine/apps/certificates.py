@@ -1,4 +1,4 @@
-"""Notice when the proxy does not get or renew a certificate."""
+"""Detect that the proxy does not get or renew a certificate."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Return to a revision together with its snapshot, at the owner's wish. The caller has the lock."""
+"""Roll back to a revision and its snapshot, on the owner's request. The caller has the lock."""
 
 from __future__ import annotations
 

@@ -15,7 +15,7 @@ from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App
 from proa.machine.containers import docker
 
-# Private, because applications believe only such proxies, and outside of Docker's own ranges.
+# Private, because applications trust only such proxies, and outside of Docker's own ranges.
 _RANGES = ("10.213.0.0/16", "192.168.240.0/20")
 _PREFIX = 26
 

@@ -1,4 +1,4 @@
-"""Run Caddy for the applications that have a domain, and tell it where their services are.
+"""Run Caddy for the applications that have a domain, and route to their services.
 
 It runs in a container on the host's network, so it keeps answering during a quiet update.
 """

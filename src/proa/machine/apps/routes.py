@@ -30,7 +30,7 @@ def _route(project: Model, domain: Domain, images: Mapping[str, Model]) -> Route
     services = project["services"]
     names = sorted(services.keys() - model.jobs(project))
     if domain.service and domain.service not in names:
-        message = f"{domain.name} cannot lead to {domain.service}: there is no such service"
+        message = f"cannot route {domain.name} to {domain.service}: there is no such service"
         raise AppError(message, hint=f"services: {', '.join(names)}")
     if domain.service and domain.port:
         return Route(domain.name, domain.has_tls, domain.service, domain.port)

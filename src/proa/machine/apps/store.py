@@ -121,7 +121,7 @@ class State:
     is_serving: bool = False
     """Whether ``trial`` has become ready, and may have changed the data. It is then completed."""
     is_replacing_data: bool = False
-    """Whether the data is being converted or put back, so that it is incomplete."""
+    """Whether the data is being converted or restored, so that it is incomplete."""
     is_incomplete: bool = False
     """Whether the return to ``current`` has failed, so that the next boot tries it again."""
     highest: int = 0

@@ -1,4 +1,4 @@
-"""Sum up the applications for the update server and for `proactl status`.
+"""Summarize the applications for the update server and for `proactl status`.
 
 Their health comes from the machine's condition, so Docker is not asked again. No sentence has a
 secret, the output of an application, or a number that changes with time.

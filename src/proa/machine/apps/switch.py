@@ -1,4 +1,4 @@
-"""Bring the containers of an application to a revision, without losing a request.
+"""Switch the containers of an application to a revision, without losing a request.
 
 A switch looks only at what runs, so it can start from any state: the previous revision, a failed
 one, or whatever a power cut has left.

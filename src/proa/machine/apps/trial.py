@@ -1,4 +1,4 @@
-"""Try a revision, and keep it or return to the previous one. The caller has the lock.
+"""Try a revision, and keep it or roll back to the previous one. The caller has the lock.
 
 :attr:`State.trial` is on disk before anything changes. If it is still there later, this program
 was killed or the power was cut, and :func:`recover` returns to the current revision. Only a
@@ -77,7 +77,7 @@ def attempt(
             backups.send_later(app, protected.snapshot)
         snapshots.expire(app.system)
     except FAILURES as error:  # the verdict stands
-        reporter.note(f"cannot look after its snapshots: {error}")
+        reporter.note(f"cannot maintain its snapshots: {error}")
     return outcome
 
 
@@ -173,7 +173,7 @@ def failure(outcome: Outcome, error: Exception, verdict: Verdict | None = None) 
 def restore(app: App, reporter: Reporter) -> str:
     """End a trial, and run the current revision. Return why it does not work, or "".
 
-    If a snapshot is to be put back, that comes first, and its revision becomes the current one.
+    If a snapshot is to be restored, that comes first, and its revision becomes the current one.
     """
     try:
         if snapshots.pending_restore(app) and (served := app.current()):

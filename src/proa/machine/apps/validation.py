@@ -160,7 +160,7 @@ def changes(new: Revision, old: Revision | None) -> tuple[str, ...]:
         lines.append(f"volume {key}: no longer used; its data stays")
     for route in new.routes:
         if route not in old.routes:
-            lines.append(f"{route.url}: leads to {route.service}:{route.port}")
+            lines.append(f"{route.url}: routes to {route.service}:{route.port}")
     kept = {route.domain for route in new.routes}
     lines += [f"{route.url}: removed" for route in old.routes if route.domain not in kept]
     settings = vars(new.settings).items()

@@ -1,4 +1,4 @@
-"""Show what a document would change on this machine, by making the changes in a copy.
+"""The dry run of a document: show what it would change, by making the changes in a copy.
 
 The copy has only the files that the changes read or write. The code is the same as for the real
 changes, but programs are only listed, not run. Files that only some users can read may contain

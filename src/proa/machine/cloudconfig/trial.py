@@ -316,7 +316,7 @@ def _has_new_stop_command(machine: Machine, manifest: dict[str, Any], unit: str)
 def _restart_units(
     machine: Machine, manifest: dict[str, Any], added: Sequence[str], failed: list[str]
 ) -> None:
-    """Bring units back to their earlier state, with the restored files."""
+    """Restore the earlier state of units, with the restored files."""
     context = Context()
     for entry in manifest["files"]:
         context.wrote(entry["path"])

@@ -1,4 +1,4 @@
-"""Notice container engines that work for a unit or script that counts as started already.
+"""Detect container engines that work for a unit or script that counts as started already.
 
 `docker compose up` or `docker run` in a simple service may download images and stop the previous
 containers for minutes, without a job in systemd.

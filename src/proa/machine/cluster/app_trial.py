@@ -74,7 +74,7 @@ def verdict_for(status: Status, *, is_running: bool) -> Verdict:
 
 
 def share_images(system: System, version: Version) -> None:
-    """Tell the next machines which images the declarations have got here."""
+    """Share the images that the declarations use here with the next machines."""
     images = {}
     for name, fingerprint in fingerprints(system).items():
         current = App(system, name).current()

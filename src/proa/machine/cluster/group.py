@@ -9,8 +9,8 @@ first one machine alone, and when that has succeeded, a tenth of the group at a 
 applies it on trial (``cluster.attempt``), with one of three verdicts:
 
 * Good: the machine keeps the version.
-* Bad: it returns to its earlier configuration, and no other machine applies this version.
-* Inconclusive, also after an interruption: it returns too, and tries up to :data:`MAX_TRIES` times.
+* Bad: it rolls back to its earlier configuration, and no other machine applies this version.
+* Inconclusive, also after an interruption: it rolls back, and tries up to :data:`MAX_TRIES` times.
 
 A machine that disappears during its turn counts as inconclusive. The version may be the cause, so
 after two such machines in a row, the others wait for one of them or for `proactl group retry`.
@@ -269,7 +269,7 @@ def is_outdated(system: System, version: Version) -> bool:
     Every local user can delete versions from etcd, so that an old one seems to be the newest.
     """
     number, pushed = last_applied(system, version.group)
-    # A cluster that has returned to a snapshot may use a number again.
+    # A cluster that was restored from a snapshot may use a number again.
     return version.number <= number and version.time <= pushed
 
 

@@ -1,4 +1,4 @@
-"""The members of etcd: which machines they are, how they are, and who replaces a lost one.
+"""The members of etcd: which machines they are, their health, and who replaces a lost one.
 
 Every machine of the cluster runs the same code and decides for itself. If there are fewer members
 than there should be, one of the other machines becomes a member. If a member has been gone for

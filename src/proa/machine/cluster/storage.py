@@ -1,4 +1,4 @@
-"""Keep etcd's data small and safe: defragmentation, alarms, snapshots, and their return."""
+"""Keep etcd's data small and safe: defragmentation, alarms, snapshots, and restoring them."""
 
 from __future__ import annotations
 

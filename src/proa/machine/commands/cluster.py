@@ -59,7 +59,7 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
     remove = actions.add_parser("remove", help="remove a machine that will not come back")
     remove.add_argument("name", help="its name, as `proactl cluster status` shows it")
     restore = actions.add_parser(
-        "restore", help="continue after most members were lost, or return to a snapshot"
+        "restore", help="continue after most members were lost, or restore a snapshot"
     )
     restore.add_argument(
         "snapshot", metavar="SNAPSHOT", nargs="?", type=Path, help="a file with earlier data"
@@ -205,7 +205,7 @@ async def _restore(system: System, etcd: Etcd, options: argparse.Namespace) -> i
     except EtcdError:  # after a reboot, etcd answers nothing until it finds the others
         works = False
     if works and not options.snapshot:
-        hint = f"to return to earlier data, name a snapshot from {storage.SNAPSHOTS}"
+        hint = f"to restore earlier data, name a snapshot from {storage.SNAPSHOTS}"
         raise MachineError(Code.UNEXPECTED, "the cluster works and needs no restore", hint)
     if not options.yes:
         message = "this removes all other members"

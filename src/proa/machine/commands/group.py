@@ -162,7 +162,7 @@ async def _push(
 
     from proa.machine.cluster import encryption, group, machines, pushing
 
-    # After the cluster has returned to a snapshot, machines have versions that etcd has lost.
+    # After the cluster was restored from a snapshot, machines have versions that etcd has lost.
     applied = await machines.highest(etcd, options.group, "configuration", below=10**8)
     user = os.environ.get("SUDO_USER") or "root"
     version = group.Version(

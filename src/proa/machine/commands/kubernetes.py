@@ -53,7 +53,7 @@ def add(commands: argparse._SubParsersAction[argparse.ArgumentParser]) -> None:
         "--user", type=_user, metavar="NAME", help="the name in its certificate (default: yours)"
     )
     restore = actions.add_parser(
-        "restore", help="continue after most control planes were lost, or return to a snapshot"
+        "restore", help="continue after most control planes were lost, or restore a snapshot"
     )
     restore.add_argument(
         "snapshot", metavar="SNAPSHOT", nargs="?", type=Path, help="a file with earlier data"
@@ -114,7 +114,7 @@ def _restore(system: System, options: argparse.Namespace) -> None:
         hint = f"there are daily ones in {backup.SNAPSHOTS}"
         raise MachineError(Code.UNEXPECTED, f"{options.snapshot}: no such file", hint)
     if not options.snapshot and admin.has_quorum(system):
-        hint = f"to return to earlier data, name a snapshot from {backup.SNAPSHOTS}"
+        hint = f"to restore earlier data, name a snapshot from {backup.SNAPSHOTS}"
         raise MachineError(Code.UNEXPECTED, "Kubernetes works and needs no restore", hint)
     if not options.yes:
         lost = ", and all changes since the snapshot" if options.snapshot else ""

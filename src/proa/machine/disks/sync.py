@@ -1,4 +1,4 @@
-"""Keep the disks of a running mirror equal, and take back those that return."""
+"""Keep the disks of a running mirror equal, and add disks again that reappear."""
 
 from __future__ import annotations
 

@@ -88,7 +88,7 @@ def changes(system: System) -> tuple[str, ...]:
 
 
 def warnings(system: System) -> tuple[str, ...]:
-    """Tell the owner what is unclear and what to do."""
+    """Return warnings for the owner: what is unclear, and what to do."""
     changed = changes(system)
     if not changed:
         return ()

@@ -1,4 +1,4 @@
-"""Return a machine to its first boot.
+"""Reset a machine to the state of its first boot.
 
 The files are deleted at the next boot, before the root file system is used: see
 ``os/rootfs/usr/lib/proa/reset``.

@@ -155,7 +155,7 @@ class _Agent:
         return node
 
     def _repair(self) -> None:
-        """Look at what rarely changes."""
+        """Check what rarely changes."""
         system = self._system
         if not self._has_started_kubelet:  # only once: the owner may have stopped it since
             members.systemctl(system, "start", "kubelet.service")

@@ -1,4 +1,4 @@
-"""Save snapshots of Kubernetes' etcd, and return to one."""
+"""Save snapshots of Kubernetes' etcd, and restore one."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The work of the control plane whose etcd leads: one round looks after the whole cluster."""
+"""The work of the control plane whose etcd leads: one round reconciles the whole cluster."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What a control plane does while its etcd is out of touch with the others."""
+"""What a control plane does while its etcd cannot reach the others."""
 
 from __future__ import annotations
 

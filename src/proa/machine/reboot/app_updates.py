@@ -201,7 +201,7 @@ def _ask_registries(app: App, current: Revision, period: Period) -> UpdateState:
 
 
 def _perform(app: App, state: UpdateState, current: Revision, period: Period) -> None:
-    """Deploy new images, or return from those that another machine has rejected."""
+    """Deploy new images, or roll back those that another machine has rejected."""
     now = app.system.now()
     if rejection := updates.reason_to_roll_back(state, current, now):
         _change(app, updated=0)  # once, even if the previous revision does not work any more

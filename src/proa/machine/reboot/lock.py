@@ -58,7 +58,7 @@ class Lock(Protocol):
         """Let operators see why this machine keeps its permission after the reboot."""
 
     async def release(self, ticket: str) -> None:
-        """Let other machines reboot. This can be repeated."""
+        """Release the lock, so that other machines can reboot. This can be repeated."""
 
 
 # --- etcd ---------------------------------------------------------------------------------------
@@ -230,7 +230,7 @@ class EtcdLock:
     async def _move(self, prefix: str, place: Place) -> None:
         """Write the place of this machine under a prefix, instead of the present one.
 
-        A request that etcd carries out late, after a time-out, finds another revision.
+        A request that etcd carries out late, after a timeout, finds another revision.
         """
         lease = 0 if place.ticket else self._lease
         key = prefix + place.name

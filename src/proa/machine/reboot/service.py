@@ -214,7 +214,7 @@ class Service:
         return "systemd does not reboot the machine"
 
     def _report(self) -> None:
-        """Tell the update server what the reboot waits for, and the verdict on the last one."""
+        """Report to the server what the reboot waits for, and the verdict on the last one."""
         system = self._system
         config = settings.read(self._system)
         if config.server != settings.DISABLED:

@@ -242,7 +242,7 @@ def blocker(now: Situation, me: Place) -> Blocker | None:
 
 
 def _occupied(started: Sequence[Place]) -> Blocker:
-    """Say which machines reboot now."""
+    """Describe which machines reboot now."""
     since = min(place.since for place in started)
     if unhealthy := next((place for place in started if place.problem), None):
         return Blocker(f"{unhealthy.name} is not healthy: {unhealthy.problem}", since=since)

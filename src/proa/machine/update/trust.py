@@ -192,7 +192,7 @@ class Repository:
         return info
 
     def ways_back(self) -> dict[str, back.WayBack]:
-        """Return the owner's permissions to go back, from the verified targets metadata."""
+        """Return the owner's permissions to downgrade, from the verified targets metadata."""
         return back.load(self._fields())
 
     def channels(self) -> offers.Channels:

@@ -1,4 +1,4 @@
-"""Observe the machine for an update check: its health, and what is worse since the commit."""
+"""Observe the machine for an update check: its health, and regressions since the commit."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tell a webhook when problems begin and end.
+"""Notify a webhook when problems begin and end.
 
 Messages wait in the database until the webhook accepts them, so they survive a restart, and only
 one of several servers sends each. Times are those of the system's clock: the server's own clock

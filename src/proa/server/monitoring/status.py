@@ -1,4 +1,4 @@
-"""Operations that sum up the fleet: is anything wrong, and which versions has it run?"""
+"""Operations that summarize the fleet: is anything wrong, and which versions has it run?"""
 
 from __future__ import annotations
 

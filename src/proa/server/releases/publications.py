@@ -146,7 +146,7 @@ def _replaces(new: Candidate, old: Candidate) -> bool:
 def _check_not_rejected(
     context: RequestContext, version: str, entries: Sequence[WaitingEntry]
 ) -> None:
-    """Refuse a rejected version with any content: one changed byte must not bring it back."""
+    """Keep a rejected version rejected, even if it is submitted with other content."""
     hint = "Build a new version."
     if any(entry.rejected and entry.candidate.version == version for entry in entries):
         hint += f" The owner can still sign it: proa sign {version}"

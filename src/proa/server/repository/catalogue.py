@@ -54,7 +54,7 @@ class Release:
 
 @dataclass(frozen=True)
 class Catalogue:
-    """The published releases by version, the withdrawn versions, and the signed ways back."""
+    """The published releases by version, the withdrawn versions, and the signed downgrades."""
 
     releases: Mapping[str, Release] = field(default_factory=dict)
     withdrawn: frozenset[str] = frozenset()

@@ -57,7 +57,7 @@ class Listing:
     versions: tuple[PublishedRelease, ...]
     """The oldest first."""
     back: dict[str, WayBack]
-    """The permissions to go back, by the version to leave."""
+    """The permissions to downgrade, by the version to leave."""
     expires: dict[str, datetime]
     """The earliest expiry of each role's signatures. It is empty before the first release."""
     extensions: tuple[str, ...] = ()

@@ -1,4 +1,4 @@
-"""Notice that the database is damaged, before a machine or a backup needs the damaged part."""
+"""Detect that the database is damaged, before a machine or a backup needs the damaged part."""
 
 from __future__ import annotations
 

@@ -163,7 +163,7 @@ reboot = Table(
     _text("machine_id", key=True),
     _text("since"),
 )
-# Why the server believes, or doubts, the lock requests of an enrolled machine.
+# Why the server trusts, or distrusts, the lock requests of an enrolled machine.
 reboot_proof = Table(
     "reboot_proof",
     metadata,

@@ -16,7 +16,7 @@ def of(rollout: Rollout, counts: Sequence[Tally], running: int, may_return: bool
     """Return a sentence for each possible action, by the action's name.
 
     ``running`` is the number of machines that run the version. ``may_return`` is whether the owner
-    has signed the way back.
+    has signed the downgrade.
     """
     state = rollout.state
     effects = {}

@@ -1,4 +1,4 @@
-"""Notice running machines that stay behind the version of their channel or pin."""
+"""Detect running machines that stay behind the version of their channel or pin."""
 
 from __future__ import annotations
 

@@ -150,7 +150,7 @@ def _last_good(db: Connection, rollout: Rollout) -> str | None:
     """Return the version that a rollout's channel should point to."""
     if rollout.state is RolloutState.DONE:
         return rollout.version
-    # Going back must not offer a newer version to everybody at once.
+    # A rollback must not offer a newer version to everybody at once.
     version = channels.channels(db)[rollout.channel].version
     if version and waves.is_older(version, rollout.previous):
         return version

@@ -49,7 +49,7 @@ def is_urgent(machine: Bucket | Machine, rollout: Rollout | None) -> bool:
     if rollout is None:
         return False
     if rollout.state not in (*waves.LIVE, RolloutState.DONE):
-        return machine.version == rollout.version  # it may have to go back
+        return machine.version == rollout.version  # it may have to roll back
     stage = waves.stage_of(machine, rollout)
     if stage is Stage.WAITING and not waves.has_place(machine, rollout):
         # Among many waiting machines, the first ones to check fill a wave soon enough.

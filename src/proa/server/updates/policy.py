@@ -36,7 +36,7 @@ class Reason(Enum):
     NO_SUITABLE_VARIANT = auto()
 
     # A rollout holds the release back.
-    NEEDS_SIGNATURE = auto()  # the owner has not signed the way back
+    NEEDS_SIGNATURE = auto()  # the owner has not signed the downgrade
     ROLLOUT_STOPPED = auto()
     ROLLOUT_PAUSED = auto()
     FAILED_HERE = auto()
@@ -218,7 +218,7 @@ def withheld(machine: Machine, rollout: Rollout | None) -> str:
 
 
 def may_go_back(rollout: Rollout, catalogue: Catalogue, now: datetime) -> bool:
-    """Return whether the owner has signed that machines may return from a rollout's version."""
+    """Return whether the owner has signed a downgrade from a rollout's version."""
     permission = catalogue.ways_back.get(rollout.version)
     return permission is not None and rollout.previous in permission.to and now < permission.until
 

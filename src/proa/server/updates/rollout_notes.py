@@ -69,7 +69,7 @@ def about_variants(db: Connection, evidence: Evidence) -> Iterator[str]:
 def about_way_back(
     rollout: Rollout, buckets: Mapping[Bucket, int], catalogue: Catalogue
 ) -> Iterator[str]:
-    """Yield notes about the machines that cannot return from a rollout that was taken back."""
+    """Yield notes about the machines that cannot follow a rollout that was rolled back."""
     release = catalogue.releases.get(rollout.previous)
     counts = Counter[str]()
     if rollout.state is not RolloutState.TAKEN_BACK or release is None:

@@ -52,7 +52,7 @@ def waits_for(
     """Return what must happen next, or "".
 
     ``running`` is the number of machines that run the version. ``may_return`` is whether the owner
-    has signed the way back.
+    has signed the downgrade.
     """
     rollout = evidence.rollout
     go_on = f"`proa rollout continue {rollout.channel}`"

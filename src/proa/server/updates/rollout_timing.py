@@ -1,4 +1,4 @@
-"""Estimate when the waves of a rollout open, and notice when it is overdue."""
+"""Estimate when the waves of a rollout open, and detect that it is overdue."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Act as time passes: keep the server's clock, notice missing machines, and move rollouts on.
+"""Act as time passes: keep the server's clock, detect missing machines, and advance rollouts.
 
 The clock counts the seconds in which a server has run. So neither a system clock that jumps nor a
 stopped server makes machines look silent, or lets a wave pass early. Every server of a database

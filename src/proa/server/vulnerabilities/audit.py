@@ -1,4 +1,4 @@
-"""Sum up a fleet's open vulnerabilities by source package, and count the machines."""
+"""Summarize a fleet's open vulnerabilities by source package, and count the machines."""
 
 from __future__ import annotations
 

@@ -38,7 +38,7 @@ class Site:
     feed: Feed = field(default_factory=Feed)
     """The security tracker. A thread replaces it."""
     trusted_proxies: tuple[Network, ...] = ()
-    """Whose X-Forwarded-For is believed, besides that of this host."""
+    """Whose X-Forwarded-For is trusted, besides that of this host."""
     _logged: dict[str, datetime] = field(default_factory=dict)
 
     def context(self, actor: str) -> RequestContext:

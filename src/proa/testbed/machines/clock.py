@@ -1,4 +1,4 @@
-"""A clock for time-outs that stands still while a machine waits for the host's processors.
+"""A clock for timeouts that stands still while a machine waits for the host's processors.
 
 A fleet's first machine tests releases in the time that its applications leave over. By the host's
 clock, a slow test there would look like a release that hangs.

@@ -307,7 +307,7 @@ class Machine:
         return bool(card["multicast-table"])
 
     def seconds(self) -> float:
-        """Return the time for time-outs. It stands still while the host has no processor free."""
+        """Return the time for timeouts. It stands still while the host has no processor free."""
         return self._clock.read(self.record.qemu.pid if self.record.qemu else None)
 
     def wait_until(

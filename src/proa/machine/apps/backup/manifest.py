@@ -1,4 +1,4 @@
-"""The file in each backup that says how to bring the application back."""
+"""The file in each backup that describes how to restore the application."""
 
 from __future__ import annotations
 

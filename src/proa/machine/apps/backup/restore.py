@@ -1,4 +1,4 @@
-"""Bring an application back from a backup. The caller has the lock.
+"""Restore an application from a backup. The caller has the lock.
 
 Data is replaced only after it has been saved, and while no revision is current. So after an
 interruption, nothing starts with half of its data, and :func:`finish` can simply begin again.

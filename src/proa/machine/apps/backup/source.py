@@ -1,4 +1,4 @@
-"""Give a backup the data of one instant.
+"""Provide a consistent snapshot of the data for a backup.
 
 That is a snapshot if the disk allows one. Otherwise, databases are saved by their own means, and
 the rest is a snapshot. What does not even fit then is read in place, and must not change meanwhile.

@@ -6,7 +6,7 @@ has written it. That copy is a *snapshot*.
 * ``data_paths`` finds the directories and files with data. ``volumes`` and ``mounts`` record which
   of them a revision needs, and ``boot`` keeps an application stopped while one is missing.
 * ``capture`` takes a snapshot: ``mirror`` copies while the application runs, and copies the last
-  changes while ``freezer`` holds it still. ``snapshots`` keeps, puts back and expires the copies,
+  changes while ``freezer`` freezes it. ``snapshots`` keeps, restores and expires the copies,
   and ``unshare`` keeps them from slowing down a database.
 * ``protection`` follows a trial. After a failure, the data is rolled back only if ``gate`` has let
   nothing in or out since the snapshot, and if no service of ``workers`` has run.

@@ -1,4 +1,4 @@
-"""Keep Docker from starting an application whose data is not there, or is being put back.
+"""Keep Docker from starting an application whose data is not there, or is being restored.
 
 Docker has no setting for that. So before it starts, this changes the restart policy in the files
 of those containers. Once Docker runs, they get their policy back, and Proa starts them itself.

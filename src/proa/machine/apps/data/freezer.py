@@ -1,4 +1,4 @@
-"""Hold all processes of an application still, without Docker's knowledge.
+"""Freeze all processes of an application, without Docker's knowledge.
 
 After `docker pause`, Docker calls a container unhealthy. So this freezes the control groups itself,
 and stops each container's shim, through which Docker starts its health checks: they then wait

@@ -1,4 +1,4 @@
-"""Know whether an application has exchanged data with anything outside of it.
+"""Detect whether an application has exchanged data with anything outside of it.
 
 A table of nftables drops and counts each packet with such data. TCP sends it again a moment later,
 when the caller has recorded that, and has removed the table. So even after a power cut, it is

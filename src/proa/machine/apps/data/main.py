@@ -1,4 +1,4 @@
-"""The program that looks after the data of applications between their changes.
+"""The program that maintains the data of applications between their changes.
 
 * ``hold`` runs before Docker starts.
 * ``tend`` runs every minute while there are snapshots, or while an application waits for a mount.

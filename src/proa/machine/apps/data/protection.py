@@ -143,7 +143,7 @@ class Protection:
                 self._has_gate = False
 
     def decide(self) -> None:
-        """After a failure, keep the pending restore only if :func:`roll_back_data` loses nothing."""
+        """After a failure, keep the pending restore only if it loses nothing."""
         self.stop_watching()
         with self._app.locked("return"):
             if self.snapshot is None:
@@ -246,7 +246,7 @@ def _blocker(
         if blind_spot := gate.blind_spot(revision):
             return f"{blind_spot}, so Proa cannot tell who has written to it"
     if shares:
-        return f"{shares[0]} cannot return with it"
+        return f"{shares[0]} cannot be rolled back with it"
     if other := other_writer(app, paths):
         return f"the container {other} writes to it, too"
     return ""
@@ -311,7 +311,7 @@ def roll_back_data(app: App, reporter: Reporter) -> None:
         try:
             snapshots.restore(app, snapshot)
         except OSError as error:
-            raise AppError(f"its data cannot be put back: {error.strerror}") from None
+            raise AppError(f"its data cannot be restored: {error.strerror}") from None
         app.change_state(current=snapshot.revision)
     app.system.files.remove(app.directory / PENDING_RESTORE)
     if app.state().is_replacing_data:

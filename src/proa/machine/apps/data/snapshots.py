@@ -1,4 +1,4 @@
-"""Keep the snapshots of an application, put them back, and delete them in time.
+"""Keep the snapshots of an application, restore them, and delete them in time.
 
 Each is a directory in ``snapshots``, with a numbered directory for each data path. That is a link
 if the copy is on a data disk. Without ``snapshot.json``, it is only scratch space, which is deleted
@@ -30,7 +30,7 @@ KEPT = 3
 KEPT_SECONDS = 7 * 24 * 3600
 
 PENDING_RESTORE = "return-to"
-"""A file with the ID of the snapshot that must be put back if the trial does not succeed."""
+"""A file with the ID of the snapshot that must be restored if the trial does not succeed."""
 
 _FILE = "snapshot.json"
 _RESERVE = 0.15
@@ -157,11 +157,11 @@ def make_room(app: App, snapshot_id: str, number: int, storage: Path) -> Path:
     return copy_of(app, snapshot_id, number)
 
 
-# --- Putting back ---------------------------------------------------------------------------------
+# --- Restoring ------------------------------------------------------------------------------------
 
 
 def pending_restore(app: App) -> Snapshot | None:
-    """Return the snapshot that must be put back before the current revision runs again."""
+    """Return the snapshot that must be restored before the current revision runs again."""
     snapshot_id = disk.read(app.directory / PENDING_RESTORE)
     return next((entry for entry in read_all(app) if entry.id.encode() == snapshot_id), None)
 

@@ -1,4 +1,4 @@
-"""Tell from an image which database it has, and in which format. No disk, network or clock."""
+"""Detect from an image which database it has, and in which format. No disk, network or clock."""
 
 from __future__ import annotations
 

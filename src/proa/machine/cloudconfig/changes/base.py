@@ -1,4 +1,4 @@
-"""What every change can tell about itself."""
+"""The interface that all changes share."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Plan what Proa's own services look after: cluster, containers, extensions, kernel arguments."""
+"""Plan what Proa's own services manage: cluster, containers, extensions, kernel arguments."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Handle enrolled machines that go back to a release that cannot sign its reports.
+"""Handle enrolled machines that downgrade to a release that cannot sign its reports.
 
 Such a machine counts as approved but unsigned. The server remembers its key in ``enrolled_key``,
 and only that key can make it signed again.
@@ -18,14 +18,14 @@ from proa.wire.report import Signed
 
 
 def was_announced(machine: Machine, version: str, catalogue: Catalogue) -> bool:
-    """Return whether a machine has said in a signed report that it goes back to such a version."""
+    """Return whether a machine has said in a signed report that it downgrades to such a version."""
     goes_back = version == machine.next_version and waves.is_older(version, machine.version)
     release = catalogue.releases.get(version)
     return goes_back and release is not None and release.cannot_sign
 
 
 def is_downgraded(machine: Machine, signed: Signed | None) -> bool:
-    """Return whether a genuine request is from an enrolled machine that has gone back."""
+    """Return whether an authentic request is from an enrolled machine that was downgraded."""
     if machine.trust is Trust.SIGNED:
         return signed is None
     return bool(machine.enrolled_key)
