@@ -181,10 +181,10 @@ static void load_driver(const char *device) {
 
 /* Load drivers for the devices in /sys that match a pattern. */
 static void load_drivers(const char *pattern) {
-    glob_t found;
-    if (glob(pattern, 0, NULL, &found) == 0) {
-        for (size_t i = 0; i < found.gl_pathc; i++) load_driver(found.gl_pathv[i]);
-        globfree(&found);
+    glob_t matches;
+    if (glob(pattern, 0, NULL, &matches) == 0) {
+        for (size_t i = 0; i < matches.gl_pathc; i++) load_driver(matches.gl_pathv[i]);
+        globfree(&matches);
     }
 }
 
@@ -239,7 +239,7 @@ static bool has_id(const struct gpt_entry *entry, const char *half) {
 }
 
 /* Return whether a disk has the partitions for a root hash, whose halves are their ids. */
-static bool is_system(const char *name, const char *root_hash, struct disk *found) {
+static bool is_system(const char *name, const char *root_hash, struct disk *result) {
     static const uint16_t root_name[5] = {'R', 'O', 'O', 'T', 0}, esp_name[4] = {'E', 'S', 'P', 0};
     static struct gpt_entry table[128];
     char path[64];
@@ -254,26 +254,26 @@ static bool is_system(const char *name, const char *root_hash, struct disk *foun
     if (!count && size) count = read_table(device, size - sector, sector, table);
     close(device);
 
-    *found = (struct disk){0};
-    snprintf(found->name, sizeof found->name, "%s", name);
+    *result = (struct disk){0};
+    snprintf(result->name, sizeof result->name, "%s", name);
     uint64_t end = 0;
     for (int i = 0; i < count; i++) {
         if (table[i].last >= end) end = table[i].last + 1;
-        if (has_id(&table[i], root_hash)) found->usr = i + 1;
-        if (has_id(&table[i], root_hash + 32)) found->usr_verity = i + 1;
-        if (!memcmp(table[i].name, esp_name, sizeof esp_name)) found->esp = i + 1;
-        if (!memcmp(table[i].name, root_name, sizeof root_name)) found->root = i + 1;
+        if (has_id(&table[i], root_hash)) result->usr = i + 1;
+        if (has_id(&table[i], root_hash + 32)) result->usr_verity = i + 1;
+        if (!memcmp(table[i].name, esp_name, sizeof esp_name)) result->esp = i + 1;
+        if (!memcmp(table[i].name, root_name, sizeof root_name)) result->root = i + 1;
     }
-    found->unused = size > end * sector ? size - end * sector : 0;
-    return found->usr && found->usr_verity;
+    result->unused = size > end * sector ? size - end * sector : 0;
+    return result->usr && result->usr_verity;
 }
 
-static bool find_disk(const char *root_hash, struct disk *found) {
+static bool find_disk(const char *root_hash, struct disk *result) {
     glob_t names;
     bool is_found = false;
     if (glob("/sys/block/*", 0, NULL, &names)) return false;
     for (size_t i = 0; i < names.gl_pathc && !is_found; i++)
-        is_found = is_system(strrchr(names.gl_pathv[i], '/') + 1, root_hash, found);
+        is_found = is_system(strrchr(names.gl_pathv[i], '/') + 1, root_hash, result);
     globfree(&names);
     return is_found;
 }

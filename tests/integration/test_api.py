@@ -51,7 +51,7 @@ def node(request, small_repository):
 def routes(node) -> list[tuple[str, str, str]]:
     """Return the method, a path and the documented scope of every route."""
     paths = node.request("GET", "/openapi.json", "").json()["paths"]
-    found = [
+    all_routes = [
         (
             method.upper(),
             re.sub(r"{\w+}", "x", path),
@@ -60,8 +60,8 @@ def routes(node) -> list[tuple[str, str, str]]:
         for path, methods in paths.items()
         for method, one in methods.items()
     ]
-    assert len(found) >= len(operations.ROUTES)
-    return found
+    assert len(all_routes) >= len(operations.ROUTES)
+    return all_routes
 
 
 def test_every_route_needs_a_valid_token(node, routes):
@@ -159,9 +159,9 @@ def test_every_change_is_in_the_audit_log_with_the_name_of_its_token(node):
 @pytest.mark.parametrize("name", NAMES)
 def test_sql_and_line_breaks_in_the_name_of_a_machine_are_only_text(node, name):
     assert node.check(name, machine_alias=name, events=(ROLLED_BACK,)).status_code == 200
-    found = node.ok("GET", "/machines", query=name[:2])["machines"]
-    assert len(found) == 1
-    stored = found[0]["id"]
+    matching = node.ok("GET", "/machines", query=name[:2])["machines"]
+    assert len(matching) == 1
+    stored = matching[0]["id"]
     node.ok("GET", "/machines/why", machine=stored)
     node.ok("POST", "/machines/label", machine=stored, labels={"note": NAMES[0]})
     assert node.ok("GET", "/machines", label=f"note={NAMES[0]}")["total"] == 1

@@ -128,7 +128,7 @@ class Hosts:
             client.setblocking(False)
             client.connect_ex(target)  # with known neighbours, the handshake is part of this call
             pending[client] = name
-        found = set()
+        names = set()
         end = time.monotonic() + seconds
         poll = select.poll()
         for client, name in pending.items():
@@ -136,9 +136,9 @@ class Hosts:
             ready = poll.poll(max(0, end - time.monotonic()) * 1000)
             poll.unregister(client)
             if ready and not client.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-                found.add(name)
+                names.add(name)
             client.close()
-        return found
+        return names
 
 
 @pytest.fixture(scope="module")

@@ -53,8 +53,8 @@ def stored(web: Tour) -> Machine:
         return find_machine(db, "web-1")
 
 
-def states(found: PresentHealth) -> dict[str, str]:
-    return {part.name: part.state for part in found.parts}
+def states(present: PresentHealth) -> dict[str, str]:
+    return {part.name: part.state for part in present.parts}
 
 
 def wait_until(holds: Callable[[], object], seconds: float = 180) -> None:
@@ -81,19 +81,19 @@ def power_on(web: Tour) -> None:
 
 
 def test_the_server_knows_the_workload_the_kernel_and_the_address(web: Tour) -> None:
-    found = checked(web)
-    assert (found.health, states(found)["container shop"]) == ("healthy", "running")
-    assert found.kernel == web.run("uname -r")
+    present = checked(web)
+    assert (present.health, states(present)["container shop"]) == ("healthy", "running")
+    assert present.kernel == web.run("uname -r")
     link = web.run("ip route show default").partition(" dev ")[2].split()[0]
     assert f"inet {stored(web).address}/" in web.run(f"ip address show {link}")
-    assert "172.17.0.1" not in found.addresses  # Docker's bridge
-    assert checked(web) == found
+    assert "172.17.0.1" not in present.addresses  # Docker's bridge
+    assert checked(web) == present
 
 
 def test_what_the_owner_has_stopped_is_no_problem(web: Tour) -> None:
     web.run("sudo docker stop shop")
-    found = checked(web)
-    assert (found.health, states(found)["container shop"]) == ("healthy", "stopped")
+    present = checked(web)
+    assert (present.health, states(present)["container shop"]) == ("healthy", "stopped")
     web.run("sudo systemctl stop docker.socket docker.service")
     assert checked(web).health == "healthy"
     web.run("sudo systemctl start docker.socket docker.service && sudo docker start shop")
@@ -102,8 +102,8 @@ def test_what_the_owner_has_stopped_is_no_problem(web: Tour) -> None:
 def test_a_container_that_crashes_makes_the_machine_unhealthy_until_it_recovers(web: Tour) -> None:
     web.run("touch crash")
     wait_until(lambda: web.status()["health"]["reasons"])
-    found = checked(web)
-    assert (found.health, found.problem) == ("unhealthy", "container shop keeps restarting")
+    present = checked(web)
+    assert (present.health, present.problem) == ("unhealthy", "container shop keeps restarting")
     web.run("rm crash")
     wait_until(lambda: not web.status()["health"]["reasons"])
     assert checked(web).health == "healthy"

@@ -93,8 +93,8 @@ class Guest:
     def find(self) -> Source | None:
         return find(self.machine)
 
-    def ask(self, timeouts: Timeouts = QUICK, found: Source | None = None) -> Source:
-        source = find_online(self.machine, found, timeouts)
+    def ask(self, timeouts: Timeouts = QUICK, local_source: Source | None = None) -> Source:
+        source = find_online(self.machine, local_source, timeouts)
         assert source is not None
         return source
 
@@ -399,9 +399,11 @@ def test_a_disk_can_refer_to_an_address(guest: Guest) -> None:
     seed = guest.root / "var/lib/cloud/seed/nocloud"
     seed.mkdir(parents=True)
     with serve("nocloud", Instance(user_data=SECRET)) as service:
-        found = Source("disk", Metadata(hostname="web-9"), None, follow=f"{service.url}/user-data")
-        assert wants_network(guest.machine, found)
-        source = guest.ask(found=found)
+        local_source = Source(
+            "disk", Metadata(hostname="web-9"), None, follow=f"{service.url}/user-data"
+        )
+        assert wants_network(guest.machine, local_source)
+        source = guest.ask(found=local_source)
     assert source.metadata.hostname == "web-9"
     assert source.user_data == SECRET
     assert not source.follow

@@ -50,8 +50,8 @@ def samples(node) -> list:
 
 
 def total(node, name: str, **labels: str) -> float:
-    found = (one for one in samples(node) if one.name == f"proa_{name}")
-    return sum(one.value for one in found if labels.items() <= one.labels.items())
+    matching = (one for one in samples(node) if one.name == f"proa_{name}")
+    return sum(one.value for one in matching if labels.items() <= one.labels.items())
 
 
 def test_metrics_need_a_token_that_may_view(node):
@@ -110,8 +110,8 @@ def test_invented_groups_and_versions_add_no_series(node):
 
 def test_update_checks_are_counted_by_result(node):
     def counts() -> dict[str, float]:
-        found = (one for one in samples(node) if one.name == "proa_update_checks_total")
-        return {one.labels["result"]: one.value for one in found}
+        matching = (one for one in samples(node) if one.name == "proa_update_checks_total")
+        return {one.labels["result"]: one.value for one in matching}
 
     node.ok("PUT", "/channels/counted", version="1.1.0", create=True, force=True)
     before, machine = counts(), Signer("signer", node.new_token("counted", "enrol"))

@@ -241,10 +241,10 @@ def test_machines_with_coreos_etcd2_take_turns(cluster: real.Etcd, tmp_path: Pat
         )
         (tmp_path / name / "etc").mkdir()
         (tmp_path / name / "etc/machine-id").write_text(f"{name}\n")
-        found = service.connect(System(tmp_path / name), Config(group="etcd2"), "etcd-lock")
-        assert isinstance(found, EtcdLock)
-        connections.callback(found._etcd.close)
-        return found
+        connected = service.connect(System(tmp_path / name), Config(group="etcd2"), "etcd-lock")
+        assert isinstance(connected, EtcdLock)
+        connections.callback(connected._etcd.close)
+        return connected
 
     async def reboot_both() -> None:
         with contextlib.ExitStack() as connections:

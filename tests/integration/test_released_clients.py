@@ -86,8 +86,8 @@ def fill(server: fleet.Server) -> None:
         place = {"rollout": rollout.id, "wave": 1, "stage": stage, "problem": "no shop"}
         changes[f"is-{stage}"] = place | DERIVED.get(stage, {})
     with server.store.write() as db:
-        found = stored.get(db, changes)
-        stored.save(db, [(old, old._replace(**changes[name])) for name, old in found.items()])
+        by_id = stored.get(db, changes)
+        stored.save(db, [(old, old._replace(**changes[name])) for name, old in by_id.items()])
 
     fleet.reported_cluster(server.context, degraded=True)
     autopilot.report_run(server.context, "alpha", False, "no mirror")
@@ -167,15 +167,15 @@ def test_a_released_command_shows_problems_of_kinds_that_came_later(served, comm
     assert "backup-failed" not in done["apps"].out
 
 
-def enumerations(annotation, found):
-    """Add the enumerations in a type to ``found``, by their values."""
+def enumerations(annotation, result):
+    """Add the enumerations in a type to ``result``, by their values."""
     if isinstance(annotation, type) and issubclass(annotation, Enum):
-        found[tuple(annotation)] = annotation
+        result[tuple(annotation)] = annotation
     is_record = dataclasses.is_dataclass(annotation)
     fields = typing.get_type_hints(annotation).values() if is_record else ()
     for part in (*typing.get_args(annotation), *fields):
-        enumerations(part, found)
-    return found
+        enumerations(part, result)
+    return result
 
 
 @pytest.fixture(scope="module")

@@ -125,8 +125,8 @@ def test_the_full_report_is_sent_when_it_changes_or_the_server_lacks_it(world: W
     assert full_reports() == [True]
     assert full_reports() == [False]
     with context.opened(world.database, world.repository) as fleet:
-        found = present_health(fleet, stored(world).machine_id)
-    assert (found.health, found.parts[0].problem) == ("unhealthy", "unit web.service failed")
+        present = present_health(fleet, stored(world).machine_id)
+    assert (present.health, present.parts[0].problem) == ("unhealthy", "unit web.service failed")
 
 
 def test_no_request_follows_the_report_of_a_shutdown(world: World, sent) -> None:

@@ -69,8 +69,8 @@ class Load:
 
     def assert_nothing_is_lost(self) -> None:
         with self._node.opened() as fleet, fleet.store.read() as db:
-            found = inventory.describe(db, fleet, list(machines.get(db, self.verdicts).values()))
-        assert {one.id for one in found if one.last_failure} == set(self.verdicts)
+            rows = inventory.describe(db, fleet, list(machines.get(db, self.verdicts).values()))
+        assert {one.id for one in rows if one.last_failure} == set(self.verdicts)
         assert {one["name"] for one in self._node.ok("GET", "/groups")} >= set(self.groups)
         log = self._node.ok("GET", "/activity", limit=1000)
         assert {entry["subject"] for entry in log} >= set(self.groups)

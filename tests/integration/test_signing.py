@@ -45,12 +45,12 @@ def start_fleet(office, url):
 
 @pytest.fixture
 def office(tmp_path):
-    found = computers(tmp_path)
-    with found.server.serving() as url:
-        found.alice.log_in(found.server, url, "ship")
-        found.builder.log_in(found.server, url, "publish")
-        start_fleet(found, url)
-        yield found
+    workstations = computers(tmp_path)
+    with workstations.server.serving() as url:
+        workstations.alice.log_in(workstations.server, url, "ship")
+        workstations.builder.log_in(workstations.server, url, "publish")
+        start_fleet(workstations, url)
+        yield workstations
 
 
 def submit(builder, name, *extensions, options="", **content):

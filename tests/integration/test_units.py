@@ -55,8 +55,8 @@ def test_the_image_has_nothing_that_documents_are_warned_about(run: Run) -> None
     units = run("ls /usr/lib/systemd/system /etc/systemd/system").split()
     assert lists.UNITS.keys() & {unit.removesuffix(".service") for unit in units} == set()
     assert lists.GROUPS.keys() & run("cut -d: -f1 /etc/group").split() == set()
-    found = run(f"ls -d {' '.join(lists.PATHS)} 2>/dev/null || true")
-    assert found == "/etc/selinux"  # the settings of a library that useradd links to
+    output = run(f"ls -d {' '.join(lists.PATHS)} 2>/dev/null || true")
+    assert output == "/etc/selinux"  # the settings of a library that useradd links to
 
 
 def test_no_script_lacks_perl_and_no_link_dangles(run: Run) -> None:

@@ -50,8 +50,8 @@ def owner(tmp_path):
 def world(tmp_path, monkeypatch):
     for name in ("http_proxy", "HTTP_PROXY", "all_proxy", "ALL_PROXY"):
         monkeypatch.delenv(name, raising=False)
-    with world_at(tmp_path) as found:
-        yield found
+    with world_at(tmp_path) as opened:
+        yield opened
 
 
 def ship(world, default):

@@ -54,8 +54,8 @@ def shown(world, capsys):
 def compared(world):
     """Return the verdict and the most important part that the server has."""
     with context.opened(world.database, world.repository) as fleet:
-        found = workload.workload(fleet, world.system.text("/etc/machine-id"))
-    return found.verdict, *astuple(found.parts[0])
+        result = workload.workload(fleet, world.system.text("/etc/machine-id"))
+    return result.verdict, *astuple(result.parts[0])
 
 
 def test_what_was_already_broken_is_named_and_the_version_is_committed(world, capsys):

@@ -31,13 +31,13 @@ def places() -> dict[str, list[dict]]:
             if isinstance(part, dict):
                 yield from walk(part, place + suffix)
 
-    found: dict[str, list[dict]] = {}
+    by_place: dict[str, list[dict]] = {}
     for path, methods in document["paths"].items():
         for method, route in methods.items():
             content = route["responses"]["200"]["content"].get("application/json", {})
             for place, schema in walk(content.get("schema", {}), f"{method.upper()} {path}: "):
-                found.setdefault(place, []).append(schema)
-    return found
+                by_place.setdefault(place, []).append(schema)
+    return by_place
 
 
 if __name__ == "__main__":

@@ -67,9 +67,9 @@ def chromium() -> Iterator:
 def violations(page) -> list[str]:
     """Return what axe-core finds on a page, unless its impact is minor."""
     page.evaluate((_installed() / "axe.js").read_text())
-    found = page.evaluate("axe.run({resultTypes: ['violations']})")["violations"]
+    results = page.evaluate("axe.run({resultTypes: ['violations']})")["violations"]
     return [
         f"{one['id']} ({one['impact']}): {one['nodes'][0]['html'][:200]}"
-        for one in found
+        for one in results
         if one["impact"] != "minor"
     ]

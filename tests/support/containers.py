@@ -15,8 +15,8 @@ WEB = (
 
 
 def containers(stage: Tour) -> dict[str, dict[str, Any]]:
-    found = json.loads(stage.run("sudo proactl containers --json"))
-    return {container["name"]: container for container in found}
+    views = json.loads(stage.run("sudo proactl containers --json"))
+    return {container["name"]: container for container in views}
 
 
 def declare(stage: Tour, *items: str) -> None:

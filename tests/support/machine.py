@@ -506,8 +506,8 @@ class Machine:
             file, path = directory / "trial.cfg", self.root / "boot/grub/grubenv"
             counted = b"attempts=%d" % (int(left) - 1)
             path.write_bytes(path.read_bytes().replace(f"attempts={left}".encode(), counted))
-        found = re.search('proa_arguments="(.*)"', file.read_text()) if file.exists() else None
-        return found[1].split() if found else []
+        match = re.search('proa_arguments="(.*)"', file.read_text()) if file.exists() else None
+        return match[1].split() if match else []
 
     def _check_slot(self, slot: str) -> Release:
         """Check the slot like kernel and initrd: find the partitions of its command line."""

@@ -87,8 +87,8 @@ class Node:
         return self.ok("POST", "/tokens", name=name, scope=scope, **options)["token"]
 
     def machine(self, name: str) -> dict:
-        found = self.ok("GET", "/machines", query=name)["machines"]
-        return next(one for one in found if one["id"] == name)
+        matching = self.ok("GET", "/machines", query=name)["machines"]
+        return next(one for one in matching if one["id"] == name)
 
     def send(self, body: bytes, header: str = "") -> httpx.Response:
         headers = {report.HEADER: header} if header else {}

@@ -44,8 +44,8 @@ def sources(commit: str) -> Path:
     git = ("git", "-c", f"safe.directory={CHECKOUT}", "-C", str(CHECKOUT))
     if not shutil.which("git"):
         pytest.skip(f"needs git to get the released commit {commit}")
-    found = subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False)
-    if found.returncode:
+    result = subprocess.run([*git, "cat-file", "-e", commit], capture_output=True, check=False)
+    if result.returncode:
         pytest.skip(f"this checkout has no history with the released commit {commit}")
     target = paths.cache_dir() / "released" / commit
     with file_locks.held(target.with_suffix(".lock")):

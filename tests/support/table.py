@@ -156,8 +156,8 @@ class Table:
 
     def worse_than(self, baseline):
         """Return what one look finds worse than at the commit."""
-        found = health.worse(baseline, self.condition(), Change.TIME)
-        return {part: finding for part, finding in found.items() if finding.is_down}
+        regressions = health.worse(baseline, self.condition(), Change.TIME)
+        return {part: finding for part, finding in regressions.items() if finding.is_down}
 
     def update(self, *options):
         """Stage the newest version and reboot. Return the ID of the boot that has ended."""

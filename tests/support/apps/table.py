@@ -66,8 +66,8 @@ def running(site: Site, release: Path, home: Path) -> Iterator[Lab]:
 def assert_whole(client: ledger.Client, acknowledged: set[int]) -> None:
     """Check that a ledger has schema 1, passes its store's own check, and has lost nothing."""
     client.wait()
-    found = client.check()
-    assert (found["schema"], found["megabytes"]) == (1, MEGABYTES), found
+    report = client.check()
+    assert (report["schema"], report["megabytes"]) == (1, MEGABYTES), report
     lost = acknowledged - client.entries()
     assert acknowledged, "no write was acknowledged"
     assert not lost, f"{len(lost)} of {len(acknowledged)} writes are lost: {sorted(lost)[:5]}"
@@ -126,8 +126,8 @@ class Row:
 def row(lab: Lab, store: str, filesystem: str) -> Iterator[Row]:
     """Yield a ledger that runs on the first machine, with backups."""
     with lab.shop(WEB, f"{store}-{filesystem}", store) as shop:
-        found = shop.sudo("findmnt --noheadings --output FSTYPE --target /var/lib")
-        assert found == filesystem, found
+        actual = shop.sudo("findmnt --noheadings --output FSTYPE --target /var/lib")
+        assert actual == filesystem, actual
         shop.send(shop.project(), "--backup", f"{lab.backups}/{shop.name}")
         shop.client.wait()
         shop.client.fill(MEGABYTES)

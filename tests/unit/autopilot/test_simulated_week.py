@@ -88,7 +88,7 @@ class Week:
         assert max(published) == version
         assert {(package.name, package.version) for package in packages} <= published[version]
         for bad in (*self.builder.breaks_machine, *self.builder.breaks_build):
-            assert not any((bad.name, bad.version) in found for found in published.values())
+            assert not any((bad.name, bad.version) in releases for releases in published.values())
 
 
 def set_free_space(monkeypatch, gibibytes):

@@ -39,9 +39,9 @@ def package(name, version, source="", suite="trixie"):
 def test_the_kind_of_an_update(name, source, old, new, suite, fixes, kind):
     lock = Lock((package(name, new, source, suite), package("bash", "5.2-1")))
     before = [package(name, old, source), package("bash", "5.2-1")]
-    found = [Fix(one, source, next(iter(Urgency)), "tracker") for one in fixes]
+    all_fixes = [Fix(one, source, next(iter(Urgency)), "tracker") for one in fixes]
     expected = Update(source, old, new.split("+b")[0], kind, tuple(fixes))
-    assert updates.between(before, lock, found) == [expected]
+    assert updates.between(before, lock, all_fixes) == [expected]
 
 
 @pytest.mark.parametrize(
@@ -50,9 +50,9 @@ def test_the_kind_of_an_update(name, source, old, new, suite, fixes, kind):
 def test_a_backport_is_a_security_update_only_if_it_has_a_known_fix(fixes, kind):
     old = package("caddy", "2.11.2-1~bpo13+1", suite="trixie-backports")
     new = package("caddy", "2.11.3-1~bpo13+1", suite="trixie-backports")
-    found = [Fix(name, "caddy", Urgency.UNRATED, "changelog") for name in fixes]
+    all_fixes = [Fix(name, "caddy", Urgency.UNRATED, "changelog") for name in fixes]
     expected = Update("caddy", old.version, new.version, kind, tuple(fixes))
-    assert updates.between([old], Lock((), binaries=(new,)), found) == [expected]
+    assert updates.between([old], Lock((), binaries=(new,)), all_fixes) == [expected]
 
 
 def test_a_kernel_with_a_new_package_name_is_one_update():

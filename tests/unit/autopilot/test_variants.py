@@ -59,8 +59,8 @@ def test_the_packages_of_physical_servers_are_watched():
             (), kernels=(one("linux-image-amd64", "linux-signed-amd64"),), firmware=firmware
         )
 
-    found = updates.between(lock("1").everything, lock("2"))
-    assert [one.kind for one in found] == [
+    available = updates.between(lock("1").everything, lock("2"))
+    assert [one.kind for one in available] == [
         UpdateKind.SECURITY,
         UpdateKind.REBOOT,
         UpdateKind.REBOOT,

@@ -178,8 +178,8 @@ def test_a_patch_release_is_an_update_unless_the_old_one_is_held(builder):
     builder.release("1.34.2", "2.1.3")
     old = builder.lock(KUBERNETES)
     builder.release("1.34.3", "2.1.4")
-    found = updates.between(old.software, builder.lock(KUBERNETES, old=old))
-    assert [(update.source, update.new) for update in found] == [
+    available = updates.between(old.software, builder.lock(KUBERNETES, old=old))
+    assert [(update.source, update.new) for update in available] == [
         ("containerd-2.1", "2.1.4"),
         ("kubernetes-1.34", "1.34.3"),
     ]

@@ -133,7 +133,7 @@ class Resolver:
         return result, sorted(frozen - requested - {*request.holds})
 
     def _compromise(self, requested: Frozen, outdated: Frozen) -> Frozen:
-        """Update all that can be updated, then freeze again as much of ``requested`` as possible."""
+        """Update all that can be updated, then freeze as much of ``requested`` as possible."""
         frozen: Frozen = frozenset()
         if not self._works(frozen):
             if not self._works(outdated):

@@ -251,10 +251,10 @@ def test_the_machines_own_files_are_not_saved(path):
 
 
 def test_a_repository_must_not_be_among_the_data():
-    found = [DataPath(kind="path", name="/srv/shop", path="/srv/shop")]
-    save.check_location("/srv/shop-backups", found)
+    paths = [DataPath(kind="path", name="/srv/shop", path="/srv/shop")]
+    save.check_location("/srv/shop-backups", paths)
     with pytest.raises(AppError):
-        save.check_location("/srv/shop/backups", found)
+        save.check_location("/srv/shop/backups", paths)
 
 
 def test_a_database_is_recognised_by_its_files(tmp_path):
@@ -262,8 +262,8 @@ def test_a_database_is_recognised_by_its_files(tmp_path):
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).touch()
     (tmp_path / "docs/mysql").mkdir(parents=True)
-    found = sorted(servers.data_directories(tmp_path))
-    assert found == [tmp_path / "my", tmp_path / "pg/18/docker"]
+    directories = sorted(servers.data_directories(tmp_path))
+    assert directories == [tmp_path / "my", tmp_path / "pg/18/docker"]
 
 
 def test_rows_that_look_like_statements_are_loaded_unchanged():
@@ -278,23 +278,23 @@ def stored(time, machine, **tags):
 
 
 def test_a_machine_restores_its_own_backup_but_not_what_a_restore_has_saved():
-    found = [stored(1, "a"), stored(2, "b"), stored(3, "a", reason="before-restore")]
-    assert catalog.newest(found, "a", "a").id == "1"
+    snapshots = [stored(1, "a"), stored(2, "b"), stored(3, "a", reason="before-restore")]
+    assert catalog.newest(snapshots, "a", "a").id == "1"
 
 
 def test_an_empty_machine_restores_the_last_in_a_line_of_replacements():
-    found = [stored(1, "a"), stored(2, "b", replaces="a"), stored(3, "b", replaces="a")]
-    assert catalog.newest(found, "new", "a").id == "3"
-    found.append(stored(4, "a"))  # b was only a copy
-    assert catalog.newest(found, "new", "a").id == "4"
+    snapshots = [stored(1, "a"), stored(2, "b", replaces="a"), stored(3, "b", replaces="a")]
+    assert catalog.newest(snapshots, "new", "a").id == "3"
+    snapshots.append(stored(4, "a"))  # b was only a copy
+    assert catalog.newest(snapshots, "new", "a").id == "4"
     with pytest.raises(AppError, match="several machines"):
-        catalog.newest(found, "new", "c")
+        catalog.newest(snapshots, "new", "c")
 
 
 def test_only_old_parts_without_a_backup_are_deleted():
     parts = [stored(1, "a"), stored(2, "a"), stored(3, "b"), stored(NOW, "a")]
-    found = [*(replace(part, is_part=True) for part in parts), stored(4, "a", parts="1")]
-    assert catalog.unused_parts(found, "a", NOW) == ["2"]
+    snapshots = [*(replace(part, is_part=True) for part in parts), stored(4, "a", parts="1")]
+    assert catalog.unused_parts(snapshots, "a", NOW) == ["2"]
 
 
 def test_a_backup_that_may_be_inconsistent_is_only_the_last_resort():

@@ -156,8 +156,8 @@ def test_a_service_with_state_never_runs_twice(service, image, reason):
     ],
 )
 def test_when_a_container_is_ready_or_given_up(container, expected, elapsed, is_final):
-    found = Container(id="", name="", service="web", **container)
-    problem = readiness.of_container(found, Expectation(**expected), elapsed)
+    started = Container(id="", name="", service="web", **container)
+    problem = readiness.of_container(started, Expectation(**expected), elapsed)
     assert (problem and problem.is_final) == is_final
 
 

@@ -24,13 +24,13 @@ def listen(port):
 
 def receivers(port, listeners):
     """Return the listeners that get at least one of 40 connections."""
-    found = set()
+    accepting = set()
     for _ in range(40):
         with socket.create_connection(("127.0.0.1", port)):
             [listener], _, _ = select.select(listeners, [], [], 10)
             listener.accept()[0].close()
-            found.add(listener)
-    return found
+            accepting.add(listener)
+    return accepting
 
 
 def test_a_successor_gets_connections_only_after_the_current_proxy_has_stopped(system):

@@ -17,7 +17,7 @@ NAMES = ("a", "b", "c", "ü \n", os.fsdecode(b"\xff"))
 
 def describe(top):
     """Return all that a copy must keep."""
-    found = {}
+    entries = {}
     names_of = {}
     for path in sorted([top, *top.rglob("*")] if top.is_dir() else [top]):
         if any(parent.is_symlink() for parent in path.parents):
@@ -28,8 +28,8 @@ def describe(top):
         attributes = {} if link else {key: os.getxattr(path, key) for key in os.listxattr(path)}
         name = str(path.relative_to(top))
         first_name = names_of.setdefault(status.st_ino, name)
-        found[name] = (status.st_mode, status.st_mtime_ns, content, link, attributes, first_name)
-    return found
+        entries[name] = (status.st_mode, status.st_mtime_ns, content, link, attributes, first_name)
+    return entries
 
 
 def remove(path):

@@ -98,13 +98,13 @@ def test_only_an_unchanged_application_counts_against_the_release(machine):
     app = deployed(system)
     state = committed(system)
     machine.condition = {WEB: SICK, "check app-shop": NO_ANSWER}
-    found = watch.observe_and_save(system, state)
-    assert "shop-web-1 does not pass its health check" in found.worse
+    observed = watch.observe_and_save(system, state)
+    assert "shop-web-1 does not pass its health check" in observed.worse
 
     change(app)
-    found = watch.observe_and_save(system, state)
-    assert (found.health, found.worse) == ("unhealthy", "")
-    assert health_report.load(found.report).apps[0].health == "unhealthy"
+    observed = watch.observe_and_save(system, state)
+    assert (observed.health, observed.worse) == ("unhealthy", "")
+    assert health_report.load(observed.report).apps[0].health == "unhealthy"
 
 
 def test_a_check_during_a_switch_reports_nothing_new(machine):
@@ -153,9 +153,9 @@ def test_a_backup_is_overdue_or_has_failed(machine):
 def test_a_damaged_application_does_not_stop_update_checks(machine):
     system = machine.system()
     deployed(system).write("revisions/4.json", "{")
-    found = watch.observe_and_save(system, committed(system))
-    assert found.health == "healthy"
-    assert health_report.load(found.report).apps[0].health == "unknown"
+    observed = watch.observe_and_save(system, committed(system))
+    assert observed.health == "healthy"
+    assert health_report.load(observed.report).apps[0].health == "unknown"
 
 
 def test_the_status_has_a_line_for_each_application(machine):

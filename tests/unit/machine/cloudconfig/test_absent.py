@@ -9,10 +9,10 @@ from support.cloudconfig import plan
 
 
 def warnings_for(script):
-    found, survey = [], Survey()
-    survey.script(found.append, script)
+    messages, survey = [], Survey()
+    survey.script(messages.append, script)
     survey.finish()
-    return found
+    return messages
 
 
 @pytest.mark.parametrize(
@@ -87,8 +87,8 @@ def test_what_runs_elsewhere_or_is_brought_along_causes_no_warning(script):
     ],
 )
 def test_installers_and_the_programs_of_vendors_cause_a_warning(script, warning):
-    (found,) = warnings_for(script)
-    assert warning in found and "secret" not in found
+    (message,) = warnings_for(script)
+    assert warning in message and "secret" not in message
 
 
 @pytest.mark.parametrize(

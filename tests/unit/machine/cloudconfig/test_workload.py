@@ -25,16 +25,16 @@ def changes(body):
     return list(result.changes)
 
 
-def files(found):
-    return {one.path: one.content.decode() for one in found if isinstance(one, WriteFile)}
+def files(planned):
+    return {one.path: one.content.decode() for one in planned if isinstance(one, WriteFile)}
 
 
 def test_an_nfs_mount_enables_its_extension_and_waits_for_the_download():
-    found = changes("mounts: [['nas:/a', /a, nfs]]")
-    assert files(found) == {"/etc/proa/extensions/boot": "nfs\n"}
-    (line,) = (one for one in found if isinstance(one, MountLine))
+    planned = changes("mounts: [['nas:/a', /a, nfs]]")
+    assert files(planned) == {"/etc/proa/extensions/boot": "nfs\n"}
+    (line,) = (one for one in planned if isinstance(one, MountLine))
     assert f"x-systemd.after={DOWNLOAD}" in line.options.split(",")
-    assert found.index(CommandUnit(DOWNLOAD, "start")) < found.index(line)
+    assert planned.index(CommandUnit(DOWNLOAD, "start")) < planned.index(line)
 
 
 @pytest.mark.parametrize(
@@ -60,10 +60,10 @@ def test_only_the_units_of_an_extension_wait_for_the_final_stage():
 
 
 def test_an_update_does_not_enable_the_unit_of_an_extension_again():
-    found = changes("packages: [podman]\ncoreos: {units: [{name: podman.socket, enable: true}]}")
-    (late,) = (one for one in found if isinstance(one, EnableUnit))
+    planned = changes("packages: [podman]\ncoreos: {units: [{name: podman.socket, enable: true}]}")
+    (late,) = (one for one in planned if isinstance(one, EnableUnit))
     assert late.stage == "final"
-    assert has_made(late, found, {late.identity: fingerprint(EnableUnit("podman.socket"))})
+    assert has_made(late, planned, {late.identity: fingerprint(EnableUnit("podman.socket"))})
 
 
 def test_an_invalid_kernel_argument_rejects_the_document():
@@ -73,17 +73,17 @@ def test_an_invalid_kernel_argument_rejects_the_document():
 
 
 def test_the_reboot_manager_looks_after_kernel_arguments():
-    found = changes("proa: {kernel_arguments: {should_exist: [nosmt]}}")
-    assert files(found) == {"/etc/proa/kernel-arguments/boot": "nosmt\n"}
-    assert found[-1] == CommandUnit("proa-kernel-arguments.service", "start")
+    planned = changes("proa: {kernel_arguments: {should_exist: [nosmt]}}")
+    assert files(planned) == {"/etc/proa/kernel-arguments/boot": "nosmt\n"}
+    assert planned[-1] == CommandUnit("proa-kernel-arguments.service", "start")
 
 
 def test_kubernetes_enables_its_extension_but_does_not_undo_an_upgrade():
     cluster = f"cluster: {{join: 'http://192.0.2.1/v1/join/a#{'s' * 43}'}}"
-    found = changes(f"proa: {{{cluster}, kubernetes: {{version: '1.34'}}}}")
+    planned = changes(f"proa: {{{cluster}, kubernetes: {{version: '1.34'}}}}")
     extension = WriteFile("/etc/proa/extensions/kubernetes", b"kubernetes-1-34\n", overwrite=False)
-    assert found.index(extension) < found.index(CommandUnit(DOWNLOAD, "start"))
-    assert 'NETWORK="vxlan"' in files(found)["/etc/proa/kubernetes.conf"]
+    assert planned.index(extension) < planned.index(CommandUnit(DOWNLOAD, "start"))
+    assert 'NETWORK="vxlan"' in files(planned)["/etc/proa/kubernetes.conf"]
 
 
 @pytest.mark.parametrize(

@@ -77,19 +77,19 @@ def test_a_reason_lacks_what_it_quotes(reason: str, shown: str) -> None:
 
 def test_started_reboots_are_reported_unless_their_keys_are_invalid() -> None:
     keys = {"b": {"since": 20}, "a": {"since": 10}, "c": {"since": "x"}, "d e": {"since": 5}}
-    found = summary.of_reboots(entries(turns.STARTED, keys))
-    assert found == [Reboot("a", 10), Reboot("b", 20)]
+    reboots = summary.of_reboots(entries(turns.STARTED, keys))
+    assert reboots == [Reboot("a", 10), Reboot("b", 20)]
 
 
 def test_the_report_of_a_large_cluster_fits_and_keeps_the_members_and_the_problems() -> None:
     names = [f"{number:063}" for number in range(300)]
-    found = [MachineHealth(name, "client") for name in names]
-    found += [MachineHealth("y", "client", "does not answer"), MachineHealth("z", "leader")]
+    states = [MachineHealth(name, "client") for name in names]
+    states += [MachineHealth("y", "client", "does not answer"), MachineHealth("z", "leader")]
     place = {"address": ":".join(["fd00"] * 8), "port": 65535}
     announced = {f"{one}/{machine}:1": place for one in names[:60] for machine in names[:30]}
     failed = {"machine": "x" * 500, "reason": "\\" * 500}
     groups = {f"{name}/{kind}/1": failed for name in names for kind in ("versions", "failed")}
-    health = summary.of_health(Health(found, True, ["NOSPACE on z"] * 20))
+    health = summary.of_health(Health(states, True, ["NOSPACE on z"] * 20))
     whole = replace(
         health,
         services=summary.of_services(entries(services.SERVICES, announced)),

@@ -24,28 +24,28 @@ def listings(draw):
     return files
 
 
-def after_each_step(wanted, found):
-    found = dict(found)
-    for step in esp.steps(wanted, found):
-        content = found.pop(step.old) if step.old else wanted[step.new]
+def after_each_step(wanted, present):
+    present = dict(present)
+    for step in esp.steps(wanted, present):
+        content = present.pop(step.old) if step.old else wanted[step.new]
         if step.new:
-            found[step.new] = content
-        yield found
+            present[step.new] = content
+        yield present
 
 
 @given(listings(), listings() | st.just({}))
 def test_the_copy_ends_equal_and_is_never_mixed(wanted, start):
-    found = start
-    for found in after_each_step(wanted, start):
-        kernels = [slot for slot in "ab" if f"proa/{slot}/vmlinuz" in found]
+    present = start
+    for present in after_each_step(wanted, start):
+        kernels = [slot for slot in "ab" if f"proa/{slot}/vmlinuz" in present]
         for slot in kernels:
-            assert len({found[f"proa/{slot}/{name}"].split()[0] for name in GRUB}) == 1
-        if "EFI/BOOT/BOOTX64.EFI" in found:
-            assert any(name.startswith("EFI/Linux/") for name in found)
+            assert len({present[f"proa/{slot}/{name}"].split()[0] for name in GRUB}) == 1
+        if "EFI/BOOT/BOOTX64.EFI" in present:
+            assert any(name.startswith("EFI/Linux/") for name in present)
         if start and all(f"proa/{slot}/vmlinuz" in wanted for slot in "ab"):
             assert kernels
-    assert found == wanted
-    assert esp.steps(wanted, found) == []
+    assert present == wanted
+    assert esp.steps(wanted, present) == []
 
 
 def test_a_counted_try_is_a_rename():
@@ -75,6 +75,6 @@ def test_a_slot_can_be_left_out_and_large_files_are_copied_once(tmp_path):
 
 
 def test_a_slot_keeps_its_kernel_while_it_gets_kernel_arguments():
-    found = {"proa/a/vmlinuz": 1, "proa/a/cmdline.cfg": 1}
-    wanted = {**found, "proa/a/cmdline.cfg": 2, "proa/a/trial.cfg": 1}
-    assert not any(step.old for step in esp.steps(wanted, found))
+    present = {"proa/a/vmlinuz": 1, "proa/a/cmdline.cfg": 1}
+    wanted = {**present, "proa/a/cmdline.cfg": 2, "proa/a/trial.cfg": 1}
+    assert not any(step.old for step in esp.steps(wanted, present))

@@ -9,10 +9,10 @@ from proa.machine.health import addresses
 from proa.machine.system.machine import Completed, System
 
 
-def link(name: str, *found: tuple[str, dict]) -> dict:
+def link(name: str, *pairs: tuple[str, dict]) -> dict:
     entries = [
         {"family": "inet6" if ":" in local else "inet", "local": local, "scope": "global", **more}
-        for local, more in found
+        for local, more in pairs
     ]
     return {"ifname": name, "addr_info": entries}
 

@@ -57,6 +57,6 @@ def test_real_sockets_are_found_except_those_of_clients(tmp_path):
     ):
         client.bind(("127.0.0.1", 0))
         ports = [f"{bound.getsockname()[1]}/tcp" for bound in (server, private)]
-        found = {listener.port for listener in sockets.listeners(tmp_path)}
-        assert ports[0] in found
-        assert not {ports[1], f"{client.getsockname()[1]}/udp"} & found
+        listening = {listener.port for listener in sockets.listeners(tmp_path)}
+        assert ports[0] in listening
+        assert not {ports[1], f"{client.getsockname()[1]}/udp"} & listening

@@ -58,11 +58,11 @@ class Machine:
 
     def entries(self):
         """Return the entries in boot order. There must be no others."""
-        found = [
+        ordered = [
             self.read(f"Boot{n:04X}") for (n,) in struct.iter_unpack("<H", self.read("BootOrder"))
         ]
-        assert len(found) == len(list(self.variables.glob("Boot0*")))
-        return found
+        assert len(ordered) == len(list(self.variables.glob("Boot0*")))
+        return ordered
 
     def labels(self):
         return [one[6:].decode("utf-16-le", "replace").split("\0")[0] for one in self.entries()]

@@ -84,23 +84,23 @@ class Target:
     def install(self, *keep: str, mirror: disk.Disk | None = None) -> None:
         urls = {name: [f"{MIRROR}{name}"] for name in self.release.content}
         release = stage.Release(self.release.manifest, urls)
-        found = disk.describe(self.system, Path("/dev/vda"))
+        described = disk.describe(self.system, Path("/dev/vda"))
         quiet, layout = (lambda _: None, lambda *_: None), root.Layout(mirror)
-        write.install(self.system, found, release, SEED, *quiet, keep=keep, layout=layout)
+        write.install(self.system, described, release, SEED, *quiet, keep=keep, layout=layout)
 
     def check(self) -> bool:
         """Return whether the new system boots. It must be complete, and so must an old one."""
-        found = self.path.read_bytes()
-        if found[START : START + MIB] == self.image[START : START + MIB]:
-            assert found[:512] + found[START:END] == self.image[:512] + self.image[START:END]
-            new, release = (table_of(disk) for disk in (found, self.image))
+        content = self.path.read_bytes()
+        if content[START : START + MIB] == self.image[START : START + MIB]:
+            assert content[:512] + content[START:END] == self.image[:512] + self.image[START:END]
+            new, release = (table_of(disk) for disk in (content, self.image))
             assert new.intact
             assert new.table.with_uuids({1: release.table.entries()[0].uuid}).array == (
                 release.table.array
             )
             return True
-        if found[: 2 * MIB] == OLD * 2 * MIB:
-            assert found == OLD * len(self.image)
+        if content[: 2 * MIB] == OLD * 2 * MIB:
+            assert content == OLD * len(self.image)
         return False
 
 
@@ -157,11 +157,11 @@ def test_partitions_behind_the_system_can_stay(target: Target) -> None:
     with pytest.raises(MachineError, match="cannot keep usr-a"):
         target.install("usr-a")
     target.install("data")
-    found = target.path.read_bytes()
-    new = gpt.load(lambda at, size: found[at : at + size], size)
+    content = target.path.read_bytes()
+    new = gpt.load(lambda at, size: content[at : at + size], size)
     assert new.intact
     assert [entry.name for entry in new.table.entries()] == [*LABELS, "data"]
-    assert found[20 * MIB :].startswith(b"precious")
+    assert content[20 * MIB :].startswith(b"precious")
 
 
 def test_the_installer_copies_usr_from_the_system_in_memory(

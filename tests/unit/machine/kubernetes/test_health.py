@@ -42,11 +42,11 @@ def ended(document, phase="Failed"):
 
 def condition(*pods, is_ready=True, is_current=True, running=("c1",)):
     node = {"status": {"conditions": ready(is_ready)}}
-    found = {NODE: health.of_node(node, is_current=is_current)}
+    findings = {NODE: health.of_node(node, is_current=is_current)}
     for document in pods:
         if finding := health.of_pod(document, running, now=BOOTED + 100, booted=BOOTED):
-            found[health.part_of(document)] = finding
-    return found
+            findings[health.part_of(document)] = finding
+    return findings
 
 
 WEB = pod("web")

@@ -24,15 +24,15 @@ def with_file(root, text):
 
 
 def test_the_owners_settings_are_merged_into_those_of_proa(tmp_path):
-    found = with_file(
+    by_kind = with_file(
         tmp_path,
         "kind: KubeletConfiguration\nmaxPods: 200\n---\n"
         "kind: ClusterConfiguration\n"
         "apiServer: {extraArgs: [{name: profiling, value: 'true'}, {name: v, value: '2'}]}\n---\n",
     )
-    assert found["KubeletConfiguration"]["maxPods"] == 200
-    assert found["KubeletConfiguration"]["clusterDNS"] == ["10.96.0.10"]
-    options = found["ClusterConfiguration"]["apiServer"]["extraArgs"]
+    assert by_kind["KubeletConfiguration"]["maxPods"] == 200
+    assert by_kind["KubeletConfiguration"]["clusterDNS"] == ["10.96.0.10"]
+    options = by_kind["ClusterConfiguration"]["apiServer"]["extraArgs"]
     assert [tuple(option.values()) for option in options] == [
         ("etcd-servers", "https://127.0.0.1:2479"),
         ("profiling", "true"),
@@ -42,8 +42,8 @@ def test_the_owners_settings_are_merged_into_those_of_proa(tmp_path):
 
 def test_entries_without_a_name_are_appended(tmp_path):
     tainted = "kind: KubeletConfiguration\nregisterWithTaints: [{key: %s}]\n---\n"
-    found = with_file(tmp_path, tainted % "a" + tainted % "b")
-    assert found["KubeletConfiguration"]["registerWithTaints"] == [{"key": "a"}, {"key": "b"}]
+    by_kind = with_file(tmp_path, tainted % "a" + tainted % "b")
+    assert by_kind["KubeletConfiguration"]["registerWithTaints"] == [{"key": "a"}, {"key": "b"}]
 
 
 def test_an_empty_key_changes_nothing(tmp_path):
@@ -51,13 +51,15 @@ def test_an_empty_key_changes_nothing(tmp_path):
 
 
 def test_kubelet_gets_the_domain_of_the_cluster(tmp_path):
-    found = with_file(tmp_path, "kind: ClusterConfiguration\nnetworking: {dnsDomain: k8s.example}")
-    assert found["KubeletConfiguration"]["clusterDomain"] == "k8s.example"
+    by_kind = with_file(
+        tmp_path, "kind: ClusterConfiguration\nnetworking: {dnsDomain: k8s.example}"
+    )
+    assert by_kind["KubeletConfiguration"]["clusterDomain"] == "k8s.example"
 
 
 def test_the_owners_name_server_replaces_coredns(tmp_path):
-    found = with_file(tmp_path, "kind: KubeletConfiguration\nclusterDNS: [169.254.20.10]")
-    assert found["KubeletConfiguration"]["clusterDNS"] == ["169.254.20.10"]
+    by_kind = with_file(tmp_path, "kind: KubeletConfiguration\nclusterDNS: [169.254.20.10]")
+    assert by_kind["KubeletConfiguration"]["clusterDNS"] == ["169.254.20.10"]
 
 
 @pytest.mark.parametrize(

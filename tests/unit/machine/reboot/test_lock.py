@@ -62,12 +62,12 @@ class Model:
         return cast(tuple[list[dict[str, KeyValue]], int], await self._call(work))
 
     def _found(self, wanted: Range) -> dict[str, KeyValue]:
-        found = {
+        matching = {
             key: entry
             for key, (entry, _) in sorted(self.keys.items(), key=lambda item: item[1][0].created)
             if (key == wanted.prefix if wanted.single else key.startswith(wanted.prefix))
         }
-        return dict(list(found.items())[: wanted.first or None])
+        return dict(list(matching.items())[: wanted.first or None])
 
     async def replace(self, key: str, value: str, changed: int, lease: int = 0) -> bool:
         return await self.move(key, changed, key, value, lease)
@@ -88,12 +88,12 @@ class Model:
 
     async def delete(self, key: str, changed: int) -> bool:
         def work() -> bool:
-            found = key in self.keys
-            if found and self.compares:
-                found = self.keys[key][0].changed == changed
-            if found:
+            matches = key in self.keys
+            if matches and self.compares:
+                matches = self.keys[key][0].changed == changed
+            if matches:
                 del self.keys[key]
-            return found
+            return matches
 
         return cast(bool, await self._call(work))
 

@@ -298,9 +298,9 @@ def test_a_machine_uses_the_etcd_of_coreos_etcd2(machine: Machine) -> None:
         drop_in.write_text("".join(f'Environment="{line}"\n' for line in lines))
     (machine.root / "etc/machine-id").write_text("0123\n")
     assert configure(machine, REBOOT_STRATEGY="best-effort").reboot_strategy == "etcd-lock"
-    found = access.find(machine.system())
-    assert found.urls == ["http://127.0.0.1:2379", "http://203.0.113.2:2379"]
-    assert (found.name, found.member) == ("0123", "0123")
+    etcd_access = access.find(machine.system())
+    assert etcd_access.urls == ["http://127.0.0.1:2379", "http://203.0.113.2:2379"]
+    assert (etcd_access.name, etcd_access.member) == ("0123", "0123")
     drop_in.write_text('Environment="LOCKSMITHD_ENDPOINT=http://10.0.0.7:2379"\n')
     assert access.find(machine.system()).urls == ["http://10.0.0.7:2379"]
 
@@ -315,8 +315,8 @@ def test_the_drop_ins_of_the_owner_override_the_cloud_config(machine):
     }.items():
         (machine.root / path).parent.mkdir(parents=True, exist_ok=True)
         (machine.root / path).write_text(text)
-    found = access.find(machine.system())
-    assert (found.member, found.urls) == ("web", ["http://db:2379"])
+    etcd_access = access.find(machine.system())
+    assert (etcd_access.member, etcd_access.urls) == ("web", ["http://db:2379"])
 
 
 @pytest.mark.parametrize(

@@ -173,8 +173,8 @@ def test_nothing_changes_if_containers_cannot_keep_running(host, command, answer
 
 def test_a_version_that_would_leave_containers_an_old_etc_needs_a_reboot(host):
     mount = {"Type": "bind", "Source": "/etc/app", "Destination": "/app", "RW": True}
-    found = {"Name": "/web", "State": {"Running": True}, "Mounts": [mount]}
-    host.answers["docker container inspect"] = json.dumps(found)
+    inspected = {"Name": "/web", "State": {"Running": True}, "Mounts": [mount]}
+    host.answers["docker container inspect"] = json.dumps(inspected)
     quiet.prepare(host.system)
     host.other_version.pop()
     with pytest.raises(MachineError, match="web uses /etc/app"):
@@ -229,8 +229,8 @@ def test_units_that_cannot_be_listed_are_not_left_without_a_drop_in(host, comman
 
 def test_a_container_of_a_unit_is_restarted_by_its_unit(host, monkeypatch):
     monkeypatch.setattr(containers.volumes, "renew", lambda *_: False)
-    found = {"State": {"Running": True, "Pid": 8}, "Mounts": []}
-    lines = (json.dumps(found | {"Name": name}) for name in ("/web", "/db"))
+    inspected = {"State": {"Running": True, "Pid": 8}, "Mounts": []}
+    lines = (json.dumps(inspected | {"Name": name}) for name in ("/web", "/db"))
     host.answers["docker container inspect"] = "\n".join(lines)
     containers.renew_volumes(host.system)
     assert host.commands[-2:] == ["systemctl restart web.service", "docker restart db"]

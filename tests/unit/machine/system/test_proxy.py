@@ -239,8 +239,8 @@ def test_the_updaters_drop_in_serves_other_programs_that_need_it(serve, tmp_path
 
 
 def test_the_zone_of_an_address_reaches_the_resolver(serve, monkeypatch):
-    found = {"fe80::1%enP1": socket.getaddrinfo("127.0.0.1", serve().server_port, 0, 1)}
-    monkeypatch.setattr(socket, "getaddrinfo", lambda host, *_: found[host])
+    addresses = {"fe80::1%enP1": socket.getaddrinfo("127.0.0.1", serve().server_port, 0, 1)}
+    monkeypatch.setattr(socket, "getaddrinfo", lambda host, *_: addresses[host])
     assert fetch("http://[fe80::1%25enP1]/") == fetch("http://[fe80::1%enP1]/") == LARGE
 
 
@@ -252,8 +252,10 @@ def test_a_silent_address_leaves_time_for_the_next_one(serve, monkeypatch):
         socket.create_connection(silent.getsockname()),
     ):
         ports = (silent.getsockname()[1], server.server_port)
-        found = [socket.getaddrinfo("127.0.0.1", port, 0, socket.SOCK_STREAM)[0] for port in ports]
-        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: found)
+        addresses = [
+            socket.getaddrinfo("127.0.0.1", port, 0, socket.SOCK_STREAM)[0] for port in ports
+        ]
+        monkeypatch.setattr(socket, "getaddrinfo", lambda *_: addresses)
         with http.request("GET", server.named, seconds=3) as response:
             assert response.read(len(LARGE)) == LARGE
 

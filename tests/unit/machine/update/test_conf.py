@@ -40,9 +40,9 @@ def read(root, files):
     ],
 )
 def test_a_file_as_people_save_it_gives_the_same_settings(tmp_path, saved):
-    found = read(tmp_path, {OWN: saved})
-    assert found == read(tmp_path, {OWN: CLEAN})
-    assert (found.group, found.reboots, found.warnings) == ("web", False, ())
+    loaded = read(tmp_path, {OWN: saved})
+    assert loaded == read(tmp_path, {OWN: CLEAN})
+    assert (loaded.group, loaded.reboots, loaded.warnings) == ("web", False, ())
 
 
 @pytest.mark.parametrize(
@@ -59,10 +59,10 @@ def test_a_file_as_people_save_it_gives_the_same_settings(tmp_path, saved):
     ],
 )
 def test_a_line_without_effect_gets_a_warning_without_secrets(tmp_path, line, warning):
-    (found,) = conf.check(OWN, line.encode())
-    assert warning in found
-    assert "secret" not in found
-    assert read(tmp_path, {OWN: line}).warnings == (f"{OWN}: {found}",)
+    (message,) = conf.check(OWN, line.encode())
+    assert warning in message
+    assert "secret" not in message
+    assert read(tmp_path, {OWN: line}).warnings == (f"{OWN}: {message}",)
 
 
 @pytest.mark.parametrize(
@@ -77,14 +77,14 @@ def test_a_line_without_effect_gets_a_warning_without_secrets(tmp_path, line, wa
     ],
 )
 def test_a_window_applies_wherever_locksmith_found_it(tmp_path, files):
-    found = read(tmp_path, files)
-    assert (found.reboot_windows, found.warnings) == ((settings.Window("Thu 23:00", 3600),), ())
+    loaded = read(tmp_path, files)
+    assert (loaded.reboot_windows, loaded.warnings) == ((settings.Window("Thu 23:00", 3600),), ())
 
 
 def test_flatcars_file_sets_the_strategy_but_not_the_group(tmp_path):
-    found = read(tmp_path, {"/etc/flatcar/update.conf": "GROUP=lts\nREBOOT_STRATEGY=off\n"})
-    assert (found.group, found.reboots) == ("stable", False)
-    assert "GROUP has no effect here" in found.warnings[0]
+    loaded = read(tmp_path, {"/etc/flatcar/update.conf": "GROUP=lts\nREBOOT_STRATEGY=off\n"})
+    assert (loaded.group, loaded.reboots) == ("stable", False)
+    assert "GROUP has no effect here" in loaded.warnings[0]
 
 
 def test_masking_locksmithd_gets_a_warning(tmp_path):
@@ -124,5 +124,5 @@ def test_any_bytes_can_be_checked(key, value):
     ],
 )
 def test_settings_in_a_document_get_the_same_warnings(body, warning):
-    (found,) = problems_of(body)
-    assert warning in found
+    (problem,) = problems_of(body)
+    assert warning in problem

@@ -82,9 +82,9 @@ def test_only_machines_of_a_cluster_reboot_in_turn_by_default(
     ],
 )
 def test_reboot_windows(tmp_path: Path, text: str, windows: list[tuple[str, float]]) -> None:
-    found = settings(tmp_path, old=text)
-    assert found.reboot_windows == tuple(config.Window(*window) for window in windows)
-    assert found.warnings == ()
+    loaded = settings(tmp_path, old=text)
+    assert loaded.reboot_windows == tuple(config.Window(*window) for window in windows)
+    assert loaded.warnings == ()
 
 
 @pytest.mark.parametrize(
@@ -100,9 +100,9 @@ def test_reboot_windows(tmp_path: Path, text: str, windows: list[tuple[str, floa
     ],
 )
 def test_a_machine_with_an_invalid_window_does_not_reboot(tmp_path: Path, text: str) -> None:
-    found = settings(tmp_path, own=text)
-    assert found.reboot_problem
-    assert found.warnings == (f"{found.reboot_problem}; the machine does not reboot by itself",)
+    loaded = settings(tmp_path, own=text)
+    assert loaded.reboot_problem
+    assert loaded.warnings == (f"{loaded.reboot_problem}; the machine does not reboot by itself",)
 
 
 UNIT = Path(__file__).parents[4] / "os/rootfs/usr/lib/systemd/system/proa-update.service"
@@ -133,9 +133,9 @@ def test_a_machine_from_the_first_release_keeps_waiting_for_its_owner(tmp_path, 
     kept.parent.mkdir(parents=True)
     kept.touch()
     (tmp_path / "etc/proa/update.conf").write_text(f"REBOOT_STRATEGY={strategy}\n")
-    found = settings(tmp_path)
-    assert not found.reboots
-    assert "delete /etc/proa/kept-defaults/reboots" in found.warnings[0]
+    loaded = settings(tmp_path)
+    assert not loaded.reboots
+    assert "delete /etc/proa/kept-defaults/reboots" in loaded.warnings[0]
     kept.unlink()
     assert settings(tmp_path).reboots
 

@@ -117,15 +117,15 @@ def machine(tmp_path: Path) -> Machine:
 def test_a_new_problem_must_last_a_few_seconds(machine: Machine) -> None:
     machine.failed_units = "web.service loaded failed failed Web\n"
     recovering = replace(machine.system(), sleep=lambda _: setattr(machine, "failed_units", ""))
-    found = watch.observe_and_save(recovering, COMMITTED)
-    assert (found.health, found.worse) == ("healthy", "")
+    observed = watch.observe_and_save(recovering, COMMITTED)
+    assert (observed.health, observed.worse) == ("healthy", "")
 
     machine.failed_units = "web.service loaded failed failed Web\n"
-    found = watch.observe_and_save(machine.system(), COMMITTED)
-    assert (found.health, found.worse) == ("unhealthy", "unit web.service failed")
+    observed = watch.observe_and_save(machine.system(), COMMITTED)
+    assert (observed.health, observed.worse) == ("unhealthy", "unit web.service failed")
 
     started = machine.now
-    assert watch.observe_and_save(machine.system(), COMMITTED) == found
+    assert watch.observe_and_save(machine.system(), COMMITTED) == observed
     assert machine.now == started
 
 
@@ -142,9 +142,9 @@ def test_health_that_cannot_be_read_is_unknown(machine: Machine) -> None:
         raise MachineError(Code.UNEXPECTED, "a process died")
 
     assert watch.observe_and_save(machine.system(), COMMITTED).health == "healthy"
-    found = watch.observe_and_save(replace(machine.system(), apart=dies), COMMITTED)
-    assert (found.health, found.report) == ("unknown", "")
-    assert found.worse == "cannot check the machine's health: a process died"
+    observed = watch.observe_and_save(replace(machine.system(), apart=dies), COMMITTED)
+    assert (observed.health, observed.report) == ("unknown", "")
+    assert observed.worse == "cannot check the machine's health: a process died"
 
 
 @pytest.mark.parametrize(

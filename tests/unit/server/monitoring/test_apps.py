@@ -80,13 +80,13 @@ def test_pages_have_each_machine_once_and_problems_first(server):
     report_apps(server, "m1", SHOP, WIKI)
     report_apps(server, "m2", SHOP)
     report_apps(server, "m10", BROKEN, WIKI)
-    found = []
+    rows = []
     after = ""
     while after is not None:
         page = apps.list_app_instances(server.context, after=after, limit=2)
-        found += [f"{instance.name} {instance.machine_id}" for instance in page.instances]
+        rows += [f"{instance.name} {instance.machine_id}" for instance in page.instances]
         after = page.next
-    assert found == ["shop m10", "shop m1", "shop m2", "wiki m1", "wiki m10"]
+    assert rows == ["shop m10", "shop m1", "shop m2", "wiki m1", "wiki m10"]
     assert page.total == 5
     with pytest.raises(UserError, match="position"):
         apps.list_app_instances(server.context, after="W10=")

@@ -60,8 +60,8 @@ def told(chat):
 
 
 def webhook_problems(server):
-    found = problems.list_problems(server.context)
-    return [issue.text for issue in found if issue.kind is IssueKind.WEBHOOK_FAILING]
+    issues = problems.list_problems(server.context)
+    return [issue.text for issue in issues if issue.kind is IssueKind.WEBHOOK_FAILING]
 
 
 ALPHA, BETA = "machines-unhealthy/alpha", "machines-unhealthy/beta"

@@ -18,8 +18,12 @@ def test_nothing_is_wrong_with_a_healthy_fleet_in_a_rollout(server, join):
     join(3)
     fleet.reported_cluster(server.context)
     rollouts.start_rollout(server.context, "alpha", "1.1.0")
-    found = status.fleet_status(server.context)
-    assert (found.level, found.sentence, found.machines) == ("good", "Nothing is wrong.", 3)
+    fleet_status = status.fleet_status(server.context)
+    assert (fleet_status.level, fleet_status.sentence, fleet_status.machines) == (
+        "good",
+        "Nothing is wrong.",
+        3,
+    )
 
 
 def test_a_stopped_rollout_comes_first_and_its_failures_are_not_repeated(server, join):

@@ -32,9 +32,9 @@ def test_each_kind_of_verdict_replaces_the_workload_of_the_one_before(update_ser
         ("good", "1.1.0", good, Part("container a", "healthy", "healthy", "", False)),
     ):
         update_server.ask(app(version=version, events=(event, event, Event(13, 1))))
-        found = workload(update_server.context, "m1")
-        assert (found.verdict, found.version, found.omitted) == (verdict, "1.1.0", 0)
-        assert (found.parts[0], len(found.parts)) == (first, 2)
+        result = workload(update_server.context, "m1")
+        assert (result.verdict, result.version, result.omitted) == (verdict, "1.1.0", 0)
+        assert (result.parts[0], len(result.parts)) == (first, 2)
     with update_server.store.read() as db:
         assert sum(map(bool, db.execute(sa.select(tables.event.c.compared)).scalars())) == 1
 

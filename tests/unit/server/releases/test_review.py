@@ -32,13 +32,13 @@ def compare(new, old=None):
     ],
 )
 def test_a_changed_input_is_a_warning(inputs, warning):
-    (found,) = compare(replace(NEW, inputs=INPUTS | inputs)).warnings
-    assert warning in found
+    (message,) = compare(replace(NEW, inputs=INPUTS | inputs)).warnings
+    assert warning in message
 
 
 def test_new_package_lists_are_no_warning_and_need_no_reboot():
-    found = compare(replace(NEW, inputs=INPUTS | {"index trixie": "b"}))
-    assert (found.warnings, found.start.kind) == ((), "quiet")
+    comparison = compare(replace(NEW, inputs=INPUTS | {"index trixie": "b"}))
+    assert (comparison.warnings, comparison.start.kind) == ((), "quiet")
 
 
 def test_a_new_initrd_needs_a_reboot_and_a_new_recipe_may():
@@ -47,8 +47,8 @@ def test_a_new_initrd_needs_a_reboot_and_a_new_recipe_may():
 
 
 def test_a_foreign_root_is_a_warning_also_in_the_first_release():
-    (found,) = compare(replace(NEW, inputs={"trusted root": "foreign"}), {}).warnings
-    assert "NOT ONE OF YOURS" in found
+    (message,) = compare(replace(NEW, inputs={"trusted root": "foreign"}), {}).warnings
+    assert "NOT ONE OF YOURS" in message
 
 
 def test_a_removed_extension_is_a_warning():

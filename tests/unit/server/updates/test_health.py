@@ -60,17 +60,21 @@ def stored_reports(server) -> int:
 def test_a_report_is_kept_until_the_next_one(server):
     assert not server.ask(check()).send_health
     assert not server.ask(check(full=False)).send_health
-    found = present_health(server.context, "m1")
-    assert (found.health, found.parts) == ("healthy", list(REPORT.parts))
-    assert (found.kernel, found.booted_at) == ("6.12.1-amd64", "2026-01-01T00:00:00Z")
+    present = present_health(server.context, "m1")
+    assert (present.health, present.parts) == ("healthy", list(REPORT.parts))
+    assert (present.kernel, present.booted_at) == ("6.12.1-amd64", "2026-01-01T00:00:00Z")
     assert server.stored("m1").address == "192.0.2.7"
 
     server.seconds += 60
     server.ask(check(DOWN))
     server.ask(app(update_check=False, events=(Event(13, 1),)))
-    found = present_health(server.context, "m1")
-    assert (found.health, found.problem, found.parts[0].state) == ("unhealthy", DOWN, "broken")
-    assert found.since == found.reported_at == "2026-01-02T03:05:05Z"
+    present = present_health(server.context, "m1")
+    assert (present.health, present.problem, present.parts[0].state) == (
+        "unhealthy",
+        DOWN,
+        "broken",
+    )
+    assert present.since == present.reported_at == "2026-01-02T03:05:05Z"
 
     machines.remove_machines(server.context, ["m1"])
     assert stored_reports(server) == 0
@@ -98,8 +102,8 @@ def test_a_check_with_a_known_digest_needs_no_more_statements_than_one_without_h
 def test_the_server_asks_for_a_report_that_it_lacks_and_shows_no_outdated_one(server):
     server.ask(check())
     assert server.ask(check(DOWN, full=False)).send_health
-    found = present_health(server.context, "m1")
-    assert (found.health, found.problem, found.parts) == ("unhealthy", DOWN, [])
+    present = present_health(server.context, "m1")
+    assert (present.health, present.problem, present.parts) == ("unhealthy", DOWN, [])
     assert not server.ask(check(DOWN)).send_health
 
 
@@ -117,8 +121,8 @@ def test_nobody_else_can_report_the_health_of_an_enrolled_machine(server):
     server.ask(check(), server.signature("m1"))
     machines.approve_all(server.context)
     assert not server.ask(check(DOWN)).send_health
-    found = present_health(server.context, "m1")
-    assert (found.health, found.parts) == ("healthy", list(REPORT.parts))
+    present = present_health(server.context, "m1")
+    assert (present.health, present.parts) == ("healthy", list(REPORT.parts))
 
 
 def test_changes_are_logged_also_across_a_reboot(server):
@@ -143,8 +147,8 @@ def test_a_flapping_workload_is_logged_again_when_it_is_steady(server):
 def test_an_earlier_release_is_unhealthy_only_while_something_is_worse(server):
     server.ask(check())
     server.ask(app(worse=DOWN))
-    found = present_health(server.context, "m1")
-    assert (found.health, found.problem, found.parts) == ("unhealthy", DOWN, [])
+    present = present_health(server.context, "m1")
+    assert (present.health, present.problem, present.parts) == ("unhealthy", DOWN, [])
     server.ask(app())
     assert (server.stored("m1").health, server.stored("m1").address) == ("", "")
 
@@ -170,8 +174,8 @@ def test_an_invalid_report_is_ignored_and_not_asked_for_again(server):
     for text in texts + [json.dumps(valid | change) for change in changes]:
         server.ask(check())
         assert not server.ask(check(text=text)).send_health
-        found = present_health(server.context, "m1")
-        assert (found.health, found.reported_at, found.addresses) == ("healthy", "", [])
+        present = present_health(server.context, "m1")
+        assert (present.health, present.reported_at, present.addresses) == ("healthy", "", [])
 
 
 def test_a_large_report_is_cut_after_its_first_parts():
@@ -184,6 +188,6 @@ def test_a_large_report_is_cut_after_its_first_parts():
 def test_a_simulated_machine_reports_its_health(update_server, join):
     (machine,) = join(1, failing="1.0.0", late_failure_rate=1)
     update_server.run(900, step=300)
-    found = present_health(update_server.context, machine.name)
-    assert (found.health, found.parts[0].problem) == ("unhealthy", simulated_machine.WORSE)
-    assert found.addresses == ["10.0.0.1"]
+    present = present_health(update_server.context, machine.name)
+    assert (present.health, present.parts[0].problem) == ("unhealthy", simulated_machine.WORSE)
+    assert present.addresses == ["10.0.0.1"]

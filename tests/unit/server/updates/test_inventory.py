@@ -60,11 +60,11 @@ def test_pages_have_each_machine_once_and_in_order(update_server, query):
         version = random.choice(["1.0.0", "1.1.0"])
         update_server.ask(app(str(number), version, track=group, machine_alias=alias))
         expected.append((group, alias, str(number)))
-    found, after = [], ""
+    rows, after = [], ""
     while after is not None:
         page = inventory.list_machines(update_server.context, query=query, after=after, limit=7)
-        found, after = found + [(one.group, one.alias, one.id) for one in page.machines], page.next
-    assert found == sorted(expected)
+        rows, after = rows + [(one.group, one.alias, one.id) for one in page.machines], page.next
+    assert rows == sorted(expected)
 
 
 @pytest.mark.parametrize("after", ["x", "bnVsbA==", "WzEsMiwzXQ==", "ü"])
@@ -110,13 +110,13 @@ def change(server, *ids, **fields):
 
 def names(server, **options):
     """Return the names on all pages, which have two machines each."""
-    found = []
+    result = []
     after = ""
     while after is not None:
         page = inventory.list_machines(server.context, after=after, limit=2, **options)
-        found += [machine.alias or machine.id for machine in page.machines]
+        result += [machine.alias or machine.id for machine in page.machines]
         after = page.next
-    return found
+    return result
 
 
 @pytest.fixture

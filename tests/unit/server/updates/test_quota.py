@@ -39,8 +39,8 @@ def rows(server, table):
         return db.execute(table.select()).all()
 
 
-def size(found):
-    return sum(len(str(value).encode()) for row in found for value in row)
+def size(stored_rows):
+    return sum(len(str(value).encode()) for row in stored_rows for value in row)
 
 
 def test_beyond_the_quota_machines_get_updates_and_enrol_but_are_not_listed(server, monkeypatch):

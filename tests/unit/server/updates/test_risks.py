@@ -36,8 +36,8 @@ def test_a_version_that_has_stopped_elsewhere_gives_a_warning(server, join):
 def test_a_rollback_without_a_rollout_gives_a_warning(server):
     server.point("alpha", "1.1.0")
     server.ask(app("m1", events=(Event(3, 0, 44, error_version="1.1.0", reason="no web"),)))
-    found = rollouts.start_rollout(server.context, "stable", "1.1.0").warnings
-    assert found == ["1.1.0 has failed on m1 in alpha: no web."]
+    warnings = rollouts.start_rollout(server.context, "stable", "1.1.0").warnings
+    assert warnings == ["1.1.0 has failed on m1 in alpha: no web."]
 
 
 def test_a_rollout_that_has_continued_gives_no_warning(server):

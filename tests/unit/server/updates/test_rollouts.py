@@ -560,9 +560,9 @@ def test_why_knows_that_a_missing_machine_has_lost_its_place(server, join):
     server.simulated.clear()
     server.run(HOUR, lambda: len(server.listed(missing=True)) == 3)
     assert offer(server, second) == "1.1.0"
-    found = why.explain(server.context, first.name)
-    assert found.offered is None
-    assert "Then: it gets 1.1.0 with wave 3 at the latest." in found.next
+    explanation = why.explain(server.context, first.name)
+    assert explanation.offered is None
+    assert "Then: it gets 1.1.0 with wave 3 at the latest." in explanation.next
     assert offer(server, first) == ""
 
 
@@ -591,9 +591,9 @@ def test_whatever_happens_only_open_waves_are_offered_the_version(server, join, 
         server.run(60, step=60)
         rollout = server.rollout
         for machine in chance.sample(fleet, 4):
-            found = why.explain(server.context, machine.name)
-            assert found.why and found.next.endswith(".")
-            if found.offered == "1.1.0" and rollout.state is not RolloutState.DONE:
+            explanation = why.explain(server.context, machine.name)
+            assert explanation.why and explanation.next.endswith(".")
+            if explanation.offered == "1.1.0" and rollout.state is not RolloutState.DONE:
                 assert rollout.state is not RolloutState.STOPPED
-                is_in_open_wave = (found.machine.wave or 0) <= rollout.wave
-                assert is_in_open_wave or "take the free places" in found.next
+                is_in_open_wave = (explanation.machine.wave or 0) <= rollout.wave
+                assert is_in_open_wave or "take the free places" in explanation.next

@@ -59,8 +59,8 @@ def tracked(host):
 
 
 def listed(audit):
-    found = (one for source in audit["sources"] for one in source["vulnerabilities"])
-    return {one["id"]: (one["machines"], one["fix"]) for one in found}
+    vulnerabilities = (one for source in audit["sources"] for one in source["vulnerabilities"])
+    return {one["id"]: (one["machines"], one["fix"]) for one in vulnerabilities}
 
 
 def test_a_package_whose_programs_were_deleted_does_not_count(tmp_path):
@@ -131,9 +131,9 @@ def test_a_machine_counts_with_the_packages_of_its_variant(tmp_path):
     with fleet.opened(tmp_path / "server.db", tmp_path / "r") as opened:
 
         def counts(**options):
-            found = audit_fleet(replace(opened.context, feed=feed), **options)
-            assert [one.machines for one in found.versions] == [found.machines]
-            return {one.source: one.machines for one in found.sources}
+            result = audit_fleet(replace(opened.context, feed=feed), **options)
+            assert [one.machines for one in result.versions] == [result.machines]
+            return {one.source: one.machines for one in result.sources}
 
         opened.ask(fleet.app("old"))
         opened.ask(fleet.app("virtual", variant="amd64-cloud"))
@@ -245,6 +245,6 @@ def test_each_architecture_is_audited_with_its_own_packages(tmp_path):
     with fleet.opened(tmp_path / "server.db", tmp_path / "r") as opened:
         opened.ask(fleet.app("a", variant="amd64-cloud"))
         opened.ask(fleet.app("b", variant="arm64-generic"))
-        found = audit_fleet(replace(opened.context, feed=feed))
-    assert found.affected == 1
-    assert {"amd64: 0 open, 1 machine.", "arm64: 1 open, 1 machine."} <= {*found.notes}
+        result = audit_fleet(replace(opened.context, feed=feed))
+    assert result.affected == 1
+    assert {"amd64: 0 open, 1 machine.", "arm64: 1 open, 1 machine."} <= {*result.notes}

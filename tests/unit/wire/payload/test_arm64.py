@@ -39,9 +39,9 @@ def test_targets_are_written_and_found_as_a_disassembler_reads_them(name):
         place = chance.randrange(0, 1 << 26, 4)
         target = chance.randrange(0, 1 << 26, 32) + 16
         code = reach(place, target, USES_OF_X3[name])
-        found = list(disassembler.disasm(code, place))
-        assert [instruction.mnemonic for instruction in found] == ["bl", "adrp", name]
-        call, page, offset = (int(each.op_str.split("#")[1].strip("]"), 0) for each in found)
+        instructions = list(disassembler.disasm(code, place))
+        assert [instruction.mnemonic for instruction in instructions] == ["bl", "adrp", name]
+        call, page, offset = (int(each.op_str.split("#")[1].strip("]"), 0) for each in instructions)
         assert call == page + offset == target
         references = arm64.scan_arm64(Part(code, 0, 0, 12, 0), place, 0, 1 << 27)
         assert [reference[2] for reference in references] == [target] * 3

@@ -192,8 +192,8 @@ def test_a_key_is_only_in_a_file_for_root(fake) -> None:
     assert fake.result(LUKS % ", discard: true") == ("done", "created the volume a")
     assert fake.text("etc/crypttab") == "a UUID=of-vdb /etc/luks/a luks,nofail,headless,discard\n"
     files = [path for top in ("etc", "run", "var") for path in (fake.root / top).rglob("*")]
-    found = [path for path in files if path.is_file() and b"secret" in path.read_bytes()]
-    assert [(path.name, mode_of(path)) for path in found] == [("a", 0o600)]
+    with_secret = [path for path in files if path.is_file() and b"secret" in path.read_bytes()]
+    assert [(path.name, mode_of(path)) for path in with_secret] == [("a", 0o600)]
     assert "secret" not in str((fake.commands, fake.remembered))
 
 

@@ -41,9 +41,9 @@ messages = st.lists(
 
 
 def leaves_of(data: bytes) -> list[Leaf]:
-    found = list(split(data))
-    assert all(isinstance(leaf, Leaf) for leaf in found)
-    return [leaf for leaf in found if isinstance(leaf, Leaf)]
+    leaves = list(split(data))
+    assert all(isinstance(leaf, Leaf) for leaf in leaves)
+    return [leaf for leaf in leaves if isinstance(leaf, Leaf)]
 
 
 @given(messages, st.sampled_from([b"\n", b"\r\n"]))
@@ -53,10 +53,10 @@ def test_parts_are_the_same_as_those_of_the_email_package(
     data = message.as_bytes().replace(b"\n", line_end)
     assert is_mime(data)
     expected = [part for part in email.message_from_bytes(data).walk() if not part.is_multipart()]
-    found = leaves_of(data)
-    assert [leaf.content_type for leaf in found] == [part.get_content_type() for part in expected]
-    assert [leaf.name for leaf in found] == [part.get_filename("") for part in expected]
-    assert [leaf.content for leaf in found] == [part.get_payload(decode=True) for part in expected]
+    leaves = leaves_of(data)
+    assert [leaf.content_type for leaf in leaves] == [part.get_content_type() for part in expected]
+    assert [leaf.name for leaf in leaves] == [part.get_filename("") for part in expected]
+    assert [leaf.content for leaf in leaves] == [part.get_payload(decode=True) for part in expected]
 
 
 @given(messages)

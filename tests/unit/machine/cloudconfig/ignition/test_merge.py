@@ -33,8 +33,8 @@ def with_children(parent: dict[str, Any], *children: Any) -> dict[str, Any]:
 
 
 def parsed(document: Any) -> Config:
-    result, found = load_config(json.dumps(document).encode())
-    assert found == ()
+    result, reported = load_config(json.dumps(document).encode())
+    assert reported == ()
     return result
 
 

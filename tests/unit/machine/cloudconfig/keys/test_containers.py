@@ -46,8 +46,8 @@ def unit(item: str) -> str:
 
 
 def problems(*items: str) -> list[str]:
-    found = plan(f"#cloud-config\nproa: {{containers: [{','.join(items)}]}}".encode())
-    return [str(problem) for problem in found.problems]
+    planned = plan(f"#cloud-config\nproa: {{containers: [{','.join(items)}]}}".encode())
+    return [str(problem) for problem in planned.problems]
 
 
 def test_a_service_starts_the_declared_containers() -> None:

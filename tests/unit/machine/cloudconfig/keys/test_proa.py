@@ -57,11 +57,11 @@ def run_check(tmp_path: Path, command: tuple[str, ...] | str) -> subprocess.Comp
 
 
 def test_a_health_check_becomes_a_program_in_health_d() -> None:
-    found = files("  health_checks: [{name: web, command: [curl, -f, http://a/], timeout: 5}]\n")
-    check = found["/etc/proa/health.d/web"]
+    contents = files("  health_checks: [{name: web, command: [curl, -f, http://a/], timeout: 5}]\n")
+    check = contents["/etc/proa/health.d/web"]
     assert (check.mode, check.owner) == (0o755, "root:root")
     assert check.content.decode().splitlines()[-1] == "exec timeout 5 curl -f http://a/"
-    assert any(path.startswith(f"{place}/") for place in checks.DIRECTORIES for path in found)
+    assert any(path.startswith(f"{place}/") for place in checks.DIRECTORIES for path in contents)
     assert CHECK_SECONDS <= checks.CHECK_TIMEOUT
 
 
@@ -111,11 +111,11 @@ coreos: {update: {group: beta}}
 """
     machine = Machine(tmp_path, lambda command, stdin: None, lambda name: None)
     apply(changes(body), machine, {})
-    found = config.read(System(root=tmp_path))
-    assert found.warnings == ()
-    assert (found.group, found.payload, found.download_rate) == ("beta", "full", 2 << 20)
-    assert (found.health_timeout, found.reboot_delay) == (300, 60)
-    assert found.machine_alias == "web-1"
+    loaded = config.read(System(root=tmp_path))
+    assert loaded.warnings == ()
+    assert (loaded.group, loaded.payload, loaded.download_rate) == ("beta", "full", 2 << 20)
+    assert (loaded.health_timeout, loaded.reboot_delay) == (300, 60)
+    assert loaded.machine_alias == "web-1"
 
 
 @pytest.mark.parametrize("start", ["4:00", "Sun 4:00", "Mon..Fri 04:00 Europe/Berlin"])
@@ -203,6 +203,6 @@ def test_empty_sections_change_nothing() -> None:
 def test_the_guides_example_causes_no_warning() -> None:
     guide = (Path(__file__).parents[5] / "docs/reference/proa-section.md").read_text()
     example = guide.partition("```yaml\n")[2].partition("```")[0]
-    found = plan(example.encode())
-    assert not found.refused
-    assert found.problems == ()
+    planned = plan(example.encode())
+    assert not planned.refused
+    assert planned.problems == ()

@@ -13,9 +13,9 @@ BODY = """proa: {proxy: {https_proxy: "me:it's#1@proxy:3128", no_proxy: [.corp, 
 def test_the_proxy_is_set_and_removed_with_the_key(tmp_path):
     fake = Fake(tmp_path)
     assert statuses(fake.boot(BODY))["reload proxy"] == "done"
-    found = proxy.of_machine(fake.root)
-    assert proxy.valid(found) == {"https_proxy": "http://me:it%27s%231@proxy:3128"}
-    assert found["no_proxy"] == ".corp,10.0.0.0/8"
+    variables = proxy.of_machine(fake.root)
+    assert proxy.valid(variables) == {"https_proxy": "http://me:it%27s%231@proxy:3128"}
+    assert variables["no_proxy"] == ".corp,10.0.0.0/8"
     assert mode_of(fake.root / PROXY_CONF[1:]) == 0o600
     for same_or_rejected in (BODY, "["):
         assert "reload proxy" not in statuses(fake.boot(same_or_rejected))
@@ -28,8 +28,8 @@ def test_the_proxy_is_set_and_removed_with_the_key(tmp_path):
     ["{http_proxy: 'socks5://a:secret@b'}", '{http_proxy: "a:secret\\n@b"}', "http://a:secret@b"],
 )
 def test_a_mistake_is_reported_without_the_password(value):
-    (found,) = problems_of(f"proa: {{proxy: {value}}}")
-    assert "secret" not in found
+    (problem,) = problems_of(f"proa: {{proxy: {value}}}")
+    assert "secret" not in problem
 
 
 def test_the_proxy_and_the_authorities_are_set_before_included_parts_are_downloaded():

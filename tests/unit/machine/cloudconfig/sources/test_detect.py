@@ -24,12 +24,12 @@ def facts(cmdline: str = "", **dmi: str) -> Facts:
     return Facts(cmdline=words(cmdline), dmi=dmi)
 
 
-def network(found: Facts) -> list[tuple[str, str]]:
-    return [(candidate.kind, candidate.at) for candidate in detect(found).network]
+def network(machine_facts: Facts) -> list[tuple[str, str]]:
+    return [(candidate.kind, candidate.at) for candidate in detect(machine_facts).network]
 
 
-def local(found: Facts) -> list[str]:
-    return [candidate.kind for candidate in detect(found).local]
+def local(machine_facts: Facts) -> list[str]:
+    return [candidate.kind for candidate in detect(machine_facts).local]
 
 
 # Detection of the cloud.
@@ -119,9 +119,9 @@ def test_kernel_options_of_coreos_and_flatcar_select_the_cloud(option: str) -> N
 
 
 def test_a_url_on_the_kernel_command_line_takes_precedence_over_the_cloud() -> None:
-    found = facts("cloud-config-url=http://a/b", sys_vendor="Hetzner")
-    assert network(found) == [("url", "http://a/b"), ("hetzner", USUAL)]
-    assert [candidate.explicit for candidate in detect(found).network] == [True, False]
+    machine_facts = facts("cloud-config-url=http://a/b", sys_vendor="Hetzner")
+    assert network(machine_facts) == [("url", "http://a/b"), ("hetzner", USUAL)]
+    assert [candidate.explicit for candidate in detect(machine_facts).network] == [True, False]
 
 
 @pytest.mark.parametrize(
@@ -141,8 +141,8 @@ def test_the_last_url_applies_and_may_be_quoted(line: str, url: str) -> None:
 @pytest.mark.parametrize("name", ["ignition", "flatcar", "coreos"])
 def test_the_kernel_option_of_ignition_replaces_no_other_source(name: str) -> None:
     option = f"{name}.config.url=http://a/b"
-    (found,) = detect(facts(option)).network
-    assert (found.kind, found.at, found.explicit) == ("url", "http://a/b", False)
+    (candidate,) = detect(facts(option)).network
+    assert (candidate.kind, candidate.at, candidate.explicit) == ("url", "http://a/b", False)
     assert network(facts(f"cloud-config-url=http://c/ {option}")) == [("url", "http://c/")]
     assert network(facts(option, sys_vendor="Hetzner")) == [("hetzner", USUAL)]
     assert network(facts(f"{name}.config.url=oem:///config.ign")) == []
@@ -166,8 +166,8 @@ def test_nocloud_accepts_a_url_or_a_directory() -> None:
 
 
 def test_nocloud_can_set_the_hostname_and_instance_id() -> None:
-    found = detect(facts("ds=nocloud;h=web-1;i=i-1")).local
-    assert found[0].seed == {"local-hostname": "web-1", "instance-id": "i-1"}
+    candidates = detect(facts("ds=nocloud;h=web-1;i=i-1")).local
+    assert candidates[0].seed == {"local-hostname": "web-1", "instance-id": "i-1"}
     with_disk = Facts(cmdline=("ds=nocloud;h=web-1",), labels={"cidata": "cidata"})
     (disk,) = detect(with_disk).local
     assert (disk.at, disk.seed) == ("/dev/disk/by-label/cidata", {"local-hostname": "web-1"})
@@ -199,7 +199,7 @@ def test_other_datasources_of_cloud_init_are_ignored() -> None:
 
 
 def test_the_order_of_the_local_sources_is_fixed() -> None:
-    found = Facts(
+    machine_facts = Facts(
         cmdline=("ds=nocloud;s=/seed/",),
         dmi={"sys_vendor": "VMware, Inc."},
         labels={label: label for labels in LABELS.values() for label in labels},
@@ -209,7 +209,7 @@ def test_the_order_of_the_local_sources_is_fixed() -> None:
         hypervisor="xen",
         share="9p",
     )
-    assert list(dict.fromkeys(local(found))) == [
+    assert list(dict.fromkeys(local(machine_facts))) == [
         *("nocloud", "credentials", "fw-cfg", "config-drive", "ovf", "vmware", "xen"),
         *("file", "oem"),
     ]
@@ -240,9 +240,11 @@ def test_a_9p_share_without_a_driver_causes_a_warning() -> None:
 
 def test_only_the_selected_sources_are_used() -> None:
     dmi = {"sys_vendor": "Hetzner"}
-    found = Facts(dmi=dmi, labels={"cidata": "cidata"}, cmdline=("proa.datasource=nocloud",))
-    assert local(found) == ["nocloud"]
-    assert network(found) == []
+    machine_facts = Facts(
+        dmi=dmi, labels={"cidata": "cidata"}, cmdline=("proa.datasource=nocloud",)
+    )
+    assert local(machine_facts) == ["nocloud"]
+    assert network(machine_facts) == []
     hetzner = Facts(dmi=dmi, labels={"cidata": "cidata"}, cmdline=("proa.datasource=hetzner",))
     assert local(hetzner) == []
     assert network(hetzner) == [("hetzner", USUAL)]
@@ -259,8 +261,8 @@ def test_a_selected_service_is_used_even_if_it_is_not_detected() -> None:
 
 
 def test_none_disables_all_sources() -> None:
-    found = Facts(labels={"cidata": "cidata"}, cmdline=("proa.datasource=none",))
-    assert (local(found), network(found)) == ([], [])
+    machine_facts = Facts(labels={"cidata": "cidata"}, cmdline=("proa.datasource=none",))
+    assert (local(machine_facts), network(machine_facts)) == ([], [])
 
 
 def test_the_command_line_takes_precedence_over_the_setting() -> None:
@@ -271,14 +273,16 @@ def test_the_command_line_takes_precedence_over_the_setting() -> None:
 
 
 def test_a_misspelt_source_gets_a_suggestion() -> None:
-    found = detect(facts("proa.datasource=openstak"))
-    assert found.network == ()
-    assert 'unknown source openstak; ignored; did you mean "openstack"?' in str(found.problems[0])
+    candidates = detect(facts("proa.datasource=openstak"))
+    assert candidates.network == ()
+    assert 'unknown source openstak; ignored; did you mean "openstack"?' in str(
+        candidates.problems[0]
+    )
 
 
 def test_unknown_and_invalid_settings_cause_warnings() -> None:
-    found = detect(Facts(settings={"DATASOURCES": "gce", "DEADLINE": "9" * 5000}))
-    assert [problem.message for problem in found.problems] == [
+    candidates = detect(Facts(settings={"DATASOURCES": "gce", "DEADLINE": "9" * 5000}))
+    assert [problem.message for problem in candidates.problems] == [
         "/etc/proa/datasource.conf: unknown setting DATASOURCES; ignored",
         "/etc/proa/datasource.conf: DEADLINE must be a number of seconds up to 600; ignored",
     ]
@@ -316,15 +320,19 @@ def test_facts_are_read_from_files_of_the_kernel_and_udev(tmp_path: Path) -> Non
             "usr/share/proa/datasource.conf": "DATASOURCE=ec2\nDEADLINE=60\n",
         },
     )
-    found = gather(machine)
-    assert found.dmi == {"sys_vendor": "Amazon EC2"}
-    assert value_of(found.cmdline, "cloud-config-url") == "http://a"
-    assert found.labels == {"OVF ENV": "OVF\\x20ENV"}
-    assert found.credentials == "cloud-config"
-    assert found.fw_cfg == "opt/com.coreos/config"
-    assert found.files == ("/var/lib/coreos-install/user_data",)
-    assert (found.hypervisor, found.xenbus, found.share) == ("xen", "/dev/xen/xenbus", "9p")
-    assert found.settings == {"DATASOURCE": "gce azure", "broken='": "", "DEADLINE": "60"}
+    machine_facts = gather(machine)
+    assert machine_facts.dmi == {"sys_vendor": "Amazon EC2"}
+    assert value_of(machine_facts.cmdline, "cloud-config-url") == "http://a"
+    assert machine_facts.labels == {"OVF ENV": "OVF\\x20ENV"}
+    assert machine_facts.credentials == "cloud-config"
+    assert machine_facts.fw_cfg == "opt/com.coreos/config"
+    assert machine_facts.files == ("/var/lib/coreos-install/user_data",)
+    assert (machine_facts.hypervisor, machine_facts.xenbus, machine_facts.share) == (
+        "xen",
+        "/dev/xen/xenbus",
+        "9p",
+    )
+    assert machine_facts.settings == {"DATASOURCE": "gce azure", "broken='": "", "DEADLINE": "60"}
 
 
 def test_an_empty_root_has_no_facts(tmp_path: Path) -> None:
@@ -357,7 +365,7 @@ def test_any_command_line_and_serial_number_are_accepted(
 ) -> None:
     settings = {} if setting is None else {"DATASOURCE": setting}
     dmi = {"product_serial": serial, "product_uuid": serial}
-    found = detect(Facts(cmdline=words(line), dmi=dmi, settings=settings))
-    for candidate in (*found.local, *found.network):
+    candidates = detect(Facts(cmdline=words(line), dmi=dmi, settings=settings))
+    for candidate in (*candidates.local, *candidates.network):
         assert candidate.kind in KINDS
-    assert all(str(problem).isprintable() for problem in found.problems)
+    assert all(str(problem).isprintable() for problem in candidates.problems)

@@ -247,8 +247,8 @@ def test_what_an_installer_wrote_comes_before_the_disks_of_a_provider(
     assert before not in (None, fingerprint(guest.machine, locate(guest.machine)))
     guest.plug("config-2", drive())
     guest.plug("cidata", {"user-data": b"#cloud-config\n"})
-    found = guest.found()
-    assert (found.name, found.metadata.hostname) == (f"NoCloud directory /{folder}/", "web-1")
+    source = guest.found()
+    assert (source.name, source.metadata.hostname) == (f"NoCloud directory /{folder}/", "web-1")
 
 
 def test_an_empty_configuration_on_a_cd_is_ignored(guest: Guest) -> None:

@@ -284,8 +284,8 @@ def gce_keys(instance: dict[str, object], project: dict[str, object]) -> tuple[s
 def test_keys_of_google_have_a_user_and_may_expire() -> None:
     expired = f'me:{KEY} google-ssh {{"userName":"me","expireOn":"2018-12-04T20:12:00+0000"}}'
     valid = f'me:{KEY} google-ssh {{"userName":"me","expireOn":"2099-12-04T20:12:00+0000"}}'
-    found = gce_keys({"ssh-keys": f"{expired}\n{valid}\nme:{KEY}-2\n#me:{KEY}-3"}, {})
-    assert found == (f'expiry-time="20991204201200Z" {KEY}', f"{KEY}-2")
+    key_lines = gce_keys({"ssh-keys": f"{expired}\n{valid}\nme:{KEY}-2\n#me:{KEY}-3"}, {})
+    assert key_lines == (f'expiry-time="20991204201200Z" {KEY}', f"{KEY}-2")
 
 
 @pytest.mark.parametrize("expiry", ["", " {", " {}", ' {"expireOn":"tomorrow"}', ' {"expireOn":1}'])

@@ -77,11 +77,11 @@ def change(server, *names, **values):
 
 def listed(server, *kinds):
     """Return the problems of some kinds, or all but those of signatures, which time causes."""
-    found = problems.list_problems(server.context)
-    assert len({issue.id for issue in found}) == len(found)
-    assert all(issue.command for issue in found)
+    issues = problems.list_problems(server.context)
+    assert len({issue.id for issue in issues}) == len(issues)
+    assert all(issue.command for issue in issues)
     kinds = kinds or set(IssueKind).difference(SIGNATURES)
-    return [issue for issue in found if issue.kind in kinds]
+    return [issue for issue in issues if issue.kind in kinds]
 
 
 def texts(server, *kinds):
@@ -337,8 +337,8 @@ def test_a_repository_that_is_incomplete_unreadable_or_absent_is_a_problem(serve
 def test_each_signature_is_a_problem_before_it_expires(server, role, lifetime, warning):
     def levels(**time):
         server.skew = timedelta(**time)
-        found = listed(server, *SIGNATURES)
-        return [issue.level for issue in found if issue.id == f"signature/{role}"]
+        issues = listed(server, *SIGNATURES)
+        return [issue.level for issue in issues if issue.id == f"signature/{role}"]
 
     assert levels(days=lifetime - warning, minutes=-1) == []
     assert levels(days=lifetime - warning, minutes=1) == ["warn"]

@@ -69,8 +69,8 @@ def login(client, name="alice", password=PASSWORD, headers=None, **more):
 
 def role(client):
     """Return the role that a browser is logged in with, or None."""
-    found = re.search(r"the role <strong>(\w+)", client.get("account").text)
-    return found and found[1]
+    match = re.search(r"the role <strong>(\w+)", client.get("account").text)
+    return match and match[1]
 
 
 def audit(server):

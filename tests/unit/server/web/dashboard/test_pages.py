@@ -70,11 +70,11 @@ def submit(client, path, **fields):
 
 
 def hidden_fields(client, path):
-    found = {}
+    fields = {}
     pattern = r'<input type="hidden" name="(\w+)" value="([^"]*)"'
     for name, value in re.findall(pattern, client.get(path).text):
-        found.setdefault(name, []).append(html.unescape(value))
-    return found
+        fields.setdefault(name, []).append(html.unescape(value))
+    return fields
 
 
 def test_nothing_is_shown_or_done_without_a_login(server):
@@ -163,10 +163,10 @@ def test_the_page_of_releases_says_if_only_another_variant_reboots(server, monke
         changes.Start("reboot", "the microcode changes"),
         changes.Sizes(1, 1),
     )
-    found = replace(
+    comparison = replace(
         release_list.compare_releases(server.context, "1.0.0", "1.1.0"), variants=(generic,)
     )
-    monkeypatch.setattr(release_list, "compare_releases", lambda *_: found)
+    monkeypatch.setattr(release_list, "compare_releases", lambda *_: comparison)
     page = visit(server, "view").get("/releases").text
     assert re.search("amd64-generic: .*a delta.* needs a reboot: the microcode changes", page)
     assert "intel-microcode" in page
@@ -174,10 +174,10 @@ def test_the_page_of_releases_says_if_only_another_variant_reboots(server, monke
 
 def test_the_releases_page_shows_changed_files_as_text(server, monkeypatch):
     sources = changes.Sources(True, ("units.mask",), changes.FileChanges(added=("/etc/<b>",)))
-    found = replace(
+    comparison = replace(
         release_list.compare_releases(server.context, "1.0.0", "1.1.0"), sources=sources
     )
-    monkeypatch.setattr(release_list, "compare_releases", lambda *_: found)
+    monkeypatch.setattr(release_list, "compare_releases", lambda *_: comparison)
     page = visit(server, "view").get("/releases").text
     assert "/etc/&lt;b&gt;</th><td>added" in page
     assert "The recipe changes in units.mask." in page
