@@ -88,7 +88,7 @@ class Guest:
         folder.mkdir(parents=True, exist_ok=True)
         (folder / "meta-data").write_text(meta_data)
         (folder / "user-data").write_bytes(user_data)
-        return self.ask(found=self.find())
+        return self.ask(local_source=self.find())
 
     def find(self) -> Source | None:
         return find(self.machine)
@@ -403,7 +403,7 @@ def test_a_disk_can_refer_to_an_address(guest: Guest) -> None:
             "disk", Metadata(hostname="web-9"), None, follow=f"{service.url}/user-data"
         )
         assert wants_network(guest.machine, local_source)
-        source = guest.ask(found=local_source)
+        source = guest.ask(local_source=local_source)
     assert source.metadata.hostname == "web-9"
     assert source.user_data == SECRET
     assert not source.follow
