@@ -15,8 +15,6 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from benchmarks.parts import wait_for
-
 from proa.progress import Report
 
 RELEASED = "4f5d4ec"
@@ -56,6 +54,15 @@ def _environment(work: Path) -> dict[str, str]:
         "PROA_HOME": str(work / "home"),
         "PIP_NO_CACHE_DIR": "1",
     }
+
+
+def wait_for(tests: subprocess.Popen[bytes]) -> int:
+    """Return the exit status of `proa test`. After Ctrl-C, let it stop its machines first."""
+    try:
+        return tests.wait()
+    except KeyboardInterrupt:
+        tests.wait()  # subprocess.run would kill it, and leave pytest running
+        raise
 
 
 def first_test(sources: Path, work: Path, say: Report) -> Figures:

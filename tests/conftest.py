@@ -17,13 +17,11 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 
-from support import effort
+from support import effort, timing
 
 if TYPE_CHECKING:
     from proa.testbed.site import Site
     from support.payload_machine import Network, Pair
-
-SEED = os.environ.get("PROA_SEED") or "0"
 
 # The tests must not reach a server or a database of the person who runs them.
 for _name in ("PROA_SERVER", "PROA_TOKEN", "PROA_DB", "PROA_WEBHOOK", "PROA_AUTOPILOT_WEBHOOK"):
@@ -68,7 +66,9 @@ ORDER = (
 @pytest.hookimpl(tryfirst=True)
 def pytest_configure(config):
     gc.set_threshold(50_000)  # most objects are freed without the collector
-    config.option.hypothesis_seed = config.option.hypothesis_seed or SEED
+    config.option.hypothesis_seed = config.option.hypothesis_seed or effort.SEED
+    if config.option.xmlpath:
+        config.pluginmanager.register(timing.Timing())
 
 
 @pytest.hookimpl(wrapper=True)
@@ -89,7 +89,7 @@ def pytest_collection_finish():
 
 
 def pytest_runtest_setup():
-    random.seed(SEED)
+    random.seed(effort.SEED)
 
 
 def pytest_runtest_logreport(report):

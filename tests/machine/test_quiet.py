@@ -19,6 +19,7 @@ from proa.lab.tours.tour import Tour
 from proa.testbed import site, up
 from proa.testbed.machines import machine
 from proa.testbed.machines.qemu import Firmware
+from support import effort
 
 pytestmark = pytest.mark.machine
 
@@ -105,7 +106,7 @@ def published() -> Iterator[Tour]:
         yield stage
 
 
-@pytest.fixture(params=[Firmware.UEFI, Firmware.BIOS])
+@pytest.fixture(params=effort.in_turn(Firmware.UEFI, Firmware.BIOS))
 def stage(published: Tour, request: pytest.FixtureRequest) -> Iterator[Tour]:
     """Start a machine with a database in a container, which a systemd unit runs."""
     published.site.proa("channel", "set", up.CHANNEL, OLD)

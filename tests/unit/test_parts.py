@@ -1,105 +1,101 @@
-"""The parts of `proa test --all` together include every test, and their results are kept."""
+"""tests/parts.toml has every test and every source file, and agrees with what the tests import."""
 
-import os
-import shutil
-import signal
+import functools
 import subprocess
 import sys
-import tomllib
 from pathlib import Path
 
 import pytest
-from benchmarks import parts as runner
 
-from proa.cli import main
+from proa.lab.parts import catalog, changes, imports
 
-TESTS = Path(__file__).parents[1]
-PARTS = tomllib.loads((TESTS / "parts.toml").read_text())
-ENTRIES = [entry for part in PARTS.values() for entry in part]
+CHECKOUT = Path(__file__).parents[2]
+PARTS = catalog.load(CHECKOUT)
+ENTRIES = [entry for part in PARTS for entry in part.tests]
 SINGLE_TESTS = [entry for entry in ENTRIES if "::" in entry]
-SPLIT_FILES = {TESTS / test.partition("::")[0] for test in SINGLE_TESTS}
+SPLIT_FILES = {CHECKOUT / test.partition("::")[0] for test in SINGLE_TESTS}
 
 
-def make_checkout(directory):
-    """Make an empty commit, after which all files of the directory count as changes."""
-    git = ["git", "-C", directory, "-c", "user.name=test", "-c", "user.email=test@example.org"]
-    for command in ("init", "commit --allow-empty --no-gpg-sign -m empty", "add ."):
-        subprocess.run([*git, *command.split()], check=True)
+@functools.cache
+def code_of(part):
+    return imports.of_part(CHECKOUT, part, only_test_code=True)
+
+
+def files_below(*directories):
+    paths = (path for directory in directories for path in (CHECKOUT / directory).rglob("*"))
+    files = (path for path in paths if not path.is_dir() and path.suffix != ".pyc")
+    return [file.relative_to(CHECKOUT).as_posix() for file in files]
+
+
+def touched_by(file):
+    change = changes.Change("HEAD", (file,), (file,))
+    return {part.name for part in changes.touched(CHECKOUT, PARTS, change)}
 
 
 def test_each_test_file_is_split_or_in_exactly_one_part():
     files = list(SPLIT_FILES)
-    for path in (TESTS / entry for entry in ENTRIES if entry not in SINGLE_TESTS):
+    for path in (CHECKOUT / entry for entry in ENTRIES if entry not in SINGLE_TESTS):
         files += path.rglob("test_*.py") if path.is_dir() else [path]
-    assert sorted(files) == sorted(TESTS.rglob("test_*.py"))
+    assert sorted(files) == sorted((CHECKOUT / "tests").rglob("test_*.py"))
 
 
 def test_each_test_of_a_split_file_is_in_exactly_one_part():
     collect = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1"]
     output = subprocess.check_output([*collect, "-p", "no:cacheprovider", *SPLIT_FILES], text=True)
-    collected = [line.removeprefix("tests/") for line in output.splitlines() if "::" in line]
+    collected = [line for line in output.splitlines() if "::" in line]
     assert sorted(SINGLE_TESTS) == sorted(collected)
 
 
-def test_an_unknown_part_is_refused_with_the_names_of_the_others(capsys, monkeypatch):
-    monkeypatch.setattr("proa.cli.host.missing", lambda _: [])
-    assert main.main(["test", "--part", "loud"]) == 2
-    assert "quiet" in capsys.readouterr().err
+def test_each_part_lists_what_its_tests_import():
+    unlisted = {
+        part.name: part.unlisted(imports.of_part(CHECKOUT, part) - code_of(part))
+        for part in PARTS
+        if not part.always
+    }
+    assert {name: files for name, files in unlisted.items() if files} == {}
 
 
-@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+def test_each_source_file_belongs_to_a_part():
+    """That every change touches the unit tests does not count."""
+    patterns = {pattern for part in PARTS for pattern in part.paths}
+    imported = {file for part in PARTS if not part.always for file in code_of(part)}
+    imported |= {file for part in PARTS for file in code_of(part) if file.startswith("tests/")}
+    others = (file for file in files_below("src", "os", "tests/support") if file not in imported)
+    assert [file for file in others if not catalog.matches(file, patterns)] == []
+
+
+def test_each_path_exists():
+    files = [*files_below("src", "os", "tests", "docs"), *(p.name for p in CHECKOUT.iterdir())]
+    patterns = {pattern for part in PARTS for pattern in (*part.paths, *part.shared)}
+    assert [p for p in patterns if not any(catalog.matches(file, [p]) for file in files)] == []
+
+
+def test_a_change_of_the_documentation_touches_only_the_unit_tests():
+    assert touched_by("docs/code.md") == {"unit"}
+
+
+def test_a_change_of_the_dashboard_touches_only_the_server():
+    file = "src/proa/server/web/dashboard/static/style.css"
+    assert touched_by(file) == {"unit", "unit-server", "server"}
+
+
+def test_a_change_of_kubernetes_touches_only_its_parts():
+    own = {part.name for part in PARTS if part.name.startswith("kubernetes")}
+    assert touched_by("src/proa/machine/kubernetes/model.py") == {"unit", *own}
+
+
 @pytest.mark.parametrize(
-    ("result", "commit", "changed", "counts"),
+    ("file", "user", "other"),
     [
-        ("passed", "HEAD", "docs/code.md", True),
-        ("passed", "HEAD", "tests/test_other.py", True),
-        ("passed", "HEAD", "tests/test_boot.py", False),
-        ("passed", "HEAD", "src/main.py", False),
-        ("passed", "HEAD", "os/recipe.toml", False),
-        ("passed", "0123abcd", "docs/code.md", False),
-        ("failed", "HEAD", "docs/code.md", False),
+        ("src/proa/cli/start/deploy.py", "deploy", "boot"),
+        ("tests/support/faults.py", "random-faults", "cluster"),
+        ("tests/support/postgres.py", "server", "apps"),  # through a fixture of conftest.py
+        ("src/proa/lab/tours/data.py", "data-tour", "deploy"),
     ],
 )
-def test_a_pass_counts_until_the_source_or_the_part_changes(
-    tmp_path, monkeypatch, result, commit, changed, counts
-):
-    monkeypatch.setattr(runner, "CHECKOUT", tmp_path)
-    monkeypatch.setattr(runner, "RESULTS", tmp_path / "parts.txt")
-    (tmp_path / changed).parent.mkdir()
-    (tmp_path / changed).touch()
-    make_checkout(tmp_path)
-    assert not runner.has_passed("boot", ["test_boot.py"])
-    runner.save_result("boot", [result, "9", commit])
-    assert runner.has_passed("boot", ["test_boot.py"]) is counts
-    assert runner.has_passed("boot", ["test_boot.py::test_bios"]) is counts
+def test_a_change_touches_the_parts_that_use_the_file(file, user, other):
+    assert touched_by(file) & {user, other} == {user}
 
 
-# Like `proa test`, it needs some time after Ctrl-C to stop its machines.
-SLOW_TO_STOP = """#!/bin/sh
-trap 'sleep 1; echo stopped; exit 130' INT
-echo started
-while :; do sleep 0.1; done
-"""
-
-
-@pytest.mark.skipif(not shutil.which("git"), reason="needs git")
-def test_ctrl_c_lets_a_part_stop_its_machines_and_records_nothing(tmp_path):
-    (tmp_path / "benchmarks/results").mkdir(parents=True)
-    (tmp_path / "tests").mkdir()
-    shutil.copy(runner.PARTS, tmp_path / "tests")
-    program = shutil.copy(runner.__file__, tmp_path / "benchmarks")
-    (tmp_path / "proa").write_text(SLOW_TO_STOP)
-    (tmp_path / "proa").chmod(0o755)
-    make_checkout(tmp_path)
-    with subprocess.Popen(
-        ["env", "--default-signal=INT", sys.executable, program, "boot", "update"],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        start_new_session=True,
-    ) as running:
-        assert running.stdout.readline() == "started\n"
-        os.killpg(running.pid, signal.SIGINT)
-        assert running.stdout.read() == "stopped\n"
-    assert running.returncode == 130
-    assert not (tmp_path / "benchmarks/results/parts.txt").exists()
+def test_a_change_of_conftest_touches_all_parts():
+    assert touched_by("tests/conftest.py") == {part.name for part in PARTS}

@@ -54,7 +54,8 @@ NEEDS = {
 
 def missing(args: argparse.Namespace) -> list[str]:
     """Return the packages that a command needs and that are not installed."""
-    needs = {} if args.command == "test" and args.quick else NEEDS.get(args.command, {})
+    needs_nothing = args.command == "test" and (args.quick or args.list)
+    needs = {} if needs_nothing else NEEDS.get(args.command, {})
     if args.command == "autopilot" and paths.fleet_file():  # it runs on the first machine
         needs = _SSH
     # Other users than root build in a user namespace.
