@@ -1,4 +1,7 @@
-"""A week of the autopilot with real builds and machines. Only its clock is simulated."""
+"""A week of the autopilot with real builds and machines. Only its clock is simulated.
+
+Without `proa test --thorough`, it ends after the second day. test_simulated_week.py has all days.
+"""
 
 import contextlib
 import json
@@ -152,6 +155,7 @@ def test_day_2_a_package_that_breaks_the_boot_is_held_and_the_rest_ships(week):
     assert "CVE-2099-0022" in week.tour.site.proa("activity")
 
 
+@pytest.mark.thorough
 def test_day_3_a_package_that_breaks_a_container_is_held(week):
     runc = week.mirror.upload("runc", fixes=["CVE-2099-0031"], files=NO_CONTAINERS)
     week.bad.add(("runc", runc))
@@ -162,11 +166,13 @@ def test_day_3_a_package_that_breaks_a_container_is_held(week):
     week.check("1.0.2")
 
 
+@pytest.mark.thorough
 def test_day_5_nothing_is_built_or_sent_again(week):
     assert (week.run(days=2), week.error) == ([], None)
     assert len(week.pilot.load().holds) == 2
 
 
+@pytest.mark.thorough
 def test_day_8_the_weekly_release_has_the_kernel_and_the_repaired_packages(week):
     repaired = {source: week.mirror.upload(source) for source in ("systemd", "runc")}
     (message,) = week.run(days=3)

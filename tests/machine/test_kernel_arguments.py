@@ -9,12 +9,13 @@ from proa.lab.tours import actions, tour
 from proa.testbed import up
 from proa.testbed.machines import machine
 from proa.testbed.machines.qemu import Firmware
+from support import effort
 
 pytestmark = pytest.mark.machine
 
 SIDE_BY_SIDE = [
     pytest.param(firmware, marks=pytest.mark.xdist_group(f"kernel-arguments-{firmware.value}"))
-    for firmware in (Firmware.UEFI, Firmware.BIOS)
+    for firmware in effort.in_turn(Firmware.UEFI, Firmware.BIOS)
 ]
 
 

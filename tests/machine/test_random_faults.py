@@ -1,7 +1,8 @@
 """Five machines get good and bad releases and configurations while random faults happen.
 
-PROA_FAULT_MINUTES sets the duration, 30 by default. PROA_FAULT_SEED repeats the faults of an
-earlier run, though not the timing of the machines.
+The faults last for 10 minutes, or for 30 with `proa test --thorough`. PROA_FAULT_MINUTES sets
+another duration. PROA_FAULT_SEED repeats the faults of an earlier run, though not the timing of
+the machines.
 """
 
 import contextlib
@@ -21,14 +22,17 @@ from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
 from proa.testbed import site, up
 from proa.testbed.machines.shell import ShellError
-from support import faults
+from support import effort, faults
 from support.faults import GROUP, KEEP
 
 pytestmark = pytest.mark.machine
 
 SIZE = 5
 FIRST, GOOD, BAD, LAST = "1.0.0", "1.1.0", "1.2.0", "1.3.0"
+MINUTES = 30 if effort.IS_THOROUGH else 10
 RECOVERY_SECONDS = 300
+ROLLOUT_SECONDS = 600
+"""For the last release. It is offered for a third of the run, which may be shorter than this."""
 # The others count a machine as running until the lease of its service ends, after an election.
 UNNOTICED_SECONDS = 20
 FAULTS = (
@@ -88,13 +92,14 @@ def fleet():
 
 def test_a_cluster_recovers_from_random_faults(fleet, capsys):
     seed = int(os.environ.get("PROA_FAULT_SEED") or random.randrange(10**9))
-    minutes = float(os.environ.get("PROA_FAULT_MINUTES") or 30)
+    minutes = float(os.environ.get("PROA_FAULT_MINUTES") or MINUTES)
     with capsys.disabled():
         print(f"\nPROA_FAULT_SEED={seed} PROA_FAULT_MINUTES={minutes:g}", flush=True)
     for number, one in enumerate(rounds(seed, 60 * minutes), 1):
         play(fleet, number, one)
     ended = time.monotonic()
-    while (problem := unrecovered(fleet)) and time.monotonic() < ended + RECOVERY_SECONDS:
+    deadline = ended + RECOVERY_SECONDS + max(0, ROLLOUT_SECONDS - 60 * minutes / 3)
+    while (problem := unrecovered(fleet)) and time.monotonic() < deadline:
         time.sleep(5)
     seconds, events = time.monotonic() - ended, fleet.events()
     print(f"{seconds:.0f} s after the last fault: {dict(Counter(one.kind for one in events))}")

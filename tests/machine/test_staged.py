@@ -8,11 +8,12 @@ from proa.testbed import up
 from proa.testbed.machines import machine
 from proa.testbed.machines.emulator import Emulator
 from proa.testbed.machines.qemu import Firmware
+from support import effort
 
 pytestmark = pytest.mark.machine
 
 
-@pytest.mark.parametrize("firmware", [Firmware.UEFI, Firmware.BIOS])
+@pytest.mark.parametrize("firmware", effort.in_turn(Firmware.UEFI, Firmware.BIOS))
 def test_only_a_reboot_starts_a_staged_version(firmware):
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         actions.build_first(stage)
