@@ -2,7 +2,8 @@
 
 It comes from the SDK, which has the same Debian version as machines. It runs in its own network and
 mount namespaces, where virtual Ethernet pairs connect ``eth0`` with ``far0``, and so on. These have
-no permanent MAC address, so interfaces are matched by name.
+no permanent MAC address, so interfaces are matched by name. Many hosts have no modules for bonds and
+VLANs, so tests/machine/test_network.py has those.
 """
 
 from __future__ import annotations
@@ -158,17 +159,6 @@ def files_for(form: Form, text: str) -> list[NetworkFile]:
     network, problems = read(form, text.encode())
     assert [str(problem) for problem in problems] == []
     return list(network.items())
-
-
-def needs(kind: str) -> None:
-    """Skip the test if the host's kernel has no module for links of ``kind``."""
-    command = f"ip link add e0 type veth peer e1 && ip link add link e0 m type {kind} || exit 9"
-    command = command.replace("link e0 m type bond", "m type bond").replace("vlan", "vlan id 5")
-    result = subprocess.run(
-        ["unshare", "--net", "sh", "-c", command], capture_output=True, check=False
-    )
-    if result.returncode == 9:
-        pytest.skip(f"the host's kernel does not support {kind} links")
 
 
 def by_hand(name: str, content: str) -> NetworkFile:
@@ -345,31 +335,3 @@ def test_rackspaces_debian_interfaces_are_supported(tmp_path: Path) -> None:
     gateways = {r.get("gateway") for r in host.routes if r.get("dst") == "default"}
     assert gateways == {"23.253.1.1", "fe80::def"}
     assert host.route("10.176.0.0/12", "eth1")["gateway"] == "10.208.0.1"
-
-
-def test_a_vlan_is_configured(tmp_path: Path) -> None:
-    needs("vlan")
-    files = files_for("eni", "iface eth0.5 inet static\n address 10.5.0.2/24\n gateway 10.5.0.1\n")
-    host = run(tmp_path, files, "eth0.5:routable")
-    assert host.addresses["eth0.5"] >= {"10.5.0.2/24"}
-    assert host.links["eth0.5"]["linkinfo"]["info_data"]["id"] == 5
-
-
-def test_a_bond_is_configured(tmp_path: Path) -> None:
-    needs("bond")
-    files = files_for(
-        "v2",
-        """
-version: 2
-ethernets: {eth0: {}, eth1: {}}
-bonds:
-  bond0:
-    interfaces: [eth0, eth1]
-    addresses: [10.6.0.2/24]
-    parameters: {mode: active-backup, mii-monitor-interval: 100, primary: eth1}
-""",
-    )
-    host = run(tmp_path, files, "bond0:routable", "eth0:enslaved", "eth1:enslaved")
-    assert host.addresses["bond0"] >= {"10.6.0.2/24"}
-    assert [host.links[name]["master"] for name in ("eth0", "eth1")] == ["bond0", "bond0"]
-    assert host.links["bond0"]["linkinfo"]["info_data"]["mode"] == "active-backup"

@@ -31,7 +31,7 @@ _SSH = {"openssh-client": "ssh"}
 # Programs that the tests compare our own code with.
 _TEST = {"cryptsetup-bin": "veritysetup", "fdisk": "sfdisk", "mmdebstrap": "mmdebstrap"}
 _TEST |= {"postgresql": "/usr/lib/postgresql", "chromium": "chromium", "npm": "npm"}
-_TEST |= {"nftables": "nft", "xz-utils": "xz"}
+_TEST |= {"nftables": "nft", "xz-utils": "xz", "bsdiff": "bsdiff", "dosfstools": "mkfs.vfat"}
 # For the root file systems of test machines.
 _MKFS = {"xfsprogs": "mkfs.xfs", "e2fsprogs": "mkfs.ext4"}
 NEEDS = {
