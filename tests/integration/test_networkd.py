@@ -2,8 +2,8 @@
 
 It comes from the SDK, which has the same Debian version as machines. It runs in its own network and
 mount namespaces, where virtual Ethernet pairs connect ``eth0`` with ``far0``, and so on. These have
-no permanent MAC address, so interfaces are matched by name. Many hosts have no modules for bonds and
-VLANs, so tests/machine/test_network.py has those.
+no permanent MAC address, so interfaces are matched by name. Many hosts have no modules for bonds
+and VLANs, so tests/machine/test_network.py has those.
 """
 
 from __future__ import annotations
