@@ -28,7 +28,7 @@ def test_the_command_and_the_wheel_have_the_same_version(installed):
 
 
 def test_files_links_and_programs_are_those_of_the_checkout(installed):
-    code = "from proa.lab import up; print(up.__file__, up.digest_of_sources(''))"
+    code = "from proa.testbed import up; print(up.__file__, up.digest_of_sources(''))"
     file, digest = installed.run("python", "-c", code).split()
     assert file.startswith(str(installed.directory))
     assert digest == up.digest_of_sources("")

@@ -76,7 +76,7 @@ def test_a_process_can_end_with_the_process_that_started_it(tmp_path: Path) -> N
     starter = """
 import os, signal, sys
 from pathlib import Path
-from proa.lab import process
+from proa.testbed import process
 p = process.start(["sh", "-c", "echo ready; exec sleep 600"], directory=Path("."),
                   log=Path("log"), die_with_parent=True)
 while "ready" not in Path("log").read_text():

@@ -38,7 +38,7 @@ ip route add default via 10.0.2.2
 PLUG_IN = """
 import sys
 from pathlib import Path
-from proa.lab.machines import emulator, network
+from proa.testbed.machines import emulator, network
 network.plug_in(emulator.Emulator(Path(sys.argv[1])), sys.argv[2], Path("net").absolute())
 """
 

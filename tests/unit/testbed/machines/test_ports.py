@@ -19,7 +19,7 @@ def test_no_port_is_chosen_twice_or_left_to_the_kernel():
 
 def test_another_process_does_not_get_a_port_that_is_not_in_use_yet():
     port = machine.free_port()
-    other = f"from proa.lab.machines import machine as m; m._PORTS = [{port}]; m.free_port()"
+    other = f"from proa.testbed.machines import machine as m; m._PORTS = [{port}]; m.free_port()"
     done = subprocess.run(
         [sys.executable, "-c", other], cwd=paths.PACKAGE.parent, capture_output=True, check=False
     )
