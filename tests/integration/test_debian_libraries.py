@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 TESTS = (
     "tests/unit/server/store",
     "tests/unit/server/web",
-    "tests/unit/fleet/test_database.py",
+    "tests/unit/builtin_server/test_database.py",
     "tests/integration/test_server.py",
     "tests/integration/test_api.py",
     "tests/integration/test_users.py",

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 import pytest
 
 from proa.cli import main
+from proa.cli.common import runner
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Scope
 from proa.server.run import ServerSettings
@@ -83,7 +84,7 @@ SESSION = f"""
 def proa(monkeypatch, capsys, tmp_path):
     """Return a function that runs the command on a workstation."""
     monkeypatch.setenv("PROA_HOME", str(tmp_path / "home"))
-    monkeypatch.setattr(main, "interruptible", lambda: None)
+    monkeypatch.setattr(runner, "interruptible", lambda: None)
 
     def run(line: str, stdin: str = "") -> SimpleNamespace:
         monkeypatch.setattr(sys, "stdin", io.TextIOWrapper(io.BytesIO(stdin.encode())))

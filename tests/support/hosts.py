@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from proa.cli import main
+from proa.cli.common import runner
 from proa.factory.signing.accept import Publisher
 from proa.server.run import ServerSettings
 from support import server
@@ -42,7 +43,7 @@ class Host:
     def run(self, line: str | list[str]) -> SimpleNamespace:
         with (
             mock.patch.dict(os.environ, self.environment, clear=True),
-            mock.patch.object(main, "interruptible"),
+            mock.patch.object(runner, "interruptible"),
             contextlib.redirect_stdout(io.StringIO()) as out,
             contextlib.redirect_stderr(io.StringIO()) as err,
         ):

@@ -20,7 +20,7 @@ from support.unreadable import unreadable
 # The code that manages the owner's data: keys, repositories, backups, fleets and applications.
 DATA_MODULES = (
     "cli/building/lock.py",
-    "cli/common/options.py",
+    "cli/common/workstation.py",
     "cli/serving/backup.py",
     "deploy/*.py",
     "factory/publish.py",

@@ -7,27 +7,21 @@ missing; 130 stopped with Ctrl-C. The ``--help`` of each command lists its other
 from __future__ import annotations
 
 import argparse
-import atexit
-import gc
-import importlib
-import io
 import os
-import signal
 import sys
-from collections.abc import Callable, Sequence
-from types import FrameType
+from collections.abc import Sequence
 from typing import Any
 
 from proa import __version__, paths
 from proa.cli import host
-from proa.cli.common import exits
-from proa.wire.errors import ErrorKind, UserError
+from proa.cli.common import runner
+from proa.wire.errors import UserError
 
 # Each group of `proa --help` is a package here, and each command is a module in it. Its docstring
 # describes the command, EPILOG and EXITS are the end of its help, arguments() adds its options, and
 # run() returns its exit status. An optional check() rejects wrong arguments. The launcher calls it
 # before it installs anything if the module imports no library, so the commands of a first run
-# import them late.
+# import them late. proa.builtin_server.main lists the commands that a first machine has too.
 _GROUPS = {
     ("start", "start here"): {
         "up": "build Proa and boot it in a virtual machine",
@@ -120,19 +114,13 @@ def main(argv: Sequence[str] | None = None) -> int:
     """Run ``proa`` with the arguments ``argv`` and return its exit status."""
     arguments = list(sys.argv[1:] if argv is None else argv)
     if argv is None:
-        _collect_less_garbage()
-    interruptible()
+        runner.collect_less_garbage()
+    runner.interruptible()
     if "_ARGCOMPLETE" in os.environ:  # set by the script of `proa completion`
         import argcomplete
 
         argcomplete.autocomplete(_parser(os.environ["COMP_LINE"].split()[1:]))
-    return show_errors(lambda: _run(parse(arguments)))
-
-
-def _collect_less_garbage() -> None:
-    """Imports create many objects and little garbage. At the exit, none of them needs a visit."""
-    gc.set_threshold(50_000)
-    atexit.register(gc.freeze)
+    return runner.show_errors(lambda: _run(parse(arguments)))
 
 
 def _run(args: argparse.Namespace) -> int:
@@ -142,48 +130,13 @@ def _run(args: argparse.Namespace) -> int:
 
 def parse(arguments: Sequence[str]) -> argparse.Namespace:
     """Return the checked arguments. Exit after ``--help``, ``--version`` or a usage error."""
-    args, unknown = _parser(arguments).parse_known_args(arguments)
-    # argparse takes a list of names only from one place between the options.
-    if "trailing_names" in args and not any(word.startswith("-") for word in unknown):
-        getattr(args, args.trailing_names).extend(unknown)
-    elif unknown:
-        message = f"unrecognized arguments: {' '.join(unknown)}"
-        if args.parser.get_default("name") and not unknown[0].startswith("-"):
-            message += f"; to choose a machine, use --name {unknown[0]}"
-        args.parser.error(message)
+    args = runner.parse(_parser(arguments), arguments)
     if args.command == "test" and not paths.checkout():
         raise UserError(
             "an installed Proa has no tests",
             hint="run `./proa test` in a clone of Proa, or test your recipe with `proa try`",
         )
-    if hasattr(args.module, "check"):
-        args.module.check(args)
     return args
-
-
-def show_errors(action: Callable[[], int]) -> int:
-    """Run ``action`` and return its exit status. Print errors that the user can fix."""
-    if isinstance(sys.stdout, io.TextIOWrapper):
-        sys.stdout.reconfigure(errors="backslashreplace")
-    try:
-        return action()
-    except UserError as error:
-        print(f"proa: {error.message}", file=sys.stderr)
-        if error.hint:
-            print(f"  {error.hint}", file=sys.stderr)
-        return error.code
-    except KeyboardInterrupt:
-        print("proa: stopped", file=sys.stderr)
-        return ErrorKind.INTERRUPTED.exit_status
-    except BrokenPipeError:
-        # The output was piped to a program that has ended, such as head.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 1
-    except OSError as error:
-        path = error.filename2 or error.filename
-        where = f"cannot use {path}: " if path else ""
-        print(f"proa: {where}{error.strerror or error}", file=sys.stderr)
-        return 1
 
 
 def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
@@ -215,11 +168,7 @@ def _parser(arguments: Sequence[str]) -> argparse.ArgumentParser:
         )
         # Importing a module also imports what its command needs, so import no others.
         if name == command_name:
-            command = importlib.import_module(f"proa.cli.{_PACKAGES[name]}.{name}")
-            subparser.description = command.__doc__
-            subparser.epilog = f"{command.EPILOG}\n{exits.table(getattr(command, 'EXITS', {}))}"
-            command.arguments(subparser)
-            subparser.set_defaults(module=command, parser=subparser)
+            runner.load(subparser, f"proa.cli.{_PACKAGES[name]}.{name}")
     return parser
 
 
@@ -229,20 +178,3 @@ def _description() -> str:
         lines += ["", f"{title}:"]
         lines += [f"  {name:12}{summary}" for name, summary in commands.items()]
     return "\n".join(lines)
-
-
-def interruptible() -> None:
-    """Clean up after SIGTERM as after Ctrl-C, and do not let a SIGTERM interrupt the cleanup.
-
-    Ctrl-C reaches a command and its children, and then the command also terminates its children.
-    A second Ctrl-C does interrupt the cleanup.
-    """
-    signal.signal(signal.SIGTERM, _interrupt)
-    if signal.getsignal(signal.SIGINT) is signal.default_int_handler:  # in the background: ignored
-        signal.signal(signal.SIGINT, _interrupt)
-
-
-def _interrupt(_signal: int, _frame: FrameType | None) -> None:
-    # Not SIG_IGN: programs that the cleanup starts would inherit it.
-    signal.signal(signal.SIGTERM, lambda *_: None)
-    raise KeyboardInterrupt

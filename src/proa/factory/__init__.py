@@ -3,6 +3,7 @@
     recipe     what a release contains; ``needs`` lists what a recipe must not leave out
     debian     choose (``resolve``), download and keep (``store``) the packages of a lock
     build      the steps of a build; ``worker`` runs them as root in a child process
+    code       which modules of Proa a release contains, found by their imports
     image      make /usr, the kernel, the initrd and the disk images
     payload    make the full payload and the deltas
     signing    the keys and the TUF repository; ``retention`` decides which releases stay

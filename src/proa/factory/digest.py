@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import os
+from collections.abc import Collection
 from pathlib import Path
 
 from proa import paths
@@ -43,11 +44,16 @@ def is_hole(descriptor: int, position: int, length: int) -> bool:
         return True
 
 
-def of_tree(directory: Path) -> str:
-    """Return a sha256 over the names, kinds, modes and contents below ``directory``."""
+def of_tree(directory: Path, *, without: Collection[str] = ()) -> str:
+    """Return a sha256 over the names, kinds, modes and contents below ``directory``.
+
+    ``without`` names entries of the directory itself that do not count.
+    """
     total = hashlib.sha256()
     for path in paths.below(directory):
         name = path.relative_to(directory).as_posix()
+        if name.partition("/")[0] in without:
+            continue
         if path.is_symlink():
             total.update(f"link {name} {path.readlink()}\n".encode())
         elif path.is_file():

@@ -8,30 +8,14 @@ from __future__ import annotations
 
 import hashlib
 import tarfile
-from collections.abc import Iterable
 from pathlib import Path
 
 from proa import file_locks, paths
-from proa.factory import cache, digest
+from proa.factory import cache, code, digest
 from proa.wire.errors import UserError
 
 _SOURCE = (paths.checkout() or paths.PACKAGE) / "os"
 RECIPE = _SOURCE / "recipe.toml"
-
-# The code that a release contains, and the code that builds it.
-_RELEASE_CODE = ("__init__.py", "factory", "machine", "wire")
-SERVER_CODE = (
-    "file_locks.py",
-    "paths.py",
-    "progress.py",
-    "cli",
-    "client",
-    "factory",
-    "fleet",
-    "release",
-    "server",
-)
-"""What a release with the update server also contains."""
 
 
 def directory() -> Path:
@@ -60,21 +44,17 @@ def _unpack(archive: Path, target: Path) -> None:
 
 
 def fingerprint(*, with_server: bool = False) -> str:
-    """Return a sha256 of everything in Proa that a release depends on: os/ and some of the code.
+    """Return a sha256 of the files of Proa that a release contains or is built by.
 
-    It is the same for a checkout and for the package that is installed from it.
+    If it changes, the autopilot ships a new release. It is the same for a checkout and for the
+    package that is installed from it.
     """
-    total = hashlib.sha256(digest.of_tree(directory()).encode())
-    files = [file for file in code_files(_RELEASE_CODE) if file.suffix in (".py", ".c")]
-    for file in (*files, *code_files(SERVER_CODE if with_server else ())):
+    # builder.sh only provides the host of a build, which does not affect the result.
+    unused = ("builder.sh",) if with_server else ("builder.sh", "server")
+    total = hashlib.sha256(digest.of_tree(directory(), without=unused).encode())
+    files = code.of_build() | code.of_machine() | code.of_kubernetes()
+    if with_server:
+        files |= code.of_server()
+    for file in sorted(files):
         total.update(f"{file.relative_to(paths.PACKAGE)} {digest.of_file(file)}\n".encode())
     return total.hexdigest()
-
-
-def code_files(names: Iterable[str]) -> list[Path]:
-    """Return the files of these modules and packages of Proa, without caches and hidden files."""
-    tops = [paths.PACKAGE / name for name in names]
-    candidates = [*tops, *(path for top in tops for path in top.rglob("[!.]*"))]
-    return sorted(
-        path for path in candidates if path.is_file() and path.parent.name != "__pycache__"
-    )

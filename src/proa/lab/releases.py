@@ -16,7 +16,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import file_locks
-from proa.factory import cache
+from proa.factory import cache, system
 from proa.factory.debian import snapshot
 from proa.factory.recipe import DEFAULT
 from proa.factory.signing import keys, secureboot
@@ -59,6 +59,8 @@ def _ensure(
     secure_boot = secureboot.find(site.keys)
     certificate = secure_boot.certificate.read_text() if secure_boot else ""
     inputs = (packages, sources, version, recipe, certificate, *extensions)
+    if "update_server" in recipe:
+        inputs = (*inputs, system.fingerprint(with_server=True))
     key = hashlib.sha256("\0".join(inputs).encode()).hexdigest()[:16]
     cached = site.cache / "releases" / key
     report(f"preparing {version}")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from pathlib import Path
 
 from proa.factory import previous_release, publish
@@ -10,6 +10,7 @@ from proa.factory.remote.mirror import Pushed
 from proa.progress import Report
 from proa.release.repository import Repository
 from proa.release.workspace import Workspace
+from proa.server.repository import listing
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
 from proa.wire.version import parse
@@ -58,15 +59,7 @@ def about_extensions(release: Path, version: str, repository: Repository) -> Ite
         )
 
 
-def about_lost_files(versions: Sequence[str]) -> str:
-    """Return the warning that the files of some releases are missing."""
-    return (
-        f"warning: the repository lacks files of {printable(', '.join(versions))}\n"
-        "  Machines cannot install a release without its files. Publish it again, or withdraw it."
-    )
-
-
 def report_lost_files(pushed: Pushed, report: Report) -> None:
     """Warn if a server still lacks published files after a push."""
     if pushed.incomplete:
-        report(about_lost_files(pushed.incomplete))
+        report(listing.lost_files_warning(pushed.incomplete))

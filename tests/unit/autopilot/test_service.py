@@ -11,7 +11,6 @@ import pytest
 from proa.autopilot import message, steps, tell
 from proa.autopilot.state import AutopilotState
 from proa.cli.signing import autopilot
-from proa.factory import system
 
 
 def test_the_service_prints_a_message_once_and_restarts_with_a_new_proa(monkeypatch, capsys):
@@ -19,7 +18,7 @@ def test_the_service_prints_a_message_once_and_restarts_with_a_new_proa(monkeypa
     monkeypatch.setattr(tell, "read", lambda *_: message.compose("a", AutopilotState(), None, None))
     monkeypatch.setattr(steps, "announce", mock.Mock())
     monkeypatch.setattr(steps, "run", run := mock.Mock())
-    monkeypatch.setattr(system, "fingerprint", mock.Mock(side_effect=["old", "old", "new"]))
+    monkeypatch.setattr(autopilot, "_installed_code", mock.Mock(side_effect=["old", "old", "new"]))
     monkeypatch.setattr("os.execv", execv := mock.Mock(side_effect=SystemExit))
     with pytest.raises(SystemExit):
         autopilot.run(argparse.Namespace(action="run", every=timedelta.resolution, json=False))

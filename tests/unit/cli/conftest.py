@@ -3,6 +3,7 @@ from types import SimpleNamespace
 import pytest
 
 from proa.cli import main
+from proa.cli.common import runner
 
 
 @pytest.fixture
@@ -10,7 +11,7 @@ def proa(tmp_path, monkeypatch, capsys):
     """Return a function that runs a command line in an empty directory and with an empty home."""
     monkeypatch.chdir(tmp_path)
     monkeypatch.delenv("PROA_COMMAND", raising=False)
-    monkeypatch.setattr(main, "interruptible", lambda: None)
+    monkeypatch.setattr(runner, "interruptible", lambda: None)
     for name in ("HOME", "PROA_HOME", "PROA_CACHE"):
         monkeypatch.setenv(name, str(tmp_path / name.lower()))
 

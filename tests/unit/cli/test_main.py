@@ -59,8 +59,8 @@ def test_a_user_error_is_shown_with_its_hint_and_no_traceback(
 
 CLEANS_UP = """
 import time
-from proa.cli import main
-main.interruptible()
+from proa.cli.common import runner
+runner.interruptible()
 try:
     print("at work", flush=True)
     time.sleep(30)

@@ -11,7 +11,7 @@ from proa import paths
 from proa.cli.common import fleet_deploy, machine_options
 from proa.cli.main import main
 from proa.deploy import project
-from proa.factory import build, recipe, system
+from proa.factory import build, code, recipe, system
 from proa.fleet import apps, directory
 from proa.fleet.directory import FleetServer
 from proa.fleet.first_machine import inputs, new_server, signing
@@ -70,6 +70,10 @@ def test_only_the_files_that_builds_need_are_sent(fleet):
     sent = inputs.collect(fleet.directory).directories
     assert sent["fleet"].keys() == {"autopilot.toml", "recipe.toml", "base.toml"}
     assert sent["settings"] == {"environment": b"A='b `c`'\n"}
+    assert not any(name.startswith("src/proa/lab/") for name in sent["source"])
+    assert {f"src/proa/{file.relative_to(paths.PACKAGE)}" for file in code.of_server()} <= {
+        *sent["source"]
+    }
 
 
 def test_only_a_recipe_with_the_key_has_the_server(fleet):

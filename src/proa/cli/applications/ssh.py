@@ -7,7 +7,7 @@ import os
 from typing import NoReturn
 
 from proa import paths
-from proa.cli.common import options, progress
+from proa.cli.common import progress, workstation
 from proa.fleet import directory
 from proa.ssh.machines import Address
 from proa.testbed import up
@@ -33,7 +33,7 @@ EXITS = {
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    options.add(parser, "--name")
+    workstation.add(parser, "--name")
     parser.add_argument("arguments", nargs=argparse.REMAINDER, metavar="[MACHINE] COMMAND …")
 
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 from proa import paths
 from proa.cli.building import recipe_options
-from proa.cli.common import exits, options, progress
+from proa.cli.common import exits, options, progress, workstation
 from proa.factory import locks, privileges, recipe
 from proa.factory.debian import lock, store
 from proa.wire import manifest
@@ -81,7 +81,7 @@ def check(args: argparse.Namespace) -> None:
     extensions = plan.chosen_extensions(args.extensions)
     if args.lock:
         locks.check(lock.read(args.lock), plan, extensions, args.flavours, args.architectures)
-    options.output_directory(args.out)
+    workstation.output_directory(args.out)
     if args.root and not args.root.is_file():
         raise UserError(f"{args.root}: no such file", hint="create keys: proa keys init")
 

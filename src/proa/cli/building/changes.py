@@ -8,7 +8,13 @@ import json
 import re
 from pathlib import Path
 
-from proa.cli.common import change_text, exits, options, publishing, tracker
+from proa.cli.common import (
+    change_text,
+    exits,
+    options,
+    repository_options,
+    tracker,
+)
 from proa.server.releases import changes, release_list
 from proa.wire.errors import ErrorKind, UserError
 
@@ -44,7 +50,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "for each source package",
     )
     tracker.add_option(parser)
-    publishing.add_options(parser)
+    repository_options.add(parser)
     options.add(parser, "--json")
 
 
@@ -61,13 +67,13 @@ def run(args: argparse.Namespace) -> int:
             Path(args.old), Path(args.new), tracker.load_data(args)
         )
     else:
-        with publishing.connect(args) as server:
+        with repository_options.connect(args) as server:
             if server:
                 tracker.reject_for_server(args)
                 comparison = server.call(release_list.compare_releases, args.old, args.new)
             else:
                 comparison = changes.compare(
-                    publishing.directory(args), args.old, args.new, tracker.load_data(args)
+                    repository_options.directory(args), args.old, args.new, tracker.load_data(args)
                 )
     if args.json:
         print(json.dumps(dataclasses.asdict(comparison), indent=1))

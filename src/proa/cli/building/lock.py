@@ -7,7 +7,7 @@ from pathlib import Path
 
 from proa import paths
 from proa.cli.building import recipe_options
-from proa.cli.common import exits, options, progress
+from proa.cli.common import exits, options, progress, workstation
 from proa.factory import lock_file, locks, recipe
 from proa.factory.debian import lock, snapshot, store
 from proa.factory.debian.lock import Locked
@@ -81,7 +81,7 @@ def _hold(text: str) -> tuple[str, str]:
 
 def check(args: argparse.Namespace) -> None:
     lock_file.make_request(_options(args))
-    options.writable_directory(args.out.absolute().parent)
+    workstation.writable_directory(args.out.absolute().parent)
     if paths.exists(args.out) and not _is_replaceable(args.out):
         raise UserError(f"{args.out} exists and is not a lock file", hint="choose another --out")
     if args.out.name == lock.FILE and paths.exists(args.out.with_name("manifest.json")):

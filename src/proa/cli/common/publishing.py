@@ -8,26 +8,13 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 
-from proa import paths
-from proa.cli.common import options, target
-from proa.client import http
-from proa.client.http import Client
+from proa.cli.common import options, repository_options
 from proa.factory.signing.signer import DEFAULT_LIFETIMES, Lifetimes
 from proa.release.keys import Keys
 from proa.release.prune import PruneResult
 from proa.release.repository import DirectoryRepository, Repository, ServerRepository
 from proa.wire import words
 from proa.wire.back import WayBack
-from proa.wire.errors import ErrorKind, UserError
-
-# Each of these options chooses this computer, also after `proa login`.
-_LOCAL_OPTIONS = ("repo", "online_keys", "db")
-
-
-def add_options(parser: argparse.ArgumentParser) -> None:
-    """Add ``--repo`` and ``--server``."""
-    options.add(parser, "--repo", "--server")
-    parser.set_defaults(repo=None)
 
 
 def add_lifetimes(parser: argparse.ArgumentParser) -> None:
@@ -56,34 +43,14 @@ def keys(args: argparse.Namespace) -> Keys:
     )
 
 
-def directory(args: argparse.Namespace) -> Path:
-    """Return ``--repo`` or its default."""
-    return Path(args.repo or paths.data_dir() / "repository")
-
-
-@contextlib.contextmanager
-def connect(args: argparse.Namespace) -> Iterator[Client | None]:
-    """Yield the client of the server that a command is for, or None for this computer."""
-    local = [name for name in _LOCAL_OPTIONS if getattr(args, name, None)]
-    if local and args.server not in (None, target.LOCAL):
-        message = f"--{local[0].replace('_', '-')} and --server exclude each other"
-        raise UserError(message, kind=ErrorKind.USAGE)
-    url = "" if local else target.server_url(args)
-    if url:
-        with contextlib.closing(http.log_in(url)) as client:
-            yield client
-    else:
-        yield None
-
-
 @contextlib.contextmanager
 def open_repository(args: argparse.Namespace) -> Iterator[Repository]:
     """Yield the repository that a command is for."""
-    with connect(args) as client:
+    with repository_options.connect(args) as client:
         if client:
             yield ServerRepository(client)
         else:
-            yield DirectoryRepository(directory(args), getattr(args, "db", None))
+            yield DirectoryRepository(repository_options.directory(args), getattr(args, "db", None))
 
 
 def describe_change(repository: Repository) -> str:

@@ -8,7 +8,7 @@ import sys
 from pathlib import Path
 
 from proa import paths
-from proa.cli.common import exits, options, progress
+from proa.cli.common import exits, options, progress, workstation
 from proa.factory import privileges
 from proa.factory.debian import sdk
 from proa.factory.platforms.table import PLATFORMS, platforms_for
@@ -57,7 +57,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--architecture", choices=ARCHITECTURES, help="the processor (default: the release's first)"
     )
-    options.add(parser, "--keys", "--passphrase-file", "--json")
+    workstation.add(parser, "--keys", "--passphrase-file")
+    options.add(parser, "--json")
 
 
 def _platforms(args: argparse.Namespace) -> list[str]:
@@ -94,7 +95,7 @@ def check(args: argparse.Namespace) -> None:
         raise UserError(
             f"--config does not work for {', '.join(fixed)}", hint=hint, kind=ErrorKind.USAGE
         )
-    options.output_directory(args.out)
+    workstation.output_directory(args.out)
     if not (args.release / MANIFEST).is_file():
         hint = "use the directory that `proa build --out` wrote"
         raise UserError(f"{args.release} is not a release: it has no {MANIFEST}", hint=hint)
@@ -111,7 +112,7 @@ def run(args: argparse.Namespace) -> int:
         config = args.config.read_bytes() if args.config else b""
     except OSError as error:
         raise UserError(f"cannot read {args.config}: {error.strerror}") from None
-    key = ssh.signer(args.keys, options.passphrase(args.passphrase_file))
+    key = ssh.signer(args.keys, workstation.passphrase(args.passphrase_file))
     with progress.step("Making images") as step:
         tools = sdk.latest(paths.cache_dir(), "usr/bin/xorriso", step.report, target)
         index = make.make(

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from proa.cli.common import exits, options, progress
+from proa.cli.common import exits, progress, workstation
 from proa.factory.platforms import iso
 from proa.machine.cloudconfig import seed
 from proa.testbed.machines import configdrive
@@ -36,7 +36,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     cidata = actions.add_parser("cidata", help="write a configuration disk for one machine")
     cidata.add_argument(
-        "--hostname", required=True, type=options.machine_name, help="the machine's hostname"
+        "--hostname", required=True, type=workstation.machine_name, help="the machine's hostname"
     )
     for action in (customize, cidata):
         action.add_argument(

@@ -12,10 +12,16 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli.common import exits, options, progress, publishing, target
-from proa.release import warnings
+from proa.cli.common import (
+    exits,
+    options,
+    progress,
+    repository_options,
+    target,
+)
 from proa.server.backup import create
 from proa.server.backup.create import BackupSummary
+from proa.server.repository import listing
 from proa.wire.errors import ErrorKind, UserError
 
 EPILOG = """\
@@ -53,7 +59,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="replace the backup of another database",
     )
-    publishing.add_options(parser)
+    repository_options.add(parser)
     options.add(parser, "--db")
     parser.add_argument(
         "--online-keys",
@@ -71,7 +77,7 @@ def run(args: argparse.Namespace) -> int:
         )
     if not paths.is_dir(args.file.parent):
         raise UserError(f"there is no directory {args.file.parent}", kind=ErrorKind.USAGE)
-    with publishing.connect(args) as server:
+    with repository_options.connect(args) as server:
         releases = not args.no_releases
         chunks = server.download_backup(releases) if server else _local(args, releases)
         with (
@@ -94,7 +100,7 @@ def _local(args: argparse.Namespace, releases: bool) -> Generator[bytes, None, N
     keys = args.online_keys or paths.data_dir() / "keys" / "online"
     database = target.database(args)
     return create.stream(
-        database, publishing.directory(args), keys, datetime.now(UTC), releases=releases
+        database, repository_options.directory(args), keys, datetime.now(UTC), releases=releases
     )
 
 
@@ -121,4 +127,4 @@ def _warn(summary: BackupSummary, no_releases: bool) -> None:
     if not summary.online_keys:
         progress.warn("warning: the backup has no online keys. Check --online-keys.")
     if summary.incomplete and not no_releases:
-        progress.warn(warnings.about_lost_files(summary.incomplete))
+        progress.warn(listing.lost_files_warning(summary.incomplete))

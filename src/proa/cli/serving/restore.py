@@ -12,7 +12,6 @@ from pathlib import Path
 from proa import paths
 from proa.cli.common import exits, options, progress, target
 from proa.factory.signing import repository
-from proa.release import warnings
 from proa.server.backup import archive, restore
 from proa.server.backup.restore import DataLocations, Restored
 from proa.server.repository import listing, metadata
@@ -90,7 +89,7 @@ def run(args: argparse.Namespace) -> int:
     for problem in problems:
         progress.warn(f"warning: the signatures were not renewed: {problem}\n  {_AFTER_RESTORE}")
     if incomplete:
-        progress.warn(warnings.about_lost_files(incomplete))
+        progress.warn(listing.lost_files_warning(incomplete))
     return 0
 
 

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from proa import paths
-from proa.cli.common import exits, options, progress
+from proa.cli.common import exits, options, progress, workstation
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
 
@@ -83,8 +83,9 @@ def arguments(parser: argparse.ArgumentParser) -> None:
             metavar="FILE",
             help="the settings (default: autopilot.toml)",
         )
-        names = ("--server", "--keys", "--passphrase-file", "--json")
-        options.add(action, *names, inherited=action is not parser)
+        inherited = action is not parser
+        options.add(action, "--server", "--json", inherited=inherited)
+        workstation.add(action, "--keys", "--passphrase-file", inherited=inherited)
     forget = actions.add_parser("forget", help="make the server forget a channel's autopilot")
     forget.add_argument("channel", help="the channel whose autopilot you have turned off")
     options.add(forget, "--server", "--db", "--json", inherited=True)
@@ -156,7 +157,7 @@ def _pilot(args: argparse.Namespace) -> Iterator[Autopilot]:
         hint = "Run `proa keys builder --out DIR` on your computer, and copy DIR to this path."
         raise UserError(f"there are no keys in {args.keys}", hint=hint, kind=ErrorKind.KEYS)
     keys.roots(args.keys)
-    options.passphrase(args.passphrase_file)
+    workstation.passphrase(args.passphrase_file)
     if url := os.environ.get("PROA_AUTOPILOT_WEBHOOK", "").strip():
         webhook.check_url(url)
     with target.connect(args, create=False, reading=not args.action) as server:
@@ -193,9 +194,8 @@ def _serve(args: argparse.Namespace) -> int:
     """Run all steps again and again. Print the message whenever it changes."""
     from proa.autopilot import message as messages
     from proa.autopilot import steps, tell
-    from proa.factory import system
 
-    running_code = system.fingerprint()
+    running_code = _installed_code()
     last_text = None
     while True:
         try:
@@ -212,9 +212,16 @@ def _serve(args: argparse.Namespace) -> int:
                 raise
             progress.warn(f"proa: {error}")
         time.sleep(args.every.total_seconds())
-        if system.fingerprint() != running_code:
+        if _installed_code() != running_code:
             progress.warn("Proa has been updated. The autopilot restarts.")
             os.execv(sys.executable, [sys.executable, *sys.orig_argv[1:]])  # noqa: S606
+
+
+def _installed_code() -> list[str]:
+    """Return hashes that change with any part of Proa, also one that no release contains."""
+    from proa.factory import code, digest
+
+    return [digest.of_file(file) for file in code.files(["."])]
 
 
 def _step(pilot: Autopilot, args: argparse.Namespace) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from proa.cli.common import options, progress, publishing
+from proa.cli.common import options, progress, publishing, repository_options, workstation
 from proa.release.fetch import fetch
 
 DESCRIPTION = """\
@@ -22,12 +22,13 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--out", type=Path, required=True, metavar="DIR", help="the directory to create"
     )
-    publishing.add_options(parser)
-    options.add(parser, "--keys", "--json")
+    repository_options.add(parser)
+    workstation.add(parser, "--keys")
+    options.add(parser, "--json")
 
 
 def run(args: argparse.Namespace) -> int:
-    options.output_directory(args.out)
+    workstation.output_directory(args.out)
     keys = publishing.keys(args)
     with publishing.open_repository(args) as repository:
         fetched = fetch(args.version, args.out, repository, keys, progress.TERMINAL)

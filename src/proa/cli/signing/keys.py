@@ -8,7 +8,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli.common import options, progress, publishing
+from proa.cli.common import options, progress, publishing, repository_options, workstation
 from proa.cli.signing import revoke_builder
 from proa.factory.signing import builder, keys, secureboot
 from proa.release.keys import Keys
@@ -44,7 +44,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     renew = actions.add_parser("renew", help="sign a new root with the same keys")
     renew.set_defaults(role=None)
     renew.add_argument("--publish", action="store_true", help="also publish it to machines")
-    publishing.add_options(renew)
+    repository_options.add(renew)
     show = actions.add_parser("list", help="list the keys, and when the root expires")
     secure = actions.add_parser("secure-boot", help="create a key that signs the boot images")
     build = actions.add_parser("builder", help="write a key directory for a build machine")
@@ -67,7 +67,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         )
         options.add(action, "--json")
     for action in (init, rotate, renew, build, revoke):
-        options.add(action, "--passphrase-file")
+        workstation.add(action, "--passphrase-file")
         action.add_argument(
             "--expires-root",
             type=options.duration,
@@ -85,7 +85,7 @@ def run(args: argparse.Namespace) -> int:
         return _create_secure_boot(args.dir, now, args.json)
     if args.action == "revoke-builder":
         return revoke_builder.run(args)
-    secret = options.passphrase(args.passphrase_file)
+    secret = workstation.passphrase(args.passphrase_file)
     if args.action == "builder":
         return _create_builder(args, now, secret)
     if args.action == "init":

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import argparse
 
-from proa.cli.common import options, progress, publishing
+from proa.cli.common import options, progress, publishing, repository_options, workstation
 from proa.factory.signing import retention
 from proa.release.prune import PruneOptions, prune
 from proa.server.releases import maintenance
@@ -38,8 +38,10 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         help=f"keep at least the newest N releases (default: {retention.NEWEST})",
     )
     parser.add_argument("--dry-run", action="store_true", help="show the result, change nothing")
-    publishing.add_options(parser)
-    options.add(parser, "--db", "--keys", "--passphrase-file", "--json")
+    repository_options.add(parser)
+    options.add(parser, "--db")
+    workstation.add(parser, "--keys", "--passphrase-file")
+    options.add(parser, "--json")
 
 
 def _positive(text: str) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from proa.cli.common import exits, options, progress, publishing
+from proa.cli.common import exits, options, progress, publishing, repository_options, workstation
 from proa.cli.signing import submit
 from proa.release.payloads import PayloadOptions
 from proa.release.publish import PublishOptions, PublishResult, publish
@@ -61,8 +61,8 @@ EXITS = {
 
 def arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("release", type=Path, help="the directory that `proa build --out` wrote")
-    publishing.add_options(parser)
-    options.add(parser, "--keys", "--passphrase-file")
+    repository_options.add(parser)
+    workstation.add(parser, "--keys", "--passphrase-file")
     publishing.add_lifetimes(parser)
     parser.add_argument(
         "--deltas",
@@ -105,7 +105,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     submit.check(args)
     if args.payloads:
-        options.writable_directory(args.payloads)
+        workstation.writable_directory(args.payloads)
     payloads = PayloadOptions(
         deltas=args.deltas,
         origins=tuple(args.origins),

@@ -8,13 +8,13 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from proa import paths
-from proa.cli.common import exits, options, progress, publishing
+from proa.cli.common import exits, options, progress, publishing, repository_options, workstation
 from proa.cli.signing import fetch, prune
 from proa.factory.signing import repository as signed_repository
-from proa.release import resign, warnings
+from proa.release import resign
 from proa.release.keys import BACK_LIFETIME
 from proa.release.repository import Repository
-from proa.server.repository.listing import Listing, PublishedRelease
+from proa.server.repository.listing import Listing, PublishedRelease, lost_files_warning
 from proa.wire import offers, variant, words
 from proa.wire.errors import ErrorKind
 from proa.wire.text import printable
@@ -98,10 +98,10 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     options.add(refresh, "--repo", "--json")
     refresh.set_defaults(server=None)
     for action in (show, renew, withdraw, back, offer):
-        publishing.add_options(action)
+        repository_options.add(action)
         options.add(action, "--json")
     for action in (renew, withdraw, back, offer):
-        options.add(action, "--keys", "--passphrase-file")
+        workstation.add(action, "--keys", "--passphrase-file")
     for action in (refresh, renew, withdraw, back, offer, pruning):
         publishing.add_lifetimes(action)
 
@@ -152,7 +152,7 @@ def _change(args: argparse.Namespace, repository: Repository) -> None:
         lifetimes = publishing.lifetimes(args)
         now = datetime.now(UTC)
         signed_repository.refresh(
-            publishing.directory(args), args.online_keys, now, lifetimes=lifetimes
+            repository_options.directory(args), args.online_keys, now, lifetimes=lifetimes
         )
         return
     keys = publishing.keys(args)
@@ -222,7 +222,7 @@ def _print_list(listing: Listing) -> None:
         print(f"Removed to free disk space: {count}, up to {listing.removed[-1]}.")
     print(_expiries(listing), flush=True)
     if lost := [release.version for release in listing.versions if release.incomplete]:
-        progress.warn(warnings.about_lost_files(lost))
+        progress.warn(lost_files_warning(lost))
 
 
 def _row(release: PublishedRelease, other: str) -> tuple[str, str, str, str]:

@@ -9,7 +9,7 @@ import sys
 from collections.abc import Sequence
 from datetime import UTC, datetime
 
-from proa.cli.common import options, progress, publishing
+from proa.cli.common import options, progress, publishing, repository_options
 from proa.release.repository import Repository
 from proa.release.revoke import RevokeOptions, RevokeResult, SignedChange, revoke_builder
 from proa.wire.errors import ErrorKind, UserError
@@ -44,7 +44,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         metavar="TIME",
         help="approve the changes before TIME: 2026-12-05, 2026-12-05T14:30 (UTC), or an age: 3d",
     )
-    publishing.add_options(parser)
+    repository_options.add(parser)
     publishing.add_lifetimes(parser)
 
 

@@ -8,7 +8,15 @@ import sys
 from dataclasses import dataclass
 from pathlib import Path
 
-from proa.cli.common import exits, options, progress, publishing, tracker
+from proa.cli.common import (
+    exits,
+    options,
+    progress,
+    publishing,
+    repository_options,
+    tracker,
+    workstation,
+)
 from proa.cli.signing import review_text
 from proa.release.repository import Repository
 from proa.release.review import ReviewedRelease
@@ -73,8 +81,10 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("--all", action="store_true", help="list all vulnerabilities")
     tracker.add_option(parser)
-    publishing.add_options(parser)
-    options.add(parser, "--db", "--keys", "--passphrase-file", "--json")
+    repository_options.add(parser)
+    options.add(parser, "--db")
+    workstation.add(parser, "--keys", "--passphrase-file")
+    options.add(parser, "--json")
 
 
 def run(args: argparse.Namespace) -> int:

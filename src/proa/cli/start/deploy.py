@@ -11,7 +11,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from proa import paths
-from proa.cli.common import app_backups, app_output, machine_options, options, progress
+from proa.cli.common import (
+    app_backups,
+    app_output,
+    machine_options,
+    options,
+    progress,
+    workstation,
+)
 from proa.wire import app_settings
 from proa.wire.apps import Risk, Task
 from proa.wire.errors import ErrorKind, UserError
@@ -114,7 +121,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         action="store_true",
         help="give the first machine a new release although its update server does not work",
     )
-    options.add(fleet, "--signing", "--passphrase-file")
+    workstation.add(fleet, "--signing", "--passphrase-file")
     machine_options.add_selectors(parser)
     machine_options.add_ssh_options(parser)
 

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from proa import __version__, paths
-from proa.cli.common import exits, options, progress
+from proa.cli.common import exits, progress, workstation
 from proa.wire.errors import ErrorKind, UserError
 
 EPILOG = """\
@@ -84,7 +84,7 @@ def run(args: argparse.Namespace) -> int:
     is_hosted = not (args.server or args.github)
     files = _files(args.server, keys, is_hosted) | (_workflows(args.source) if args.github else {})
     for name in files:
-        options.writable_directory((args.directory / name).parent)
+        workstation.writable_directory((args.directory / name).parent)
     for name, text in files.items():
         _create(args.directory / name, text)
     if not keys:

@@ -8,7 +8,13 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from proa import paths
-from proa.cli.common import exits, machine_options, options, progress
+from proa.cli.common import (
+    exits,
+    machine_options,
+    options,
+    progress,
+    workstation,
+)
 from proa.fleet import directory
 from proa.fleet.directory import Fleet
 from proa.install import installation as install
@@ -83,7 +89,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--address",
         help="the IP address at which you and other machines reach the first one (default: HOST's)",
     )
-    options.add(fleet, "--signing", "--passphrase-file")
+    workstation.add(fleet, "--signing", "--passphrase-file")
 
 
 def check(args: argparse.Namespace) -> None:

@@ -9,7 +9,7 @@ import argparse
 import json
 
 from proa import paths
-from proa.cli.common import exits, options, progress
+from proa.cli.common import exits, options, progress, workstation
 from proa.testbed import process, up
 from proa.testbed.machines.machine import Machine
 from proa.testbed.machines.shell import ShellError
@@ -34,7 +34,8 @@ NOT_RUNNING = 4
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    options.add(parser, "--name", "--json")
+    workstation.add(parser, "--name")
+    options.add(parser, "--json")
     parser.add_argument("--fleet", action="store_true", help="show the fleet of the update server")
     options.add(parser, "--server", "--db", "--repo")
 

@@ -9,7 +9,7 @@ import time
 from typing import TYPE_CHECKING
 
 from proa import paths
-from proa.cli.common import options, progress
+from proa.cli.common import options, progress, workstation
 from proa.testbed.machines.qemu import Accelerator, Firmware
 from proa.wire.architecture import ARCHITECTURES, HOST
 from proa.wire.errors import ErrorKind, UserError
@@ -37,7 +37,8 @@ EXITS = {
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    options.add(parser, "--name", "--json")
+    workstation.add(parser, "--name")
+    options.add(parser, "--json")
     parser.add_argument("--bios", action="store_true", help="boot with BIOS instead of UEFI")
     parser.add_argument("--memory", type=_memory, metavar="MB", help="memory (default: 512)")
     parser.add_argument(

@@ -6,7 +6,7 @@ import argparse
 import sys
 
 from proa import paths
-from proa.cli.common import options
+from proa.cli.common import workstation
 from proa.testbed import up
 from proa.testbed.machines import console, qemu
 from proa.testbed.site import Site
@@ -22,7 +22,7 @@ examples:
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    options.add(parser, "--name")
+    workstation.add(parser, "--name")
     parser.add_argument("--log", action="store_true", help="print the console's log and exit")
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from proa import paths
-from proa.cli.common import options
+from proa.cli.common import workstation
 from proa.testbed import up
 from proa.testbed.site import Site
 
@@ -23,7 +23,7 @@ EXITS = {
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
-    options.add(parser, "--name")
+    workstation.add(parser, "--name")
 
 
 def run(args: argparse.Namespace) -> int:

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from proa import paths
-from proa.cli.common import exits, options, progress
+from proa.cli.common import exits, options, progress, workstation
 from proa.factory import recipe
 from proa.wire.errors import ErrorKind, UserError
 
@@ -50,7 +50,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "--extensions", nargs="+", metavar="NAME", help='also build these extensions, or "all"'
     )
     parser.add_argument("--qemu", action="store_true", help="never use systemd-nspawn")
-    options.add(parser, "--name", "--passphrase-file", "--json")
+    workstation.add(parser, "--name", "--passphrase-file")
+    options.add(parser, "--json")
 
 
 def check(args: argparse.Namespace) -> None:
@@ -60,7 +61,7 @@ def check(args: argparse.Namespace) -> None:
             hint = f"name a recipe, or create one with `{paths.command()} init`"
             raise UserError("this directory has no recipe.toml", hint=hint, kind=ErrorKind.USAGE)
     recipe.load(args.recipe).chosen_extensions(args.extensions or [])
-    options.passphrase(args.passphrase_file)
+    workstation.passphrase(args.passphrase_file)
 
 
 def run(args: argparse.Namespace) -> int:

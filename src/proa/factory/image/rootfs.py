@@ -17,7 +17,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from proa import paths
-from proa.factory import system
+from proa.factory import code, system
 from proa.factory.debian import dpkg
 from proa.factory.debian.sdk import Sdk
 from proa.factory.image import defaults, leftovers, root_filesystem, runc
@@ -28,10 +28,6 @@ from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 from proa.wire.version import Version
 
-_SOURCE = Path(__file__).parents[2]
-_MACHINE_PACKAGES = ("wire", "machine")
-_KUBERNETES = "machine/kubernetes"
-"""The package that only the extensions with Kubernetes have."""
 _LIBRARIES = "usr/lib/python3/dist-packages"
 _PYTHON = f"{_LIBRARIES}/proa"
 
@@ -60,8 +56,8 @@ _PROGRAMS = {
     "usr/lib/proa/update-soon": "proa.machine.update.soon",
 }
 _SERVER_PROGRAMS = {
-    "usr/lib/proa/proa": "proa.cli.main",
-    "usr/lib/proa/server-database": "proa.fleet.database",
+    "usr/lib/proa/proa": "proa.builtin_server.main",
+    "usr/lib/proa/server-database": "proa.builtin_server.database",
 }
 _KUBERNETES_PROGRAMS = {"usr/lib/proa/kubernetes": "proa.machine.kubernetes.main"}
 _COMPILER_OPTIONS = ("--invalidation-mode", "unchecked-hash", "-s", "/work/tree", "-p", "/")
@@ -356,13 +352,7 @@ def _join(file: Path, group: str, field: int) -> None:
 
 
 def _programs(tree: Path, tools: Sdk) -> None:
-    target = tree / _PYTHON
-    target.mkdir(parents=True)
-    shutil.copyfile(_SOURCE / "__init__.py", target / "__init__.py")
-    for name in _MACHINE_PACKAGES:
-        (target / name).mkdir()
-        overlay(_SOURCE / name, target / name)
-    shutil.rmtree(target / _KUBERNETES)
+    _copy_code(tree, code.of_machine())
     _compile(tree, tools)
     _write_programs(tree, _PROGRAMS)
 
@@ -370,10 +360,19 @@ def _programs(tree: Path, tools: Sdk) -> None:
 def add_kubernetes(tree: Path, tools: Sdk) -> None:
     """Add Proa's units and code to the tree of an extension with Kubernetes."""
     overlay(system.directory() / "kubernetes", tree)
-    (tree / _PYTHON / _KUBERNETES).mkdir(parents=True)
-    overlay(_SOURCE / _KUBERNETES, tree / _PYTHON / _KUBERNETES)
+    _copy_code(tree, code.of_kubernetes())
     _compile(tree, tools)
     _write_programs(tree, _KUBERNETES_PROGRAMS)
+
+
+def _copy_code(tree: Path, files: Iterable[Path]) -> list[Path]:
+    """Copy files of Proa's code into ``tree``, and return the copies."""
+    copies = []
+    for file in sorted(files):
+        copy = tree / _PYTHON / file.relative_to(paths.PACKAGE)
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        copies.append(shutil.copyfile(file, copy))
+    return copies
 
 
 def _compile(tree: Path, tools: Sdk) -> None:
@@ -389,11 +388,8 @@ def _compile(tree: Path, tools: Sdk) -> None:
 
 def _server_programs(tree: Path, tools: Sdk) -> None:
     """Add the update server. Its byte code keeps the docstrings, which describe the API."""
-    for file in system.code_files(system.SERVER_CODE):
-        copy = tree / _PYTHON / file.relative_to(paths.PACKAGE)
-        copy.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(file, copy)
-    sources = [f"/work/tree/{_PYTHON}/{name}" for name in system.SERVER_CODE]
+    copies = _copy_code(tree, code.of_server())
+    sources = [f"/work/tree/{copy.relative_to(tree)}" for copy in copies if copy.suffix == ".py"]
     tools.run(["python3", "-m", "compileall", "-q", *_COMPILER_OPTIONS, *sources], work=tree.parent)
     _write_programs(tree, _SERVER_PROGRAMS)
 

@@ -12,7 +12,7 @@ from proa import __version__, paths
 from proa.autopilot import machine, settings
 from proa.autopilot.settings import Settings
 from proa.deploy import project, variables
-from proa.factory import recipe, system
+from proa.factory import code, recipe, system
 from proa.server.monitoring import webhook
 from proa.ssh import transfer
 from proa.ssh.transfer import Files
@@ -108,11 +108,11 @@ def _relative(path: Path, directory: Path) -> str:
 
 
 def _own_source() -> Files:
-    """Return this Proa in the layout of a checkout."""
-    names = (path.name for path in paths.glob(paths.PACKAGE, "[!.]*") if path.name != "os")
-    code = system.code_files(names)
+    """Return this Proa in the layout of a checkout, without the tours and simulated services."""
+    names = (path.name for path in paths.glob(paths.PACKAGE, "[!.]*"))
+    files = code.files(name for name in names if name not in ("os", "lab"))
     return {
-        **{f"src/proa/{file.relative_to(paths.PACKAGE)}": file.resolve() for file in code},
+        **{f"src/proa/{file.relative_to(paths.PACKAGE)}": file.resolve() for file in files},
         **transfer.files_in(system.directory(), "os/"),
         "packages": "\n".join(TOOLS).encode(),
         "version": __version__.encode(),

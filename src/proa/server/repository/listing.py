@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from pathlib import Path
@@ -14,6 +14,7 @@ from proa.server.repository.waiting import Waiting
 from proa.wire import back, offers, variant
 from proa.wire.back import WayBack
 from proa.wire.offers import SignedOffer
+from proa.wire.text import printable
 from proa.wire.version import parse
 
 _ROLES = ("root", "targets", "snapshot", "timestamp")
@@ -137,3 +138,11 @@ def _stored_at(system: Current, name: str) -> str | None:
         return stamp(datetime.fromtimestamp(file.stat().st_mtime, UTC)) if file else None
     except OSError:  # the release is listed as incomplete
         return None
+
+
+def lost_files_warning(versions: Sequence[str]) -> str:
+    """Return the warning that the files of some releases are missing."""
+    return (
+        f"warning: the repository lacks files of {printable(', '.join(versions))}\n"
+        "  Machines cannot install a release without its files. Publish it again, or withdraw it."
+    )

@@ -6,7 +6,7 @@ import sqlite3
 
 import pytest
 
-from proa.fleet import database
+from proa.builtin_server import database
 from proa.machine.update.state import AvoidedVersion, Candidate, UpdaterState
 from proa.server.store.database import Store
 from proa.server.store.tables import SCHEMA
