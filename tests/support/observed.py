@@ -10,6 +10,7 @@ from datetime import UTC, datetime
 
 from proa.machine.health import observe, sockets
 from proa.machine.system.machine import Completed, System
+from support import docker
 
 POWER_ON = 1798330800
 NOW = 500
@@ -61,10 +62,16 @@ def id_of(name):
 
 
 class Host:
-    """``failing`` has the beginnings of the commands that fail."""
+    """``failing`` has the beginnings of the commands that fail, or of "docker PATH" for its API."""
 
     def __init__(self, root):
-        self.system = System(root, run=self.run, now=lambda: POWER_ON + NOW, monotonic=lambda: NOW)
+        self.system = System(
+            root,
+            run=self.run,
+            request=docker.api(self.describe),
+            now=lambda: POWER_ON + NOW,
+            monotonic=lambda: NOW,
+        )
         self.units = {}
         self.journal = []
         self.containers = {}
@@ -157,14 +164,17 @@ class Host:
             "systemctl list-units": self._list_units,
             "systemctl show --timestamp": lambda: self._show(command[command.index("--") + 1 :]),
             "journalctl": lambda: _lines(self.journal),
-            "docker ps": lambda: "".join(f"{container}\n" for container in self.containers),
-            "docker container inspect": lambda: _lines(self.containers.values()),
             "docker events": lambda: _lines(self.events),
             sockets.PROGRAM: lambda: json.dumps(self.listeners),
         }
         return Completed(
             0, next((f() for start, f in answers.items() if line.startswith(start)), "")
         )
+
+    def describe(self, path):
+        if f"docker {path}".startswith(self.failing):
+            raise TimeoutError("timed out")
+        return docker.paths_of(self.containers.values()).get(path)
 
     def _list_units(self):
         rows = (

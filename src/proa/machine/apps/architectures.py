@@ -8,6 +8,7 @@ from collections.abc import Collection, Mapping
 from proa.machine.apps import images
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.store import Model
+from proa.machine.system import docker
 from proa.machine.system.machine import System
 from proa.wire.architecture import ARCHITECTURES
 
@@ -45,7 +46,7 @@ def _offered(system: System, name: str) -> set[str]:
     platforms = images.ask_registry(system, name).get("Platforms") or []
     if not platforms:
         # This uses root's logins, but a rate limit counts each architecture.
-        result = system.run(["docker", "manifest", "inspect", "--verbose", name], 120)
+        result = docker.run(system, "manifest", "inspect", "--verbose", name)
         answer = json.loads(result.output) if result.code == 0 else []
         entries = answer if isinstance(answer, list) else [answer]
         platforms = [entry["Descriptor"].get("platform", {}) for entry in entries]

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime
 
 from proa.machine.apps import engine, model, network
 from proa.machine.apps.store import App, Model
-from proa.machine.containers import docker
+from proa.machine.system import docker
 
 _PROJECT = "com.docker.compose.project"
 
@@ -54,8 +53,8 @@ class Container:
 
 def find(app: App) -> list[Container]:
     """Return all containers of an application, also the stopped ones."""
-    filters = json.dumps({"label": [f"{_PROJECT}={app.name}"]})
-    entries = engine.inspect(app.system, "containers/json", all="1", filters=filters)
+    filters = {"label": [f"{_PROJECT}={app.name}"]}
+    entries = engine.inspect(app.system, "containers/json", all=True, filters=filters)
     inspected = (engine.inspect(app.system, f"containers/{entry['Id']}/json") for entry in entries)
     return [_container(app, description) for description in inspected if description]
 
@@ -98,19 +97,19 @@ def _container(app: App, inspected: Model) -> Container:
 def stop(app: App, containers: Sequence[Container]) -> None:
     """Stop containers. Each gets the time that its service allows."""
     if running := [container.id for container in containers if container.has_processes]:
-        docker.docker(app.system, "stop", *running, seconds=3600)
+        docker.output(app.system, "stop", *running, seconds=3600)
 
 
 def remove(app: App, containers: Sequence[Container]) -> None:
     """Stop and remove containers. Their volumes stay."""
     stop(app, containers)
     if containers:
-        docker.docker(app.system, "rm", "--force", *(container.id for container in containers))
+        docker.output(app.system, "rm", "--force", *(container.id for container in containers))
 
 
 def last_lines(app: App, container: Container) -> str:
     """Return what a container has printed last, and its health check if that fails."""
-    output = app.system.run(["docker", "logs", "--tail=15", container.id], 60).output
+    output = docker.run(app.system, "logs", "--tail=15", container.id, seconds=60).output
     inspected = engine.inspect(app.system, f"containers/{container.id}/json")
     checks = (inspected["State"].get("Health") or {}).get("Log") if inspected else None
     if checks and checks[-1]["ExitCode"] != 0:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import json
 import re
-import urllib.parse
 from collections.abc import Iterable, Mapping
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import replace
@@ -12,8 +10,8 @@ from dataclasses import replace
 from proa.machine.apps import cancellation, compose, engine
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Model
-from proa.machine.containers import docker
 from proa.machine.containers.images import is_temporary
+from proa.machine.system import docker
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.wire.apps import Pin
@@ -125,20 +123,22 @@ def newest_digest(system: System, name: str) -> str:
 
 def ask_registry(system: System, name: str) -> Model:
     """Return what a registry says about an image without a login, or nothing."""
-    url = f"http://docker/distribution/{urllib.parse.quote(name, safe='/:@')}/json"
-    options = ("--fail", "--silent", "--noproxy", "*", "--unix-socket", "/run/docker.sock")
-    result = system.run(["curl", *options, url], 30)
-    return json.loads(result.output) if result.code == 0 else {}
+    try:
+        return docker.inspect(system, f"distribution/{name}/json", seconds=30) or {}
+    except docker.NoAnswer:
+        return {}
 
 
 def release(app: App, needed: Iterable[Pin]) -> None:
     """Let the image cleaner keep the ``needed`` images, and remove the others that were built."""
     references = {pin.reference for pin in needed}
     app.write("images", "".join(f"{reference}\n" for reference in sorted(references)))
-    listing = ("image", "ls", "--format", "{{.Repository}}:{{.Tag}}", _repository(app))
-    own = {line for line in docker.docker(app.system, *listing).split() if _LOCAL in line}
+    repository = _repository(app)
+    listed = engine.inspect(app.system, "images/json", filters={"reference": [repository]})
+    tags = {tag for image in listed for tag in image["RepoTags"] or ()}
+    own = {tag for tag in tags if tag.startswith(f"{repository}:")}
     if unused := sorted(own - references):
-        app.system.run(["docker", "image", "rm", *unused], 600)
+        docker.run(app.system, "image", "rm", *unused, seconds=600)
 
 
 def _pull(system: System, name: str, platform: str = "") -> None:
@@ -183,7 +183,7 @@ def _build(app: App, builds: Model, reporter: Reporter) -> dict[str, Pin]:
 def _keep(app: App, name: str, image_id: str) -> Pin:
     """Give an image without a digest a name that never moves."""
     reference = f"{_repository(app)}:{image_id.removeprefix('sha256:')[:12]}"
-    docker.docker(app.system, "tag", image_id, reference)
+    docker.output(app.system, "tag", image_id, reference)
     return Pin(name, reference, image_id)
 
 

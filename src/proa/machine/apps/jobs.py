@@ -7,6 +7,7 @@ import secrets
 from proa.machine.apps import cancellation, compose, containers, lock
 from proa.machine.apps.errors import AppError, Cancelled
 from proa.machine.apps.store import App, Model
+from proa.machine.system import docker
 from proa.wire.words import duration
 
 _REMOVAL_SECONDS = 30
@@ -40,8 +41,8 @@ def _stop(app: App, container: str) -> None:
     """Stop a container that has outlived Compose, and wait until Docker has removed it."""
     system = app.system
     # Both fail if it is gone already. It gets its stop_grace_period.
-    system.run(["docker", "stop", container], 3600)
-    system.run(["docker", "rm", "--force", container], 120)
+    docker.run(system, "stop", container, seconds=3600)
+    docker.run(system, "rm", "--force", container)
     deadline = system.monotonic() + _REMOVAL_SECONDS
     while system.monotonic() < deadline and any(
         other.name == container for other in containers.find(app)

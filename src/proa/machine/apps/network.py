@@ -13,7 +13,7 @@ from collections.abc import Collection, Iterable
 from proa.machine.apps import engine, store
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App
-from proa.machine.containers import docker
+from proa.machine.system import docker
 
 # Private, because applications trust only such proxies, and outside of Docker's own ranges.
 _RANGES = ("10.213.0.0/16", "192.168.240.0/20")
@@ -35,7 +35,7 @@ def ensure(app: App) -> None:
         used = [route["dst"] for route in routes if route["dst"] != "default"]
         used += [other.state().subnet for other in store.all_apps(system) if other != app]
         subnet = free_subnet(filter(None, used))
-        docker.docker(system, "network", "create", "--internal", f"--subnet={subnet}", name(app))
+        docker.output(system, "network", "create", "--internal", f"--subnet={subnet}", name(app))
     if subnet != app.state().subnet:
         app.change_state(subnet=subnet)
 

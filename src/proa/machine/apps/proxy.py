@@ -15,8 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from proa.machine.apps import acme, caddy, engine, handover, proxy_image, routes, store
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model, Revision, Route
-from proa.machine.containers import docker
-from proa.machine.system import disk
+from proa.machine.system import disk, docker
 from proa.machine.system.machine import System
 
 DIRECTORY = "/var/lib/proa/proxy"
@@ -59,7 +58,7 @@ def sync(
 def stop(system: System) -> None:
     """Free ports 80 and 443."""
     if system.path(_CONFIGURATION).exists():
-        system.run(["docker", "rm", "--force", CONTAINER, _NEXT], 120)
+        docker.run(system, "rm", "--force", CONTAINER, _NEXT)
         system.files.remove(system.path(_CONFIGURATION))
 
 
@@ -186,12 +185,18 @@ def _socket(image: str) -> str:
     return f"/data/.admin-{image.rpartition(':')[2]}.sock"
 
 
+def _ask_caddy(
+    system: System, image: str, target: str, body: bytes | None = None
+) -> tuple[int, bytes]:
+    return system.request(system.path(DIRECTORY + _socket(image)), target, body, 300)
+
+
 def _wait_for_start(system: System, name: str, image: str) -> caddy.Json | None:
     """Return the configuration with which a container's Caddy runs, or None if it does not."""
     deadline = system.monotonic() + _START_SECONDS
     while _runs(_inspect(system, name)) and system.monotonic() < deadline:
-        with contextlib.suppress(OSError):  # it does not listen yet
-            status, body = engine.request(system.path(DIRECTORY + _socket(image)), "/config/")
+        with contextlib.suppress(OSError, ValueError):  # it does not listen yet, or has ended
+            status, body = _ask_caddy(system, image, "/config/")
             if status == 200 and (configuration := json.loads(body)):
                 return dict(configuration)
         system.sleep(0.05)
@@ -201,7 +206,7 @@ def _wait_for_start(system: System, name: str, image: str) -> caddy.Json | None:
 def _load(system: System, image: str, configuration: caddy.Json) -> None:
     body = json.dumps(configuration).encode()
     with handover.queued(system, routes.WEB_PORTS):
-        status, answer = engine.request(system.path(DIRECTORY + _socket(image)), "/load", body)
+        status, answer = _ask_caddy(system, image, "/load", body)
     if status != 200:
         output = answer.decode(errors="replace")
         raise AppError("the proxy rejects its configuration", output=output)
@@ -220,25 +225,25 @@ def _check_ports() -> None:
 
 def _replace(system: System, image: str) -> None:
     """Start Caddy beside the one that runs, if any. Both can listen on the same ports."""
-    system.run(["docker", "rm", "--force", _NEXT], 120)
+    docker.run(system, "rm", "--force", _NEXT)
     if _runs(_inspect(system, CONTAINER)):
         handover.prefer_current(system, routes.WEB_PORTS)
     else:
         _check_ports()
-    docker.docker(system, "run", "--detach", f"--name={_NEXT}", *_options(image))
+    docker.output(system, "run", "--detach", f"--name={_NEXT}", *_options(image))
     if _wait_for_start(system, _NEXT, image) is None:
-        output = system.run(["docker", "logs", "--tail=1", _NEXT], 60).output
-        system.run(["docker", "rm", "--force", _NEXT], 120)
+        output = docker.run(system, "logs", "--tail=1", _NEXT, seconds=60).output
+        docker.run(system, "rm", "--force", _NEXT)
         raise AppError("the proxy does not start", output=output)
     if (old := _inspect(system, CONTAINER)) is not None:
         if _runs(old):
             with handover.queued(system, routes.WEB_PORTS):
-                docker.docker(system, "kill", "--signal=TERM", CONTAINER)
-        docker.docker(system, "stop", f"--time={_STOP_SECONDS}", CONTAINER)
-        docker.docker(system, "rm", CONTAINER)
+                docker.output(system, "kill", "--signal=TERM", CONTAINER)
+        docker.output(system, "stop", f"--time={_STOP_SECONDS}", CONTAINER)
+        docker.output(system, "rm", CONTAINER)
         if old["Config"]["Image"] != image:
-            system.run(["docker", "image", "rm", old["Config"]["Image"]], 120)
-    docker.docker(system, "rename", _NEXT, CONTAINER)
+            docker.run(system, "image", "rm", old["Config"]["Image"])
+    docker.output(system, "rename", _NEXT, CONTAINER)
 
 
 def _options(image: str) -> list[str]:

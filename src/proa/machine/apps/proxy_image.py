@@ -9,7 +9,7 @@ import tarfile
 
 from proa.machine.apps import images
 from proa.machine.apps.errors import AppError
-from proa.machine.containers import docker
+from proa.machine.system import docker
 from proa.machine.system.machine import System
 
 REPOSITORY = "localhost/proa-proxy"
@@ -51,7 +51,7 @@ def _import(system: System, name: str) -> None:
             entry.size = len(_NSSWITCH)
             archive.addfile(entry, io.BytesIO(_NSSWITCH))
         entrypoint = f'--change=ENTRYPOINT ["{_PROGRAM}"]'
-        docker.docker(system, "import", entrypoint, str(file), name, seconds=900)
+        docker.output(system, "import", entrypoint, str(file), name, seconds=900)
     finally:
         file.unlink(missing_ok=True)
     system.output("sync")  # after a power cut, Docker would keep the image with empty files

@@ -29,7 +29,7 @@ from proa.machine.apps.data.protection import Protection
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
 from proa.machine.apps.store import App, Model, Revision, Route
-from proa.machine.containers import docker
+from proa.machine.system import docker
 
 _DRAIN_SECONDS = 30
 _HOLD_FOR_JOB_SECONDS = 30
@@ -127,7 +127,7 @@ class Switch:
         ]
         if running:
             ids = (container.id for container in running)
-            docker.docker(self._system, "update", "--restart=unless-stopped", *ids)
+            docker.output(self._system, "update", "--restart=unless-stopped", *ids)
         return tuple(sorted({container.service for container in running}))
 
     def successful(self) -> tuple[str, ...]:

@@ -14,6 +14,7 @@ from proa.machine.apps import (
     acme,
     architectures,
     compose,
+    engine,
     images,
     next_revision,
     proxy,
@@ -263,8 +264,9 @@ def remove(app: App, reporter: Reporter) -> Outcome:
     record.change(app, restoring=None, problem="")
     trees.remove(app.trees)
     images.release(app, ())
-    only_own = f"--filter=label=com.docker.compose.project={app.name}"
-    volume_names = app.system.output("docker", "volume", "ls", "--quiet", only_own).split()
+    only_own = {"label": [f"com.docker.compose.project={app.name}"]}
+    listed = engine.inspect(app.system, "volumes", filters=only_own)["Volumes"] or ()
+    volume_names = sorted(volume["Name"] for volume in listed)
     kept = [f"the volume {name}" for name in volume_names] + [str(app.data)] * app.data.exists()
     changes = (*(f"{what} stays" for what in kept), *anonymous)
     return Outcome(name=app.name, previous=state.current, changes=changes)

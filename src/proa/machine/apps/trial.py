@@ -30,6 +30,7 @@ from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter, Un
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.health import observe
+from proa.machine.system import docker
 from proa.machine.system.machine import System
 from proa.wire import health
 from proa.wire.apps import Outcome
@@ -258,8 +259,8 @@ def stop(app: App) -> None:
     system = app.system
     containers.remove(app, containers.find(app))
     only_own = f"--filter=label=com.docker.compose.project={app.name}"
-    system.run(["docker", "network", "prune", "--force", only_own], 120)
-    system.run(["docker", "network", "rm", network.name(app)], 120)
+    docker.run(system, "network", "prune", "--force", only_own)
+    docker.run(system, "network", "rm", network.name(app))
 
 
 def _switch(

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from proa.machine.containers import docker
+from proa.machine.system import docker
 from proa.machine.system.machine import System
 
 _LAYERS = (
@@ -29,8 +29,12 @@ def of_engines(system: System) -> set[str]:
     processes = system.run(["ps", "-eo", "args="], 60).output.splitlines()
     activities.update(filter(_REPLACING.match, processes))
     if docker.is_active(system):  # Compose creates a container before it stops the previous one
-        waiting = ("--filter=status=created", "--filter=status=removing")
-        activities.update(
-            system.run(["docker", "ps", "--all", "--quiet", *waiting], 60).output.split()
-        )
+        waiting = {"status": ["created", "removing"]}
+        try:
+            listed = docker.inspect(
+                system, "containers/json", all=True, filters=waiting, seconds=60
+            )
+            activities.update(container["Id"] for container in listed)
+        except docker.NoAnswer as error:  # it may be too busy
+            activities.add(error.message)
     return activities

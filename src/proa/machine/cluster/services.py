@@ -12,10 +12,8 @@ import re
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import quote
 
-from proa.machine.cluster import etcd
-from proa.machine.system import kubernetes
+from proa.machine.system import docker, kubernetes
 from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import listing
 from proa.machine.system.machine import System
@@ -28,7 +26,6 @@ KEEP_LABEL = "proa.keep"
 NAME = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
 
 _DIRECTORY = "/etc/proa/services"
-_DOCKER = "/run/docker.sock"
 _CHECK_SECONDS = 5
 
 
@@ -90,21 +87,15 @@ async def _is_healthy(system: System, values: Mapping[str, str]) -> bool:
 
 async def _running_containers(system: System) -> Any:
     """Return Docker's description of the running containers with our label."""
-    # Connecting to the socket would start Docker.
-    if not system.path("/run/docker.pid").exists():
+    if not docker.has_process(system):
         return []
-    filters = json.dumps({"label": [LABEL], "status": ["running"]})
+    query = {"filters": {"label": [LABEL], "status": ["running"]}}
     try:
-        async with asyncio.timeout(_CHECK_SECONDS):
-            reader, writer = await asyncio.open_unix_connection(str(system.path(_DOCKER)))
-            connection = etcd.Connection(reader, writer, "docker")
-            try:
-                await connection.send(f"/containers/json?filters={quote(filters)}")
-                return json.loads(b"".join([part async for part in connection.body()]))
-            finally:
-                connection.close()
-    except (OSError, EOFError, TimeoutError, ValueError):
-        return []
+        return await asyncio.to_thread(
+            docker.inspect, system, "containers/json", seconds=_CHECK_SECONDS, **query
+        )
+    except docker.NoAnswer:
+        return []  # only services that are known to run are announced
 
 
 def containers(inspected: Any, *, only_healthy: bool = True) -> Iterator[Service]:

@@ -1,7 +1,7 @@
 """Containers that the cloud-config declares, and images for Docker and systemd-nspawn.
 
-``deploy`` decides when a container is replaced or rolled back (proa-containers.service), and
-deletes unused images (proa-images.service).
+``deploy`` decides when a container is replaced or rolled back (proa-containers.service).
+``image_cleanup`` deletes unused images (proa-images.service).
 """
 
 DECLARED = "/etc/proa/containers"

@@ -17,7 +17,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from proa.machine.containers import DECLARED, docker, first_release, images
+from proa.machine.containers import DECLARED, first_release, image_cleanup, images
 from proa.machine.containers.container import (
     STATE,
     Container,
@@ -26,7 +26,7 @@ from proa.machine.containers.container import (
     secret_files,
     unit_files,
 )
-from proa.machine.system import defaults, files
+from proa.machine.system import defaults, docker, files
 from proa.machine.system.assignments import assignments
 from proa.machine.system.disk import listing
 from proa.machine.system.errors import Code, MachineError
@@ -81,7 +81,7 @@ def main() -> int:
     """Update the containers. With the argument ``clean``, remove images if the disk is full."""
     system = system_from_environment()
     if sys.argv[1:] == ["clean"]:
-        docker.remove_unused_images(system, image_names(system))
+        image_cleanup.remove_unused_images(system, image_names(system))
         return 0
     is_boot = not _RAN.exists()
     _RAN.parent.mkdir(mode=0o700, exist_ok=True)
@@ -215,7 +215,7 @@ def _fetch(system: System, container: Container) -> None:
             raise
         if defaults.is_kept(system, "images"):
             raise
-        docker.remove_unused_images(system, image_names(system), now=True)
+        image_cleanup.remove_unused_images(system, image_names(system), now=True)
         images.fetch(system, container)
 
 
@@ -300,15 +300,15 @@ def _write(system: System, path: str, text: str, mode: int) -> bool:
 def _create_network(system: System) -> None:
     """Create the Docker network from which containers reach the cloud's metadata service."""
     bridge = "--opt=com.docker.network.bridge.name=cloud-metadata"
-    if system.run(["docker", "network", "inspect", "cloud-metadata"], 60).code != 0:
-        docker.docker(system, "network", "create", bridge, "cloud-metadata")
+    if docker.inspect(system, "networks/cloud-metadata") is None:
+        docker.output(system, "network", "create", bridge, "cloud-metadata")
 
 
 def _stop(system: System, container: Container) -> None:
     """Stop a container, and remove the files that :func:`_start` has written."""
     system.run(["systemctl", "disable", "--quiet", "--now", container.unit], 300)
     if not container.has_init:  # the unit may not have been attached to it
-        system.run(["docker", "rm", "--force", container.name], 60)
+        docker.run(system, "rm", "--force", container.name, seconds=60)
     for path in (*unit_files(container), first_release.env_file(container)):
         files.remove(system.root, path)
 
@@ -359,11 +359,13 @@ def check(system: System, container: Container) -> tuple[str, str]:
         # Our own unit may not enter the container.
         result = system.run([*UNCONFINED, "--", *run, "--", *command], 30)
         return "unhealthy" if result.code else "healthy", last_line(result.output)
-    shown = ("inspect", "--format", "{{json .State}}", container.name)
-    result = system.run(["docker", *shown], 60)
-    if result.code != 0:
+    try:
+        described = docker.inspect(system, f"containers/{container.name}/json", seconds=60)
+    except docker.NoAnswer as error:
+        return "starting", error.message
+    if described is None:
         return "starting", "it has not started"
-    health = json.loads(result.output).get("Health")
+    health = described["State"].get("Health")
     if health is None:
         return "", ""
     log = health.get("Log") or [{"Output": ""}]

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import functools
 import json
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from proa.machine.containers import docker
-from proa.machine.system import lingering
+from proa.machine.system import docker, lingering
 from proa.machine.system.lingering import User
 from proa.machine.system.machine import Completed, System
 from proa.wire.record import dataclass
@@ -16,7 +14,6 @@ from proa.wire.record import dataclass
 Inspected = Mapping[str, Any]
 """A container, as `docker inspect` and `podman inspect` describe it."""
 
-_DOCKER = "/usr/bin/docker"
 _PODMAN = "/usr/bin/podman"
 # Any command of Podman would create its directories, and a process that stays.
 _IF_USED = (
@@ -80,15 +77,28 @@ class Engine:
     def run(self, system: System, *arguments: str, seconds: float = 120) -> Completed:
         """Run a command of this engine's client."""
         if self == DOCKER:
-            return system.run(["docker", *arguments], seconds)
+            return docker.run(system, *arguments, seconds=seconds)
         data = f"{self.user.home}/.local/share" if self.user else "/var/lib"
         command = ["sh", "-c", _IF_USED, "sh", f"{data}/containers/storage", *arguments]
         return system.run(lingering.unconfined(command, self.user), seconds)
 
     def inspected(self, system: System) -> list[Inspected]:
         """Return all containers, or raise :class:`MachineError`."""
-        containers = docker.inspect_all(functools.partial(self.run, system))
-        return [container for container in containers if not container.get("IsInfra")]
+        if self == DOCKER:
+            return docker.containers(system)
+        ids = self._ids(system)
+        while ids:
+            shown = self.run(system, "container", "inspect", "--format", "{{json .}}", *ids)
+            # The command also fails if a container has just been removed.
+            if shown.code == 0 or set(ids) <= set(existing := self._ids(system)):
+                containers = _json_lines(docker.output_of(shown))
+                return [container for container in containers if not container.get("IsInfra")]
+            ids = [container for container in ids if container in existing]
+        return []
+
+    def _ids(self, system: System) -> list[str]:
+        listed = docker.output_of(self.run(system, "ps", "--all", "--quiet", "--no-trunc"))
+        return [line for line in listed.splitlines() if line.isalnum()]  # not the warnings
 
     def exits(self, system: System, since: float) -> dict[str, Exit]:
         """Return the containers that have ended, by ID. Docker remembers only its last events."""
@@ -100,7 +110,7 @@ class Engine:
             options = ["--stream=false", "--filter=type=container", *filters]
         options += [f"--since={first:.0f}", "--format={{json .}}"]
         result = self.run(system, "events", *options, seconds=30)
-        events = docker.json_lines(docker.output_of(result))
+        events = _json_lines(docker.output_of(result))
         if self == DOCKER and len(events) >= _DOCKERS_EVENTS:
             # The command that has caused one of the oldest ends may be forgotten.
             since = max(since, events[0]["timeNano"] / 1e9 + _STOP_SECONDS)
@@ -127,13 +137,18 @@ def available(
     ``docker_runs`` saves a question to systemd if the caller has just asked.
     """
     # A recipe may leave out Docker's client.
-    has_client = system.path(_DOCKER).exists()
+    has_client = system.path(docker.CLIENT).exists()
     if has_client and docker_runs is None:
         docker_runs = docker.is_active(system)
     engines = [DOCKER] if has_client and docker_runs else []
     if system.path(_PODMAN).exists():
         engines += [Engine("podman", user) for user in (None, *users)]
     return engines
+
+
+def _json_lines(output: str) -> list[Mapping[str, Any]]:
+    """Return the objects that a client has printed, without its warnings."""
+    return [json.loads(line) for line in output.split("\n") if line.startswith("{")]
 
 
 def name_of(container: Inspected) -> str:

@@ -17,8 +17,8 @@ from pathlib import Path
 
 from proa.machine.containers import oci
 from proa.machine.containers.container import STATE, Container
-from proa.machine.containers.docker import DOWNLOAD_SECONDS, docker, has_image, pull
-from proa.machine.system import files
+from proa.machine.system import docker, files
+from proa.machine.system.docker import DOWNLOAD_SECONDS
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
@@ -62,17 +62,21 @@ def fetch(system: System, container: Container) -> None:
                 unpack(system, source, target, container.name)
         return
     name = container.image_name
-    if container.pull == "always" or not has_image(system, name):
+    if container.pull == "always" or not docker.image(system, name):
         if container.is_archive:
             with _archive(system, container) as source:
                 _load(system, source, name)
         elif container.pull != "never":
             try:
-                pull(system, name)
+                docker.pull(system, name)
             except MachineError:
-                if not has_image(system, name):  # otherwise, use the local copy, as the unit does
+                if not docker.image(
+                    system, name
+                ):  # otherwise, use the local copy, as the unit does
                     raise
-    architecture = docker(system, "image", "inspect", "--format", "{{.Architecture}}", name)
+    if (image := docker.image(system, name)) is None:
+        raise MachineError(Code.UNEXPECTED, f"No such image: {name}")
+    architecture = image["Architecture"]
     if architecture not in (system.architecture, ""):
         raise Unusable(
             f"{container.image} is for {architecture}, and this machine is {system.architecture}"
@@ -141,17 +145,17 @@ def _verify(path: Path, container: Container) -> None:
 @contextlib.contextmanager
 def _exported(system: System, image: str) -> Iterator[Path]:
     """Yield the files of an image of Docker as an archive."""
-    if not has_image(system, image):
-        pull(system, image)
-    made = docker(system, "create", image, "/sbin/init")
+    if not docker.image(system, image):
+        docker.pull(system, image)
+    made = docker.output(system, "create", image, "/sbin/init")
     path = system.path(f"{STATE}/export-{made[:12]}.tar")
     path.parent.mkdir(parents=True, exist_ok=True, mode=0o700)
     try:
-        docker(system, "export", "--output", str(path), made, seconds=DOWNLOAD_SECONDS)
+        docker.output(system, "export", "--output", str(path), made, seconds=DOWNLOAD_SECONDS)
         yield path
     finally:
         path.unlink(missing_ok=True)
-        docker(system, "rm", made)
+        docker.output(system, "rm", made)
 
 
 def _load(system: System, source: Path, name: str) -> None:
@@ -160,7 +164,9 @@ def _load(system: System, source: Path, name: str) -> None:
         loaded = _load_layout(system, source, name)
     else:
         try:
-            loaded = docker(system, "load", "-q", "-i", str(source), seconds=DOWNLOAD_SECONDS)
+            loaded = docker.output(
+                system, "load", "-q", "-i", str(source), seconds=DOWNLOAD_SECONDS
+            )
         except MachineError:
             members = _members(system, source, "oci-layout", "manifest.json", "repositories")
             if members == {"oci-layout"}:
@@ -168,10 +174,10 @@ def _load(system: System, source: Path, name: str) -> None:
             elif len(members) > 1:  # by `docker save`, so not a root directory
                 raise
             else:
-                docker(system, "import", str(source), name, seconds=DOWNLOAD_SECONDS)
+                docker.output(system, "import", str(source), name, seconds=DOWNLOAD_SECONDS)
                 return
     # "Loaded image: NAME" or "Loaded image ID: ID"
-    docker(system, "tag", loaded.rpartition(" ")[2], name)
+    docker.output(system, "tag", loaded.rpartition(" ")[2], name)
 
 
 def _members(system: System, archive: Path, *names: str) -> set[str]:
@@ -274,7 +280,7 @@ def _flattened(system: System, archive: Path, new: Path) -> Path:
         with _exported(system, name) as exported:
             _extract(system, exported, new / "root")
     finally:
-        docker(system, "image", "rm", name)
+        docker.output(system, "image", "rm", name)
     return new / "root"
 
 

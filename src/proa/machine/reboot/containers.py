@@ -11,14 +11,12 @@ import itertools
 import json
 import os
 import re
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
-from typing import Any
 
 from proa.machine.boot import slot
-from proa.machine.containers import docker
 from proa.machine.reboot import pods, volumes
-from proa.machine.system import kubernetes
+from proa.machine.system import docker, kubernetes
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System
 
@@ -82,7 +80,7 @@ def check(system: System, root: str) -> None:
     lost = [path for path in ("/tmp",) if system.path(path).is_mount()]  # noqa: S108
     if not system.path(root + _RENEWS_VOLUMES).exists():
         lost.append("/etc")
-    for container in docker.inspected(system) if docker.is_active(system) else ():
+    for container in docker.containers(system) if docker.is_active(system) else ():
         for volume in volumes.of(container):
             if any(map(volume.source.is_relative_to, lost)):
                 raise _unsupported(f"{container['Name'].removeprefix('/')} uses {volume.source}")
@@ -107,7 +105,8 @@ def _device(system: System, path: str) -> int:
 
 def units(system: System) -> Iterator[tuple[str, str, str]]:
     """Yield the units that wait for a container, with its name and a drop-in for the update."""
-    names = docker.docker(system, "ps", "--format", "{{.Names}}").split()
+    running = docker.inspect(system, "containers/json")
+    names = [name.removeprefix("/") for container in running for name in container["Names"]]
     show = ("systemctl", "show", "--type=service", "--state=running", "--property=Id,MainPID", "*")
     for block in system.output(*show).split("\n\n"):
         unit = dict(line.split("=", 1) for line in block.splitlines())
@@ -137,7 +136,7 @@ def prepare(system: System) -> bool:
     if not active and not any(_groups(system)):
         return False
     if active:
-        info = _info(system)
+        info = docker.inspect(system, "info")
         setup = (info["Driver"], info["CgroupDriver"], info["DockerRootDir"])
         if setup != ("overlay2", "systemd", "/var/lib/docker"):
             raise _unsupported(f"Docker uses {', '.join(setup)}")
@@ -170,15 +169,10 @@ def _set_live_restore(system: System, *, on: bool) -> None:
     # `systemctl reload` would wait for this program.
     system.output("systemctl", "kill", "--kill-whom=main", "--signal=HUP", "docker.service")
     for _ in range(60):
-        if _info(system)["LiveRestoreEnabled"] == on:
+        if docker.inspect(system, "info")["LiveRestoreEnabled"] == on:
             return
         system.sleep(0.5)
     raise MachineError(Code.UNEXPECTED, "Docker did not reload its settings")
-
-
-def _info(system: System) -> Mapping[str, Any]:
-    info: Mapping[str, Any] = json.loads(system.output("docker", "info", "--format", "{{json .}}"))
-    return info
 
 
 # --- When Docker has stopped --------------------------------------------------------------------
@@ -247,14 +241,14 @@ def renew_volumes(system: System) -> None:
         return
     names = [
         container["Name"].removeprefix("/")
-        for container in docker.inspected(system)
+        for container in docker.containers(system)
         if not volumes.renew(system, container["State"]["Pid"], list(volumes.of(container)))
     ]
     owners = {name: unit for unit, name, _ in units(system)} if names else {}
     for name in names:
         print(f"restarting {name}: it uses files of the host that the update has replaced")
         unit = owners.get(name)
-        command = ["systemctl", "restart", unit] if unit else ["docker", "restart", name]
+        command = ["systemctl", "restart", unit] if unit else docker.command("restart", name)
         if (result := system.run(command, 120)).code != 0:
             print(f"cannot restart {name}: {result.output.strip()}")
 

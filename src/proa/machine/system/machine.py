@@ -57,6 +57,33 @@ def run_command(command: Sequence[str], timeout: float) -> Completed:
     return Completed(code, output.decode("utf-8", "replace"))
 
 
+def request_socket(
+    path: Path, target: str, body: bytes | None, timeout: float
+) -> tuple[int, bytes]:
+    """Return the status and the body of an HTTP answer from a Unix socket, or raise OSError.
+
+    A ``body`` is JSON to post. ``timeout`` limits each wait.
+    """
+    import socket  # not at every boot
+
+    # An answer to HTTP/1.0 has no chunks and ends with the connection, so http.client, which is
+    # slow to import, is not needed.
+    head = (
+        f"{'GET' if body is None else 'POST'} {target} HTTP/1.0\r\nHost: 127.0.0.1\r\n"
+        "Content-Type: application/json\r\nCache-Control: must-revalidate\r\n"
+        f"Content-Length: {len(body or b'')}\r\n\r\n"
+    )
+    with socket.socket(socket.AF_UNIX) as connection, connection.makefile("rb") as stream:
+        connection.settimeout(timeout)
+        connection.connect(str(path))
+        connection.sendall(head.encode() + (body or b""))
+        headers, end, answer = stream.read().partition(b"\r\n\r\n")
+    status = headers.partition(b" ")[2][:3]
+    if not (end and status.isdigit()):
+        raise ConnectionError("the connection was closed without an answer")
+    return int(status), answer
+
+
 def free_bytes(path: Path) -> int:
     """Return the free bytes on the file system of ``path``."""
     stat = os.statvfs(path)
@@ -123,6 +150,7 @@ class System:
     root: Path = Path("/")
     files: Files = field(default_factory=Files)
     run: Callable[[Sequence[str], float], Completed] = run_command
+    request: Callable[[Path, str, bytes | None, float], tuple[int, bytes]] = request_socket
     now: Callable[[], float] = time.time
     sleep: Callable[[float], None] = time.sleep
     monotonic: Callable[[], float] = time.monotonic

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import json
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -15,6 +14,7 @@ from proa.machine.containers.container import Container, dump, unit_files
 from proa.machine.system import files
 from proa.machine.system.machine import Completed, System
 from proa.wire.record import replace
+from support import docker
 
 GOOD = Container("web", "web:1")
 BETTER = Container("web", "web:2")
@@ -38,7 +38,12 @@ class Machine:
         self.steps = -1
         self.time = 0.0
         self.system = System(
-            root, run=self.run, sleep=self.sleep, monotonic=lambda: self.time, hardware="x86_64"
+            root,
+            run=self.run,
+            request=docker.api(self.describe),
+            sleep=self.sleep,
+            monotonic=lambda: self.time,
+            hardware="x86_64",
         )
 
     def sleep(self, seconds: float) -> None:
@@ -53,8 +58,8 @@ class Machine:
         self.step()
         program, verb, *_ = command
         wanted = self.system.path(WANTED)
-        if program == "docker":
-            return self.docker(command)
+        if (program, verb) == ("docker", "pull") and self.offline:
+            return Completed(1, "no route to the registry")
         if verb in ("start", "restart"):
             self.start(restart=verb == "restart")
         elif verb == "enable":
@@ -68,13 +73,10 @@ class Machine:
             return Completed(0, "NRestarts=0\nActiveState=active\n")
         return Completed(0, "")
 
-    def docker(self, command: Sequence[str]) -> Completed:
-        if command[1] == "pull" and self.offline:
-            return Completed(1, "no route to the registry")
-        if command[1] == "image":
-            return Completed(0, "amd64")
+    def describe(self, path: str) -> dict:
+        self.step()
         status = "unhealthy" if "crash" in self.running else "healthy"
-        return Completed(0, json.dumps({"Health": {"Status": status, "Log": []}}))
+        return {"Architecture": "amd64", "State": {"Health": {"Status": status, "Log": []}}}
 
     def start(self, *, restart: bool) -> None:
         (path,) = unit_files(GOOD)

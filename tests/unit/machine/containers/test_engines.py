@@ -32,28 +32,20 @@ def podman_event(status, time, **fields):
     return {**common, **fields, "Status": status, "timeNano": time * 10**9, "Type": "container"}
 
 
-@pytest.mark.parametrize(
-    ("engine", "code", "error"),
-    [
-        (DOCKER, 1, f"Error response from daemon: No such container: {GONE}\n"),
-        (PODMAN, 125, f"Error: no such container {GONE}\n"),
-    ],
-)
-def test_a_container_may_be_removed_while_it_is_listed(engine, code, error):
+def test_a_container_of_podman_may_be_removed_while_it_is_listed():
     system = answering(
         (0, f"{WARNING}{WEB}\n{GONE}\n"),
-        (code, INSPECTED + error),
+        (125, f"{INSPECTED}Error: no such container {GONE}\n"),
         (0, f"{WEB}\n"),
         (0, WARNING + INSPECTED),
     )
-    assert [container["Id"] for container in engine.inspected(system)] == [WEB]
+    assert [container["Id"] for container in PODMAN.inspected(system)] == [WEB]
 
 
-@pytest.mark.parametrize("engine", [DOCKER, PODMAN])
-def test_containers_that_cannot_be_inspected_are_not_gone(engine):
+def test_containers_that_podman_cannot_inspect_are_not_gone():
     system = answering((0, f"{WEB}\n"), (124, "\nit took too long"), (0, f"{WEB}\n"))
     with pytest.raises(MachineError, match="it took too long"):
-        engine.inspected(system)
+        PODMAN.inspected(system)
 
 
 @pytest.mark.parametrize("engine", [DOCKER, PODMAN])

@@ -191,11 +191,13 @@ def test_a_container_that_the_owner_had_started_before_the_commit_must_keep_runn
     assert worse(baseline, host, Change.TIME) == [WEB]
 
 
-@pytest.mark.parametrize("command", ["docker ps", "docker container inspect"])
+@pytest.mark.parametrize("command", ["docker containers/json", f"docker containers/{id_of('web')}"])
 def test_a_docker_that_does_not_answer_is_a_problem(host, command):
     host.container("web")
     host.failing = (command,)
-    assert health.problems(host.condition()) == {"Docker": "Docker: it did not finish within 60 s"}
+    assert health.problems(host.condition()) == {
+        "Docker": "Docker: Docker does not answer: timed out"
+    }
 
 
 def test_without_events_the_containers_are_still_compared(host):

@@ -1,6 +1,5 @@
 """The steps of a quiet update, with files in a directory and imitated programs."""
 
-import json
 import os
 import shutil
 from dataclasses import replace
@@ -10,6 +9,7 @@ import pytest
 from proa.machine.reboot import containers, logs, quiet
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import Completed
+from support import docker
 from support.machine import Machine, make_release, make_uki
 
 NETWORK = "/run/systemd/network/80-dhcp.network.d/zz-proa-quiet.conf"
@@ -27,12 +27,12 @@ class Host:
 
     def __init__(self, root):
         machine = Machine(root, "uefi", make_release("1.0.0", kernel="same"))
-        self.system = replace(machine.system(), run=self.run)
+        self.system = replace(machine.system(), run=self.run, request=docker.api(self.describe))
         self.commands, self.failing, self.reloaded_with = [], (), None
         self.other_version = ["lib/proa/quiet", "lib/systemd/system/proa-quiet-volumes.service"]
+        self.containers = [{"Id": "1", "Name": "/web", "State": {"Running": True}, "Mounts": []}]
         self.answers = {
-            "docker info": json.dumps(INFO),
-            "docker ps": "web",
+            "docker info": INFO,
             "dockerd": "Docker version 26.1.5+dfsg1, build 411e817",
             "chroot /run/nextroot dockerd": "Docker version 26.1.6, build 1",
             "systemctl list-jobs": "7 soft-reboot.target start waiting",
@@ -60,6 +60,11 @@ class Host:
         elif line == "networkctl reload":
             self.reloaded_with = self.system.text(NETWORK)
         return Completed(0, next((v for k, v in self.answers.items() if line.startswith(k)), ""))
+
+    def describe(self, path):
+        if f"docker {path}".startswith(self.failing):
+            raise OSError("broken")
+        return {"info": self.answers["docker info"], **docker.paths_of(self.containers)}[path]
 
     def leftovers(self):
         patterns = ("zz-proa-quiet.conf", "*.wants/*", "live-restore", "nextroot", "work-*")
@@ -160,8 +165,8 @@ def test_the_owner_decides_which_addresses_are_kept(host):
         ("chroot /run/nextroot dockerd", "Docker version 27.5.1, build 1", "from 26.1 to 27.5"),
         ("chroot /run/nextroot dockerd", "chroot: failed to run command", "from 26.1 to none"),
         ("containerd", "containerd github.com/containerd/containerd/v2 v2.1.4", "from 2.1"),
-        ("docker info", json.dumps(INFO | {"Driver": "btrfs"}), "btrfs"),
-        ("docker info", json.dumps(INFO | {"Swarm": {"LocalNodeState": "active"}}), "swarm"),
+        ("docker info", INFO | {"Driver": "btrfs"}, "btrfs"),
+        ("docker info", INFO | {"Swarm": {"LocalNodeState": "active"}}, "swarm"),
     ],
 )
 def test_nothing_changes_if_containers_cannot_keep_running(host, command, answer, reason):
@@ -173,8 +178,7 @@ def test_nothing_changes_if_containers_cannot_keep_running(host, command, answer
 
 def test_a_version_that_would_leave_containers_an_old_etc_needs_a_reboot(host):
     mount = {"Type": "bind", "Source": "/etc/app", "Destination": "/app", "RW": True}
-    inspected = {"Name": "/web", "State": {"Running": True}, "Mounts": [mount]}
-    host.answers["docker container inspect"] = json.dumps(inspected)
+    host.containers[0]["Mounts"] = [mount]
     quiet.prepare(host.system)
     host.other_version.pop()
     with pytest.raises(MachineError, match="web uses /etc/app"):
@@ -220,7 +224,7 @@ def test_the_end_never_fails(host):
     assert host.leftovers() == []
 
 
-@pytest.mark.parametrize("command", ["docker ps", "systemctl show"])
+@pytest.mark.parametrize("command", ["docker containers/json", "systemctl show"])
 def test_units_that_cannot_be_listed_are_not_left_without_a_drop_in(host, command):
     host.failing = (command,)
     with pytest.raises(MachineError, match="broken"):
@@ -230,8 +234,7 @@ def test_units_that_cannot_be_listed_are_not_left_without_a_drop_in(host, comman
 def test_a_container_of_a_unit_is_restarted_by_its_unit(host, monkeypatch):
     monkeypatch.setattr(containers.volumes, "renew", lambda *_: False)
     inspected = {"State": {"Running": True, "Pid": 8}, "Mounts": []}
-    lines = (json.dumps(inspected | {"Name": name}) for name in ("/web", "/db"))
-    host.answers["docker container inspect"] = "\n".join(lines)
+    host.containers = [inspected | {"Id": name, "Name": f"/{name}"} for name in ("web", "db")]
     containers.renew_volumes(host.system)
     assert host.commands[-2:] == ["systemctl restart web.service", "docker restart db"]
 

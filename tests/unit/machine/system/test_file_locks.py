@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import os
 import subprocess
 
 import pytest
 
 from proa.machine.system import file_locks
+from proa.machine.system.errors import MachineError
+from proa.machine.system.machine import System
+from proa.machine.update import progress
 
 
 def is_free(path, *options) -> bool:
@@ -44,3 +48,14 @@ def test_a_lock_that_is_released_in_time_is_taken(tmp_path):
     first = file_locks.acquire(path)
     with file_locks.acquire(path, timeout=1, sleep=lambda _: first.__exit__(None, None, None)):
         assert not is_free(path)
+
+
+def test_a_second_updater_names_the_first_and_can_read_its_progress(tmp_path):
+    system = System(tmp_path)
+    downloading = progress.Activity("downloading", "1.1.0")
+    with progress.lock(system):
+        progress.publish(system, downloading)
+        assert progress.read(system) == downloading
+        with pytest.raises(MachineError, match=f"process {os.getpid()}"), progress.lock(system):
+            pass
+    assert progress.read(system) == progress.Activity()

@@ -19,7 +19,7 @@ from proa.machine.apps.databases.servers import Engine
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
 from proa.machine.apps.store import App, Model
-from proa.machine.containers import docker
+from proa.machine.system import docker
 from proa.machine.system.machine import System
 
 _BRIDGE = "br-proa-drill"
@@ -50,8 +50,8 @@ def remove(system: System) -> None:
     project = App(system, NETWORK)
     dumps.stop_loading(project)
     if ids := [container.id for container in containers.find(project)]:
-        docker.docker(system, "rm", "--force", "--volumes", *ids, seconds=600)
-    system.run(["docker", "network", "rm", NETWORK], 120)
+        docker.output(system, "rm", "--force", "--volumes", *ids, seconds=600)
+    docker.run(system, "network", "rm", NETWORK)
     system.run(["nft", "delete", "table", "inet", NETWORK], 60)
 
 
@@ -164,7 +164,7 @@ class RunningCopy:
         rules.write_text(_FENCE)
         system.output("nft", "--file", str(rules))
         bridge = f"--opt=com.docker.network.bridge.name={_BRIDGE}"
-        docker.docker(system, "network", "create", "--internal", bridge, NETWORK)
+        docker.output(system, "network", "create", "--internal", bridge, NETWORK)
         result = compose.run(self._project, project, "create", "--no-build", seconds=3600)
         if result.code != 0:
             raise AppError("the containers of the copy cannot be created", output=result.output)
@@ -177,7 +177,7 @@ class RunningCopy:
         ids = {container.service: container.id for container in containers.find(self._project)}
         for stage in model.stages(self._revision.model):
             if waiting := [ids[name] for name in stage if name in ids]:
-                system.run(["docker", "start", *waiting], 600)  # a failure is retried
+                docker.run(system, "start", *waiting, seconds=600)  # a failure is retried
 
     def _check_databases(
         self, directories_of: Mapping[str, set[Path]], expected: Expectation
@@ -268,7 +268,7 @@ class RunningCopy:
         for container in containers.find(self._project):
             if not container.is_up and not container.has_finished:
                 with contextlib.suppress(OSError):
-                    self._system.run(["docker", "start", container.id], 600)
+                    docker.run(self._system, "start", container.id, seconds=600)
         self._retried = self._system.monotonic()
 
 

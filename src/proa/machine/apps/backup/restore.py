@@ -50,9 +50,8 @@ from proa.machine.apps.data.data_paths import DataPath, Kind
 from proa.machine.apps.databases import dumps
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Model, Revision
-from proa.machine.containers import docker
 from proa.machine.health import addresses
-from proa.machine.system import disk
+from proa.machine.system import disk, docker
 from proa.wire.app_backups import Reason
 from proa.wire.apps import Outcome, Pin, Task
 from proa.wire.health import Verdict
@@ -196,7 +195,7 @@ def _fetch_revision(
         try:
             with repository.stream(content.images, manifest.IMAGES) as archive:
                 blocks = iter(functools.partial(archive.read, 1 << 20), b"")
-                dumps.feed(["docker", "load", "--quiet"], blocks, "the images cannot be loaded")
+                dumps.feed(docker.command("load", "--quiet"), blocks, "the images cannot be loaded")
         except AppError as error:  # the data matters more
             reporter.note(error.message)
 
@@ -366,7 +365,7 @@ def _create_containers(app: App, revision: Revision, content: Manifest) -> Revis
         elif data_path.kind == Kind.ANONYMOUS and volumes.can_be_recorded(revision, service):
             mounted = unnamed.setdefault(service, {})
             if target not in mounted or not volumes.exists(app, mounted[target]):
-                mounted[target] = docker.docker(app.system, "volume", "create").split()[-1]
+                mounted[target] = docker.output(app.system, "volume", "create").split()[-1]
     revision = replace(revision, volumes=unnamed)
     lacking = {name for name, image in image_info.items() if image is None}
     possible = [
@@ -393,7 +392,7 @@ def _create_volume(app: App, name: str, key: str, declared: Model) -> None:
         options += [
             f"--opt={k}={value}" for k, value in declared[key].get("driver_opts", {}).items()
         ]
-    docker.docker(app.system, "volume", "create", *options, name)
+    docker.output(app.system, "volume", "create", *options, name)
 
 
 def _restore_paths(

@@ -25,7 +25,7 @@ from proa.machine.apps.databases.servers import Engine
 from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter
 from proa.machine.apps.lock import Holder, exclusive
 from proa.machine.apps.store import App, Revision
-from proa.machine.system import disk
+from proa.machine.system import disk, docker
 from proa.wire.app_backups import Reason
 
 _KNOWN_FILES = "backup-files.json"
@@ -202,7 +202,7 @@ def _save_images(
     printed = repository.write(
         *("backup", "--json", *catalog.part_options(repository.app, images=digest)),
         *(f"--stdin-filename={manifest.IMAGES}", "--stdin-from-command"),
-        *("--", "docker", "save", *names),
+        *("--", *docker.command("save", *names)),
         failure="the local images cannot be saved",
     )
     return restic.snapshot_id(printed)

@@ -13,7 +13,7 @@ from pathlib import Path
 from proa.machine.apps import store
 from proa.machine.apps.data import mounts, snapshots
 from proa.machine.apps.store import App
-from proa.machine.system import disk
+from proa.machine.system import disk, docker
 from proa.machine.system.machine import System
 
 WAITING = "/run/proa/apps-waiting"
@@ -61,7 +61,7 @@ def release(app: App) -> None:
     for container, policy in _held(app).items():
         retries = f":{policy['MaximumRetryCount']}" if policy["MaximumRetryCount"] else ""
         option = f"--restart={policy['Name'] or 'no'}{retries}"
-        app.system.run(["docker", "update", option, container], 120)  # it may be gone
+        docker.run(app.system, "update", option, container)  # it may be gone
     app.system.files.remove(app.directory / _POLICIES)
 
 

@@ -20,6 +20,7 @@ from proa.machine.apps.data.snapshots import PENDING_RESTORE, Snapshot
 from proa.machine.apps.data.upgrade import Upgrade
 from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter
 from proa.machine.apps.store import App, Model, Revision
+from proa.machine.system import docker
 from proa.wire.app_backups import Reason
 
 _DEPLOYMENT = Limits(total=600, frozen=20)
@@ -324,7 +325,7 @@ def _create_volumes(app: App, revision: Revision, snapshot: Snapshot) -> None:
     saved = {Path(data_path.path).parent.name for data_path in snapshot.places}
     for volume in sorted(volumes.names(revision) & saved):
         if not volumes.exists(app, volume):
-            app.system.output("docker", "volume", "create", volume)
+            docker.output(app.system, "volume", "create", volume, seconds=600)
 
 
 def _keep_absolute_paths(app: App, snapshot: Snapshot) -> None:

@@ -22,7 +22,7 @@ from proa.machine.apps.databases.servers import Server
 from proa.machine.apps.errors import AppError, Reporter, Unavailable
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.health.containers import HELPER
-from proa.machine.system import disk
+from proa.machine.system import disk, docker
 
 _START_SECONDS = 1800
 _CONVERTED = "proa-converted"
@@ -149,7 +149,7 @@ def _overlap(first: Path, second: Path) -> bool:
 
 def stop_helpers(app: App) -> None:
     """Remove the containers of an upgrade or a restore that was interrupted."""
-    app.system.run(["docker", "rm", "--force", _old_server(app)], 600)
+    docker.run(app.system, "rm", "--force", _old_server(app), seconds=600)
     dumps.stop_loading(app)
 
 
@@ -212,22 +212,20 @@ def _dump(app: App, upgrade: Upgrade, file: Path) -> Dump:
     ]
     keys = ("Env", "Cmd", "Entrypoint", "User", "StopSignal")
     kept = {key: old["Config"].get(key) for key in keys}
-    engine.create_container(
-        app.system,
-        name,
-        {
-            **kept,
-            "Image": old["Image"],
-            "Labels": {HELPER: ""},
-            "Healthcheck": {"Test": ["NONE"]},
-            "HostConfig": {"NetworkMode": "none", "Mounts": mounts, "ShmSize": 1 << 30},
-        },
-    )
+    settings = {
+        **kept,
+        "Image": old["Image"],
+        "Labels": {HELPER: ""},
+        "Healthcheck": {"Test": ["NONE"]},
+        "HostConfig": {"NetworkMode": "none", "Mounts": mounts, "ShmSize": 1 << 30},
+    }
+    if problem := docker.create_container(app.system, name, settings):
+        raise AppError(f"cannot create {name}", output=problem)
     try:
-        app.system.output("docker", "start", name)
+        docker.output(app.system, "start", name, seconds=600)
         return dumps.write(_wait_for_server(app, upgrade), file)
     finally:
-        app.system.run(["docker", "stop", "--time=600", name], 660)
+        docker.run(app.system, "stop", "--time=600", name, seconds=660)
         stop_helpers(app)
 
 
@@ -242,7 +240,7 @@ def _wait_for_server(app: App, upgrade: Upgrade) -> Server:
             if (disk.read(server.path / "postmaster.pid") or b"").split()[-1:] == [b"ready"]:
                 return server
         app.system.sleep(0.2)
-    output = app.system.run(["docker", "logs", "--tail=15", name], 60).output
+    output = docker.run(app.system, "logs", "--tail=15", name, seconds=60).output
     raise AppError(f"PostgreSQL {upgrade.old.major} does not start", output=output)
 
 

@@ -11,6 +11,7 @@ from proa.machine.apps import containers, engine, model
 from proa.machine.apps.data import mounts
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model, Revision
+from proa.machine.system import docker
 
 _UNNAMED = "com.docker.volume.anonymous"
 
@@ -117,7 +118,7 @@ def discard_new(app: App, failed: Revision) -> Revision:
     for volume in own - needed:
         inspected = engine.inspect(app.system, f"volumes/{volume}") or {}
         if _UNNAMED in (inspected.get("Labels") or {}) and _created(inspected) >= int(failed.time):
-            app.system.run(["docker", "volume", "rm", volume], 600)
+            docker.run(app.system, "volume", "rm", volume, seconds=600)
     return replace(failed, volumes={})
 
 

@@ -17,7 +17,7 @@ from proa.machine.apps.databases.servers import Engine, Plan, Server
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model
 from proa.machine.health.containers import HELPER
-from proa.machine.system import disk
+from proa.machine.system import disk, docker
 
 ENGINES = {Engine.POSTGRESQL: postgresql, Engine.MARIADB: mariadb}
 _NEW = "proa-new"  # MySQL does not start in a directory whose name begins with a dot
@@ -101,7 +101,7 @@ def replaced_files(dump: Dump) -> list[Path]:
 
 def stop_loading(app: App) -> None:
     """Remove the container of a load that was interrupted."""
-    app.system.run(["docker", "rm", "--force", _loader(app)], 600)
+    docker.run(app.system, "rm", "--force", _loader(app), seconds=600)
 
 
 def load(app: App, dump: Dump, lines: Iterable[bytes], container: Model, path: Path) -> None:
@@ -118,7 +118,7 @@ def load(app: App, dump: Dump, lines: Iterable[bytes], container: Model, path: P
     app.system.files.replace(users, f"root:x:0:0::/root:/bin/sh\n{own_user}\n")
     script = 'PATH="${SERVER%/*}:$PATH"\n' + engine.load_script(dump.facts)
     command = [
-        *("docker", "run", "--rm", "--interactive", f"--name={_loader(app)}", "--pull=never"),
+        *docker.command("run", "--rm", "--interactive", f"--name={_loader(app)}", "--pull=never"),
         f"--label={HELPER}",
         *("--network=none", "--no-healthcheck", "--log-driver=none", "--shm-size=1g"),
         *(f"--volumes-from={container['Id']}", f"--volume={users}:/etc/passwd:ro"),

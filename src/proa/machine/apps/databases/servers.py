@@ -18,7 +18,7 @@ from pathlib import Path, PurePosixPath
 
 from proa.machine.apps.data import data_paths
 from proa.machine.apps.store import App, Model
-from proa.machine.system import disk
+from proa.machine.system import disk, docker
 from proa.machine.system.machine import System
 
 _PROGRAMS = re.compile("postgres|postmaster|mariadbd|mysqld")  # also such as .postgres-wrapped
@@ -61,7 +61,7 @@ class Server:
         options = (f"--user={user or f'{self.uid}:{self.gid}'}", "--workdir=/")
         names = [f"--env={name}" for name in variables] + [f"--env={_OWNER}={os.getpid()}"]
         shell = ("sh", "-c", 'PATH="${0%/*}:$PATH" && exec "$@"', self.program)
-        return ["docker", "exec", *options, *names, self.container_id, *shell, *words]
+        return docker.command("exec", *options, *names, self.container_id, *shell, *words)
 
     def run(
         self, *words: str, variables: Mapping[str, str], user: str = "", seconds: float = _SECONDS
@@ -132,7 +132,7 @@ def find(app: App, containers: Mapping[str, Model]) -> list[Server]:
     for name, container in containers.items():
         if container["State"]["Status"] != "running" or not container["Mounts"]:
             continue
-        listing = app.system.run(["docker", "top", container["Id"], "-o", "pid,comm"], _SECONDS)
+        listing = docker.run(app.system, "top", container["Id"], "-o", "pid,comm", seconds=_SECONDS)
         if listing.code != 0:
             continue  # it has just stopped; if its files change meanwhile, the backup fails
         for row in map(str.split, listing.output.strip().splitlines()):

@@ -1,14 +1,13 @@
-"""Which images a full disk costs, and what Docker's errors advise."""
+"""Which images a full disk costs."""
 
-import json
 import shutil
 from types import SimpleNamespace
 
 import pytest
 
-from proa.machine.containers import docker
-from proa.machine.system.errors import MachineError
+from proa.machine.containers import image_cleanup
 from proa.machine.system.machine import Completed, System
+from support import docker
 
 
 @pytest.mark.parametrize(
@@ -35,29 +34,17 @@ def test_images_are_removed_only_if_they_fill_the_disk(
     def run(command, _seconds):
         if "rm" in command:
             del left[command[-1]]
-        return Completed(0, json.dumps(images) if command[0] == "curl" else "")
+        return Completed(0, "")
 
     def usage(_path):
         used = data + sum(left.values())
         return SimpleNamespace(total=1000, used=used, free=1000 - used)
 
     monkeypatch.setattr(shutil, "disk_usage", usage)
-    docker.remove_unused_images(System(run=run), (), now=now)
+    answers = {"info": {"DockerRootDir": "/"}, "containers/json": [], "images/json": images}
+    image_cleanup.remove_unused_images(
+        System(run=run, request=docker.api(answers.get)), (), now=now
+    )
     assert [name for name in sizes if name not in left] == removed
     log = capsys.readouterr().out
     assert [name for name in sizes if name in log] == removed
-
-
-@pytest.mark.parametrize(
-    ("answer", "advised"),
-    [
-        ("no basic auth credentials", True),
-        ("unauthorized: authentication required", True),
-        ("pull access denied for a, repository does not exist", True),
-        ("connection refused", False),
-    ],
-)
-def test_a_refused_download_asks_for_a_login_with_sudo(answer, advised):
-    with pytest.raises(MachineError, match=answer) as caught:
-        docker.pull(System(run=lambda *_: Completed(1, answer)), "a")
-    assert ("sudo docker login" in caught.value.message) == advised
