@@ -32,13 +32,14 @@ def openssl_versions(site: Site) -> tuple[str, str]:
 
 
 def provide_new(site: Site, report: Report) -> None:
-    releases.provide(site, NEW, report, _RECIPE)
+    releases.provide(site, NEW, report, _RECIPE, exact=True)
 
 
 def publish_pair(site: Site, old_openssl: str, report: Report) -> dict[str, int]:
     """Publish a release with an older OpenSSL, and today's. Return each delta's bytes."""
     hold = f'[packages]\nhold = {{ openssl = "{old_openssl}" }}\n'
-    site.proa("publish", releases.provide(site, OLD, report, _RECIPE + hold), "--no-payloads")
+    old = releases.provide(site, OLD, report, _RECIPE + hold, exact=True)
+    site.proa("publish", old, "--no-payloads")
     provide_new(site, report)
     published = site.proa("publish", site.release(NEW), "--no-full", "--json", report=report)
     return {

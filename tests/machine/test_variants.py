@@ -34,7 +34,7 @@ def test_a_generic_machine_updates_to_its_variant_with_a_small_delta():
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         releases.make_keys(stage.site)
         old, new = (
-            releases.provide(stage.site, version, print, RECIPE, [EXTENSION])
+            releases.provide(stage.site, version, print, RECIPE, [EXTENSION], exact=True)
             for version in ("1.0.0", "1.1.0")
         )
         stage.site.proa("publish", old, "--no-payloads")
@@ -69,7 +69,7 @@ def test_a_generic_machine_updates_to_its_variant_with_a_small_delta():
 
 def test_the_autopilot_ships_a_fix_for_the_variants_that_the_fleet_runs(stage):
     releases.make_keys(stage.site)
-    old = releases.provide(stage.site, "1.0.0", print, RECIPE, [EXTENSION])
+    old = releases.provide(stage.site, "1.0.0", print, RECIPE, [EXTENSION], exact=True)
     stage.site.proa("publish", old, "--no-payloads")
     stage.site.proa("channel", "set", "alpha", "1.0.0")
     port, home = site.server_port(), stage.site.home / "builder"

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import ast
+import functools
 import hashlib
 
 
+@functools.cache
 def digest_without(name: str, content: bytes) -> str:
     """Return a sha256 of a file. For Python, it ignores comments, docstrings and layout."""
     if name.endswith(".py"):

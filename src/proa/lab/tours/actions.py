@@ -131,7 +131,9 @@ def allow_quiet_updates(remote: Shell) -> None:
 
 def build(tour: Tour, version: str) -> list[str]:
     """Provide a release of the tour, and describe it."""
-    release = releases.provide(tour.site, version, tour.report, recipe(version))
+    release = releases.provide(
+        tour.site, version, tour.report, recipe(version), exact=tour.exact_releases
+    )
     manifest = json.loads((release / "manifest.json").read_text())
     sizes = {name: entry["size"] / (1 << 20) for name, entry in manifest["files"].items()}
     return [

@@ -42,6 +42,7 @@ _SECONDS = 1800
 def create(tour: Tour) -> list[str]:
     mirror = tour.services.enter_context(Mirror(tour.site.home / "mirror", tour.site.cache))
     tour.site = replace(tour.site, variables={"PROA_TRACKER": str(mirror.tracker)})
+    tour.exact_releases = True
     evidence = rollout.create(tour)
     inbox = tour.services.enter_context(Inbox())
     site = Site(tour.site.home / "builder", tour.site.cache)

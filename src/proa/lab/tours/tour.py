@@ -77,6 +77,8 @@ class Tour:
     kubernetes: Lab | None = None
     services: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
     failed: str = ""
+    exact_releases: bool = False
+    """Whether its releases must also have the comments of this checkout."""
     later_releases: tuple[str, ...] = ()
     """The versions to build in the background after the first step has begun."""
 
