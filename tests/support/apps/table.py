@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
+import pytest
 import yaml
 
 from proa.lab.machines import cluster
@@ -168,3 +169,29 @@ def cut_power_after_migration(row: Row) -> None:
     listed = shop.listed()
     assert (listed["revision"], listed["health"]) == (1, "healthy"), listed
     assert "the deployment was interrupted" in shop.apps("history")
+
+
+class Table:
+    """The whole table. A subclass names the file system."""
+
+    filesystem: str
+
+    @pytest.fixture(scope="class")
+    def lab(self, site, release, tmp_path_factory):
+        with running(site, release, tmp_path_factory.mktemp("workstation")) as lab:
+            lab.add(WEB, self.filesystem)
+            yield lab
+
+    @pytest.fixture(scope="class", params=ledger.STORES)
+    def store(self, lab, request):
+        with row(lab, request.param, self.filesystem) as store:
+            yield store
+
+    def test_a_backup_under_writes_passes_the_drill_and_restores_to_an_empty_machine(self, store):
+        back_up_and_restore(store)
+
+    def test_a_failed_migration_is_undone_with_its_data(self, store):
+        fail_migration(store)
+
+    def test_a_migration_is_undone_after_a_power_cut(self, store):
+        cut_power_after_migration(store)
