@@ -375,6 +375,15 @@ def test_restic_is_ended_when_waiting_is_hopeless(app, monkeypatch, printed, sta
     assert error.value.status == Status[status]
 
 
+def test_a_file_that_cannot_be_restored_is_not_called_ignored(app, monkeypatch):
+    printed = "ignoring error for /data/db: ciphertext verification failed\n"
+    failing = ["sh", "-c", 'echo "$0" >&2; exit 1', f"{printed}Fatal: There were 1 errors\n"]
+    monkeypatch.setattr(Repository, "_command", lambda *_: failing)
+    with pytest.raises(ResticError) as error:
+        Repository(app, URL, {}).read("restore")
+    assert error.value.output == ("cannot restore /data/db: ciphertext verification failed",)
+
+
 def test_only_vanished_files_are_no_error():
     vanished = "xattr.list /data/gitea.db-journal: no such file or directory"
     end = "Warning: at least one source file could not be read"

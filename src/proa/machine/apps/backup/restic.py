@@ -277,6 +277,9 @@ class Repository:
         for name, value in self.credentials.items():
             if value and re.search("PASSWORD|SECRET|KEY$|TOKEN|SAS", name):
                 text = text.replace(value, "***")
+        # Restic only means that it goes on with the next file, and still fails in the end.
+        text = re.sub(r"(?m)^ignoring error for ", "cannot restore ", text)
+        text = re.sub(r"(?m)^Fatal: There were \d+ errors\s*", "", text)
         lines = (
             re.sub(r", retrying after \S+:", ":", line)
             for line in text.splitlines()

@@ -18,7 +18,7 @@ from proa.server.web import app
 from proa.server.web.dashboard import pages, render
 from proa.server.web.site import Site
 from proa.wire import health_report
-from proa.wire.app_report import AppHealth, AppWarning, ReportedApp, WarningKind
+from proa.wire.app_report import AppHealth, AppWarning, PassedDrill, ReportedApp, WarningKind
 from proa.wire.health_report import HealthReport, ReportedPart
 from proa.wire.omaha import Event
 from support import fleet
@@ -235,6 +235,13 @@ def test_applications_are_shown_by_name_and_on_their_machine(server):
     row = "shop 3 unhealthy <b>web crashes backup failed <b>the disk is full https://a.test"
     assert row in shown(client, "/machine?id=m2")
     assert 'href="./app?app=shop"' in client.get("/").text
+
+
+def test_the_last_drill_has_its_age(server):
+    drill = PassedDrill(time=int(server.context.now.timestamp()) - 3 * 86400, seconds=48)
+    fleet.report_apps(server, "m1", ReportedApp(name="shop", health=AppHealth.HEALTHY, drill=drill))
+    page = shown(visit(server, "view"), "/app?app=shop")
+    assert "The last restore drill passed 3 days ago and took 48 seconds" in page
 
 
 def test_the_list_has_problems_first_and_keeps_its_order_on_the_next_page(server):
