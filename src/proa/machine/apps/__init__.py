@@ -5,6 +5,8 @@ once it has its files, and an automatic update begins at the switch.
 
     main            run a task; also recover at boot (proa-apps-boot.service), back up
                     (proa-apps-backup.service) and upload snapshots (proa-apps-upload.service)
+    client          a task's events, and when a task that waits is dropped
+    lock            one change at a time; ``cancellation`` lets the owner end it
     validation      why a revision is rejected
     model           what Proa adds to a Compose project, and when a service restarts
     switch          replace containers, while ``proxy`` holds requests
