@@ -4,9 +4,9 @@ import json
 
 import pytest
 
-from proa.fleet.first_machine import builder
 from proa.lab import owner_files
 from proa.lab.owner_files import wait_for_version
+from proa.wire.tasks import Directory
 from support import rented
 
 pytestmark = pytest.mark.machine
@@ -37,7 +37,7 @@ def test_the_owner_can_take_the_signing_key_back(lab):
     lab.type("cp -r . ../behind")
     lab.type("proa deploy --signing manual", "has the keys")
     lab.type("proa deploy", "this directory lacks", status=14, directory="behind")
-    assert "builder.pem" not in lab.type(f"proa ssh web-1 sudo ls {builder.HOME}/home/keys")
+    assert "builder.pem" not in lab.type(f"proa ssh web-1 sudo ls {Directory.AUTOPILOT_KEYS}")
 
 
 def test_a_machine_whose_server_is_dead_updates_from_its_own_repository(lab):
@@ -70,6 +70,6 @@ def test_another_name_for_the_first_machine_keeps_its_role(lab):
 def test_all_keys_of_a_stolen_machine_can_be_replaced(lab):
     lab.type("proa keys rotate snapshot && proa keys rotate timestamp && proa deploy")
     lab.type("proa keys revoke-builder --keep && proa deploy --signing automatic")
-    lab.type(f"proa ssh updates sudo ls {builder.HOME}/home/keys", "builder.pem")
+    lab.type(f"proa ssh updates sudo ls {Directory.AUTOPILOT_KEYS}", "builder.pem")
     lab.type("proa autopilot run", "no updates")
     lab.wait_for("proa status", "Nothing is wrong", 300)

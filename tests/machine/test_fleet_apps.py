@@ -15,6 +15,7 @@ from proa.server.accounts import tokens
 from proa.server.monitoring import apps as fleet_apps
 from proa.server.updates import machines as fleet_machines
 from proa.ssh import machines as connections
+from proa.ssh.address import Address
 from proa.testbed import guest, process, up
 from proa.testbed.machines import machine
 from proa.wire.errors import UserError
@@ -97,7 +98,7 @@ def test_a_stopped_service_makes_the_application_unhealthy(shop):
 
 
 def test_another_host_at_the_reported_address_gets_nothing(shop, site, ssh_options):
-    address = connections.Address(
+    address = Address(
         ALIAS, ALIAS, tuple(ssh_options), machine_id="0" * 32, hosts=(SECOND_ADDRESS,)
     )
     with pytest.raises(UserError, match="another machine ID"), connections.connected([address]):

@@ -68,6 +68,25 @@ def test_deploy_sends_only_what_has_changed(lab):
     lab.type(f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}", "two")
 
 
+def test_deploy_compares_with_what_the_machine_runs(lab):
+    lab.type("proa apps rollback shop", "revision 1 is good")
+    lab.type("proa deploy", "revision 3 is good")
+    lab.type("chmod +x ~/shop/Dockerfile && proa deploy", "web-1  shop, revision")
+    lab.type("proa ssh web-2 sudo rm /etc/proa/fleet/update.conf")
+    lab.type("proa deploy", "web-2  has the update settings")
+    lab.type("proa deploy", "Nothing has changed.")
+
+
+def test_an_outdated_checkout_changes_nothing(lab):
+    lab.type("mkdir ~/behind && cp -r ~/my-fleet ~/shop ~/behind")
+    edit(lab, "shop/compose.yaml", "VERSION: two", "VERSION: two-and-a-half")
+    lab.type("proa deploy", "revision 4 is good")
+    edit(lab, "behind/shop/compose.yaml", "VERSION: two", "VERSION: two, OTHER: 1")
+    for command in ("proa deploy", "proa deploy ../shop/compose.yaml"):
+        lab.type(command, "lacks: shop, revision 4", status=14, directory="behind/my-fleet")
+    lab.type(f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}", "two-and-a-half")
+
+
 BROKEN_UNIT = {"name": "a.service", "command": "start", "content": "[Service]\nExecStart=false\n"}
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from proa.autopilot import copies
-from proa.deploy import bundle, project, rolling
+from proa.deploy import bundle, deployment, project
 from proa.deploy.bundle import Bundle
 from proa.deploy.project import Project
 from proa.progress import ignore
@@ -59,10 +59,17 @@ def harmless_options(settings: Mapping[str, Any], app_project: Project) -> dict[
     return {**settings, **dict.fromkeys(switched_off, ""), "acme_directory": NO_AUTHORITY}
 
 
+def task_for_copy(app_project: Project, packed: Bundle, settings: Mapping[str, Any]) -> Task:
+    """Return the task that deploys a fleet's application to the test machine."""
+    return deployment.task_for(app_project, packed, harmless_options(settings, app_project))
+
+
 def fingerprint(app: AppSettings) -> str:
     """Return a hash of what the test machine gets, without the data in writable mounts."""
     app_project = _load(app)
-    return bundle.fingerprint(bundle.without_data(app_project), options(app, app_project))
+    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
+        packed = bundle.pack(bundle.without_data(app_project), Path(directory, "files"), ignore)
+    return bundle.source_hash(app_project, packed, options(app, app_project))
 
 
 def isolation(test: MachineSettings) -> Isolation:
@@ -112,7 +119,7 @@ def deploy_all(
 def _pack(app: AppSettings, directory: Path) -> tuple[Task, Bundle]:
     app_project = _load(app)
     packed = bundle.pack(app_project, directory / app_project.name, ignore)
-    return rolling.task_for(app_project, packed, options(app, app_project)), packed
+    return deployment.task_for(app_project, packed, options(app, app_project)), packed
 
 
 def _load(app: AppSettings) -> Project:

@@ -16,8 +16,7 @@ from proa.testbed.isolation import Isolation
 from proa.testbed.trial import TrialMachine
 from proa.wire import apps
 
-DIRECTORY = "deployed-apps"
-"""In Proa's data directory. It has a directory for each application, with these files."""
+# Each directory in `apps.COPIES` has these files.
 TASK = "task.json"
 FILES = "files.tar.gz"
 _SUSPENDED = ".suspended"
@@ -37,17 +36,17 @@ def deploy_all(machine: TrialMachine, home: Path) -> list[str]:
 def suspend(home: Path, reason: str) -> None:
     """Test without the copies for a day."""
     if _directories(home):
-        (home / DIRECTORY / _SUSPENDED).write_text(reason)
+        (home / apps.COPIES / _SUSPENDED).write_text(reason)
 
 
 def _why_suspended(home: Path) -> str:
-    file = home / DIRECTORY / _SUSPENDED
+    file = home / apps.COPIES / _SUSPENDED
     is_recent = file.exists() and time.time() - file.stat().st_mtime < 86400
     return file.read_text() if is_recent else ""
 
 
 def _directories(home: Path) -> list[Path]:
-    return [path.parent for path in paths.glob(home, f"{DIRECTORY}/[!.]*/{TASK}")]
+    return [path.parent for path in paths.glob(home, f"{apps.COPIES}/[!.]*/{TASK}")]
 
 
 def _read(directory: Path) -> tuple[apps.Task, Bundle]:

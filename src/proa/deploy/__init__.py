@@ -1,1 +1,13 @@
-"""Send a Compose application to machines."""
+"""Send a Compose application to machines, and manage it there. Nothing here knows about fleets.
+
+project       the Compose files, and the paths and ``variables`` that they use
+host_access   whether its containers can reach the machine's network, or control the machine
+bundle        pack those files, with ``dockerignore``, and hash them
+deployment    the steps of one deployment
+rolling       change one machine after another, and roll back all if one fails
+images        give all machines the same images
+tasks         one task on one machine, and the listener that shows it
+backups       backups, restores and drills; ``vault`` keeps their credentials
+reachability  whether a domain answers from this computer
+queries       lists, logs and commands in containers
+"""

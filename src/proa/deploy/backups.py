@@ -1,25 +1,17 @@
-"""Give machines the credentials for an application's backups, and keep them on this computer.
-
-``backups/APP.password`` has the password alone, for the owner and for ``restic --password-file``.
-``backups/APP.json`` has the repositories with all credentials, so that an empty machine needs no
-more than the application's name.
-"""
+"""Make, list and restore the backups of an application, and give machines their credentials."""
 
 from __future__ import annotations
 
-import json
 import os
 import secrets
-import time
 from collections.abc import Mapping, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from proa import paths
-from proa.deploy import rolling
-from proa.deploy.rolling import Listener, Result
-from proa.progress import Report, ignore
+from proa.deploy import tasks
+from proa.deploy.tasks import Dialog, Result, perform
+from proa.deploy.vault import Vault
 from proa.ssh.machines import Machine
 from proa.wire import app_backups
 from proa.wire.app_backups import PASSWORD
@@ -27,81 +19,94 @@ from proa.wire.apps import Action, Outcome, Task
 from proa.wire.errors import ErrorKind, UserError
 
 
-@dataclass(frozen=True)
-class Vault:
-    """The credentials of an application's backups on this computer."""
-
-    home: Path
-    app: str
-
-    @property
-    def password_file(self) -> Path:
-        return self.home / "backups" / f"{self.app}.password"
-
-    @property
-    def _file(self) -> Path:
-        return self.password_file.with_suffix(".json")
-
-    def last_repository(self) -> str:
-        return next(reversed(_read(self._file)), "")
-
-    def keys(self, repository: str) -> dict[str, str]:
-        """Return the credentials for a repository, which another application may have used first.
-
-        For a new repository, that is only the application's password.
-        """
-        for file in (self._file, *paths.glob(self._file.parent, "*.json")):
-            if credentials := _read(file).get(repository):
-                return app_backups.as_keys(repository, credentials)
-        if paths.exists(self.password_file):
-            return app_backups.as_keys("", {PASSWORD: self.password_file.read_text().strip()})
-        return {}
-
-    def keep(self, repository: str, credentials: Mapping[str, str]) -> bool:
-        """Store what has opened a repository. Return whether its password is new here."""
-        known = _read(self._file)
-        known.pop(repository, None)
-        _write(self._file, json.dumps({**known, repository: dict(credentials)}, indent=1))
-        text = f"{credentials[PASSWORD]}\n"
-        if paths.exists(self.password_file):
-            earlier = self.password_file.read_text()
-            if earlier == text:
-                return False
-            _write(Path(f"{self.password_file}.{time.time_ns()}"), earlier)  # none is ever lost
-        _write(self.password_file, text)
-        return True
+def before_deployment(
+    machines: Sequence[Machine],
+    deployment: Task,
+    repository: object,
+    listener: Dialog,
+    *,
+    is_named: bool,
+) -> list[Result]:
+    """Open the repository of an option or of the Compose file. Return the failure, if any."""
+    vault = _vault(deployment.name)
+    task = task_for(Action.OPEN_BACKUPS, vault, repository) if repository else None
+    if task is None or not task.repository:
+        return []
+    task = replace(task, confirmed=is_named, skip_backup=deployment.skip_backup)
+    answers = tasks.inspect(machines, task.name, listener)
+    return open_repository(machines, answers, task, listener, may_fail=True)
 
 
-def _read(file: Path) -> dict[str, dict[str, str]]:
-    try:
-        return dict(json.loads(file.read_text()))
-    except FileNotFoundError:
-        return {}
-    except (ValueError, TypeError):
-        hint = f"move it away; the password is also in {file.with_suffix('.password')}"
-        raise UserError(f"{file} is damaged", hint=hint) from None
+def back_up(machines: Sequence[Machine], app: str, listener: Dialog) -> list[Result]:
+    """Make a backup on each machine."""
+    results: list[Result] = []
+    for machine, answer in zip(machines, tasks.inspect(machines, app, listener), strict=True):
+        failed = []
+        if answer.repository:
+            task = task_for(Action.OPEN_BACKUPS, _vault(app), answer.repository)
+            failed = open_repository([machine], [answer], task, listener)
+        results += failed or [perform(machine, Task(action=Action.BACKUP, name=app), listener)]
+    return results
 
 
-def _write(file: Path, text: str) -> None:
-    file.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-    temporary = file.with_name(f".{file.name}.{os.getpid()}")
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
-    with os.fdopen(descriptor, "w") as stream:
-        stream.write(text)
-        stream.flush()
-        os.fsync(descriptor)
-    temporary.replace(file)
+def list_backups(
+    machines: Sequence[Machine], app: str, repository: str, listener: Dialog
+) -> list[Result]:
+    """Return the backups that each machine finds, by default in its own repository."""
+    pairs = zip(machines, tasks.inspect(machines, app, listener), strict=True)
+    return [
+        perform(machine, _reading(Action.LIST_BACKUPS, repository, answer), listener)
+        for machine, answer in pairs
+    ]
+
+
+def drill(machines: Sequence[Machine], app: str, listener: Dialog) -> list[Result]:
+    """Let each machine restore its newest backup into a copy."""
+    return [perform(machine, Task(action=Action.DRILL, name=app), listener) for machine in machines]
 
 
 @dataclass(frozen=True)
-class Opened:
-    """A repository that the machines can use."""
+class RestoreOptions:
+    """The options of `proa apps restore`. Empty ones mean the last repository and backup."""
 
-    repository: str
-    is_newly_kept: bool
-    """Whether this computer has just stored its password."""
-    new_password: str = field(default="", repr=False)
-    """The password, if this computer has just made it."""
+    repository: str = field(repr=False)
+    snapshot: str
+    is_confirmed: bool
+
+
+def restore(
+    machine: Machine, app: str, options: RestoreOptions, listener: Dialog
+) -> tuple[Result, bool]:
+    """Restore a backup. Return the result, and whether the machine has got the application anew."""
+    (answer,) = tasks.inspect([machine], app, listener)
+    task = replace(
+        _reading(Action.RESTORE, options.repository, answer),
+        snapshot=options.snapshot,
+        confirmed=options.is_confirmed,
+        replaces=answer.previous,
+    )
+    result = perform(machine, task, listener)
+    if result.outcome.question:
+        snapshot = result.outcome.snapshots[0].id
+        hint = f"to restore it, add --snapshot {snapshot} --yes"
+        listener.confirm("Restore it?", hint, [f"{machine.name}: {result.outcome.question}"])
+        result = perform(machine, replace(task, snapshot=snapshot, confirmed=True), listener)
+    if repository := result.outcome.repository:
+        credentials = app_backups.in_keys(result.outcome.keys)[repository]
+        _vault(app).keep(repository, credentials)
+        if name := app_backups.temporary_login(credentials):
+            listener.note(f"the login in {name} expires; deploy with --backup and a permanent key")
+    return result, bool(repository) and not answer.previous
+
+
+def _vault(app: str) -> Vault:
+    return Vault(paths.data_dir(), app)
+
+
+def _reading(action: Action, repository: str, answer: Outcome) -> Task:
+    """Return a task for the named repository, or the machine's, or the last one used here."""
+    vault = _vault(answer.name)
+    return task_for(action, vault, repository or answer.repository or vault.last_repository())
 
 
 def task_for(
@@ -121,7 +126,7 @@ def task_for(
         repository=repository,
         credentials={**credentials, **login},
         keys=vault.keys(repository),
-        user=rolling.user(),
+        user=tasks.user(),
     )
 
 
@@ -151,31 +156,20 @@ def without_temporary_login(task: Task, answers: Sequence[Outcome]) -> Task:
     return replace(task, credentials=password)
 
 
-def inspect(machines: Sequence[Machine], app: str, note: Report) -> list[Outcome]:
-    """Return each machine's repository and keys."""
-    question = Task(action=Action.INSPECT, name=app)
-    with ThreadPoolExecutor(8) as pool:
-        answers = list(pool.map(lambda m: m.perform(question, ignore, note), machines))
-    for machine, answer in zip(machines, answers, strict=True):
-        if not answer.is_good:
-            raise UserError(f"{machine.name}: {answer.reason}", hint=answer.hint or None)
-    return answers
-
-
 def open_repository(
     machines: Sequence[Machine],
     answers: Sequence[Outcome],
     task: Task,
-    vault: Vault,
-    listener: Listener,
+    listener: Dialog,
     *,
     may_fail: bool = False,
-) -> Opened | Result:
+) -> list[Result]:
     """Let each machine open or create the task's repository. Return the first failure, if any.
 
-    ``answers`` is the result of :func:`inspect`. The password is stored here before this returns.
+    ``answers`` is the result of ``tasks.inspect``. The password is stored here before this returns.
     With ``may_fail``, a machine that has used the repository before only causes a warning.
     """
+    vault = _vault(task.name)
     task = without_temporary_login(task, answers)
     keys = dict(task.keys)
     for answer in reversed(answers):
@@ -194,7 +188,7 @@ def open_repository(
         if not outcome.is_good:
             result = Result(machine.name, task.action, outcome)
             listener.done(result)
-            return result
+            return [result]
         credentials = app_backups.in_keys(outcome.keys)[task.repository]
         is_newly_kept |= vault.keep(task.repository, credentials)
         shared = app_backups.as_keys(task.repository, credentials)
@@ -202,4 +196,7 @@ def open_repository(
     password = credentials[PASSWORD]
     if task.credentials.get(PASSWORD, password) != password:
         listener.note(f"{PASSWORD} was not used, because {task.name} already has a password")
-    return Opened(task.repository, is_newly_kept, password if password == task.new_password else "")
+    new_password = password if password == task.new_password else ""
+    if new_password or is_newly_kept:
+        listener.password_saved(task.name, vault.password_file, new_password)
+    return []

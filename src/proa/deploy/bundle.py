@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import stat
 import tarfile
-import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from pathlib import Path
+from typing import Any, BinaryIO
 
 from proa import paths
 from proa.deploy.dockerignore import Ignored
 from proa.deploy.project import Project, Reference
-from proa.progress import Report, ignore
+from proa.progress import Report
 from proa.wire import words
 from proa.wire.apps import MAX_BYTES, MAX_FILES
 from proa.wire.errors import ErrorKind, UserError
@@ -30,6 +31,8 @@ class Bundle:
     compose_files: tuple[str, ...]
     """Their paths in the archive."""
     env_files: tuple[str, ...] = ()
+    digest: str = ""
+    """A hash of the names, modes and content in the archive. Owners differ between checkouts."""
 
 
 def pack(project: Project, archive: Path, note: Report) -> Bundle:
@@ -48,14 +51,16 @@ def pack(project: Project, archive: Path, note: Report) -> Bundle:
     for path in list(entries):
         parents = (parent for parent in path.parents if root in parent.parents)
         entries |= {parent: parent.stat() for parent in parents}  # directories, even if links
+    digest = hashlib.sha256()
     with tarfile.open(archive, "w:gz", compresslevel=1) as tar:
         for path, status in sorted(entries.items()):
-            _add(tar, path, status, path.relative_to(root).as_posix())
+            _add(tar, path, status, path.relative_to(root).as_posix(), digest.update)
     return Bundle(
         archive=archive,
         file_count=len(entries),
         compose_files=tuple(file.relative_to(root).as_posix() for file in project.files),
         env_files=tuple(file.relative_to(root).as_posix() for file in project.env_files),
+        digest=digest.hexdigest(),
     )
 
 
@@ -65,18 +70,22 @@ def without_data(project: Project) -> Project:
     return replace(project, references=fixed)
 
 
-def fingerprint(project: Project, settings: object) -> str:
-    """Return a hash of a project's files and variables, and of its ``settings``."""
-    digest = hashlib.sha256(repr((project.name, project.variables, settings)).encode())
-    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
-        packed = pack(project, Path(directory, "files"), ignore)
-        with tarfile.open(packed.archive) as archive:
-            for entry in archive:  # a new checkout has other times and owners
-                digest.update(repr((entry.name, entry.size, entry.linkname)).encode())
-                content = archive.extractfile(entry) if entry.isfile() else None
-                while content and (chunk := content.read(1 << 20)):
-                    digest.update(chunk)
-    return digest.hexdigest()
+def without_bulk(project: Project) -> Project:
+    """Return a project without its build contexts and the directories of its data."""
+    references = (
+        reference
+        for reference in project.references
+        if reference.dockerfile is None
+        and not (reference.is_writable and paths.is_dir(reference.path))
+    )
+    return replace(project, references=tuple(references))
+
+
+def source_hash(project: Project, bundle: Bundle, settings: Mapping[str, Any]) -> str:
+    """Return a hash of all that a deployment sends: the packed files, variables and settings."""
+    files = (bundle.digest, bundle.compose_files, bundle.env_files)
+    source = (project.name, files, dict(project.variables), dict(settings))
+    return hashlib.sha256(json.dumps(source, sort_keys=True).encode()).hexdigest()
 
 
 def _entries(
@@ -124,19 +133,43 @@ def _walk(reference: Reference) -> Iterator[tuple[Path, os.stat_result]]:
             pending += [(child, child.lstat()) for child in path.iterdir()]
 
 
-def _add(tar: tarfile.TarFile, path: Path, status: os.stat_result, name: str) -> None:
+@dataclass(frozen=True)
+class _Copying:
+    """A file that passes on what is read from it, so that the hash covers what was packed."""
+
+    file: BinaryIO
+    consume: Callable[[bytes], None]
+
+    def read(self, size: int = -1, /) -> bytes:
+        data = self.file.read(size)
+        self.consume(data)
+        return data
+
+
+def _add(
+    tar: tarfile.TarFile,
+    path: Path,
+    status: os.stat_result,
+    name: str,
+    add_to_hash: Callable[[bytes], None],
+) -> None:
     entry = tarfile.TarInfo(name)
     entry.mode = stat.S_IMODE(status.st_mode)
     entry.uid = status.st_uid
     entry.gid = status.st_gid
     if stat.S_ISREG(status.st_mode):
         entry.size = status.st_size
+    elif stat.S_ISDIR(status.st_mode):
+        entry.type = tarfile.DIRTYPE
+    else:
+        entry.type = tarfile.SYMTYPE
+        entry.linkname = str(path.readlink())
+    add_to_hash(repr((name, entry.type, entry.mode, entry.size, entry.linkname)).encode())
+    if entry.isfile():
         with path.open("rb") as file:
-            tar.addfile(entry, file)
-        return
-    entry.type = tarfile.DIRTYPE if stat.S_ISDIR(status.st_mode) else tarfile.SYMTYPE
-    entry.linkname = str(path.readlink()) if entry.issym() else ""
-    tar.addfile(entry)
+            tar.addfile(entry, _Copying(file, add_to_hash))
+    else:
+        tar.addfile(entry)
 
 
 def _shown(path: Path, project: Project) -> str:

@@ -12,15 +12,12 @@ from typing import Any
 import yaml
 
 from proa import paths
-from proa.deploy import variables
+from proa.deploy import host_access, variables
 from proa.wire.apps import check_name
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import decode
 
 _DEFAULT_NAMES = ("compose.yaml", "compose.yml", "docker-compose.yaml", "docker-compose.yml")
-_USES_HOST = re.compile(
-    r"(?m)^[^#\n]*(network_mode|privileged|docker\.sock|(mac|ip)vlan|name\W+(host|bridge)\b)"
-)
 _MAX_FILE = 4 << 20
 # These describe this computer, and would mislead the programs of the machine.
 _NOT_SENT = re.compile(r"PATH|HOME|PWD|(LD|XDG)_.*|DOCKER_(HOST|CONTEXT|CONFIG|CERT_PATH|TLS.*)")
@@ -50,8 +47,8 @@ class Project:
     x_proa: Mapping[str, Any]
     env_files: tuple[Path, ...] = ()
     """The files that replace ``.env``."""
-    uses_host: bool = False
-    """Whether a container may use the machine's network or control the machine."""
+    host_access: str = ""
+    """How a container may use the machine's network or control the machine, if one may."""
 
     @property
     def selection(self) -> tuple[str, ...]:
@@ -102,7 +99,7 @@ def load(
         variables={key: allowed[key] for key in sorted(reader.used & allowed.keys())},
         x_proa=x_proa,
         env_files=tuple(env_files),
-        uses_host=reader.uses_host,
+        host_access=host_access.describe(reader.merged, reader.text),
     )
 
 
@@ -135,7 +132,8 @@ class _Reader:
 
     def __init__(self, env_files: Sequence[Path], environment: Mapping[str, str]) -> None:
         self.references: list[Reference] = []
-        self.uses_host = False
+        self.merged: dict[str, dict[str, dict[str, Any]]] = {}
+        """The services, networks and volumes of all files. Later keys win, and lists add up."""
         self.used = {"COMPOSE_PROFILES"}
         self.values = {**environment, "PWD": "."}
         self._seen: set[tuple[Path, str]] = set()
@@ -151,10 +149,12 @@ class _Reader:
             return {}
         self._seen.add((file, only_service))
         document = self._parse(file)
-        self.uses_host |= bool(_USES_HOST.search(decode(file.read_bytes())))
+        for section in ("networks", "volumes"):
+            for name, entry in _mapping(document.get(section)).items():
+                self._merge(section, name, _mapping(entry))
         for name, service in _mapping(document.get("services")).items():
             if only_service in ("", name):
-                self._read_service(_mapping(service), file, base)
+                self._read_service(name, _mapping(service), file, base)
         for section in ("secrets", "configs"):
             for entry in map(_mapping, _mapping(document.get(section)).values()):
                 self._add(base, entry.get("file"))
@@ -162,6 +162,11 @@ class _Reader:
         for entry in _entries(document.get("include")):
             self._read_include(entry if isinstance(entry, dict) else {"path": entry}, base)
         return document
+
+    def _merge(self, section: str, name: str, entry: Mapping[str, Any]) -> None:
+        merged = self.merged.setdefault(section, {}).setdefault(name, {})
+        for key, value in entry.items():
+            merged[key] = _entries(merged.get(key)) + value if isinstance(value, list) else value
 
     def _parse(self, file: Path) -> Mapping[str, Any]:
         with file.open("rb") as stream:
@@ -204,11 +209,12 @@ class _Reader:
             self.read(file, directory)
         self.values = outer
 
-    def _read_service(self, service: Mapping[str, Any], file: Path, base: Path) -> None:
+    def _read_service(self, name: str, service: Mapping[str, Any], file: Path, base: Path) -> None:
         profiles = {self.text(profile) for profile in _entries(service.get("profiles"))}
         active = set(self.values.get("COMPOSE_PROFILES", "").split(","))
         if profiles and not (profiles & active or "*" in active):
             return
+        self._merge("services", name, service)
         for entry in (*_entries(service.get("env_file")), *_entries(service.get("label_file"))):
             self._add(base, entry.get("path") if isinstance(entry, dict) else entry)
         for entry in _entries(service.get("volumes")):

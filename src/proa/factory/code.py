@@ -38,6 +38,11 @@ def of_server() -> set[Path]:
     return files - of_machine() - of_kubernetes()
 
 
+def of_tasks() -> set[Path]:
+    """Return the code that performs a workstation's tasks on a machine."""
+    return _with_imports(_package("machine/tasks"))
+
+
 def of_build() -> set[Path]:
     """Return the code that builds a release. It names the release's programs without using them."""
     modules = _with_imports({paths.PACKAGE / "factory/build.py"}, follow_names=False)

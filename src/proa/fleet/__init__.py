@@ -1,1 +1,30 @@
-"""A fleet whose first machine runs the update server and the autopilot."""
+"""Keep the machines of a fleet as its directory describes them.
+
+`proa deploy` asks each machine for its state, makes a plan, and applies it:
+
+    directory      proa-fleet.json, and each person's private files
+    session        the connections of one command, and the machines' states
+    desired        what the directory asks for, including each machine's settings
+    model          that as records, and the steps of a plan
+    plan           compare them with the states; also ``plan_apps`` and ``plan_cluster``. All pure
+    apply          give the machines the tasks for each step
+    deployment     the command as a whole
+
+`proa deploy FILE` and `proa apps` work with or without a fleet:
+
+    inventory      which machines a command means, from ``known`` ones or by a ``lookup``
+    applications   deploy, remove or restore one, and record that in the directory
+    packed         its entry in the directory, and its packed files
+    copies         the autopilot's copies of applications
+
+`proa install`:
+
+    joining        add a server to the fleet
+    candidate      the server, before and after Proa has replaced its system
+    setup          the steps of the plan that a new machine needs
+    enrolment      let the update server trust a machine
+    first_machine  the machine that builds and serves the updates
+
+``access`` logs in to the update server, ``kubernetes`` uses it for the cluster, and ``kubeconfig``
+is for kubectl.
+"""

@@ -19,7 +19,7 @@ from typing import Any
 from proa import file_locks, paths
 from proa.factory import atomic
 from proa.progress import Report
-from proa.ssh.machines import Address
+from proa.ssh.address import Address
 from proa.wire.apps import check_name
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import decode
@@ -28,6 +28,10 @@ PORT = 7762
 """Where the first machine answers by HTTPS."""
 LOOPBACK_PORT = 7763
 """Where it answers by HTTP, for the autopilot and for `proa dashboard`."""
+
+AUTOMATIC = "automatic"
+MANUAL = "manual"
+"""Whether the first machine signs releases, or the owner does."""
 
 _FORMAT = "proa-fleet/1"
 _NAME = re.compile(r"[\w:][\w.:%-]*", re.ASCII)
@@ -68,10 +72,15 @@ class Fleet:
     signing: str = ""
     """"automatic" or "manual". Until the owner has chosen, a single machine signs."""
     deployed: int = 0
-    """Counts the changes that were sent, so that an outdated checkout cannot undo them."""
+    """Counts the changes of the cloud-config and the autopilot. Machines have the count, too."""
     machines: dict[str, str] = field(default_factory=dict)
     """The host for ssh, by the machine's name."""
     apps: dict[str, FleetApp] = field(default_factory=dict)
+    revisions: dict[str, int] = field(default_factory=dict)
+    """The newest revision of each application that this directory has the changes of.
+
+    It is not a field of :class:`FleetApp`, where version 0.3.0 would reject it.
+    """
 
     @property
     def private(self) -> Path:
@@ -102,6 +111,10 @@ class Fleet:
     def url(self) -> str:
         address = self.installed_server.address
         return f"https://[{address}]:{PORT}" if ":" in address else f"https://{address}:{PORT}"
+
+    def in_order(self) -> list[str]:
+        """Return the names of the machines: the first one, and the others as they were added."""
+        return sorted(self.machines, key=lambda name: name != self.first)
 
     def name_of(self, word: str) -> str:
         """Return the name of the machine with this name or host, or ""."""
@@ -215,6 +228,7 @@ def _parse(file: Path) -> Fleet:
         deployed=int(document.get("deployed", 0)),
         machines=dict(document["machines"]),
         apps={check_name(name): FleetApp(**app) for name, app in document["apps"].items()},
+        revisions={name: int(number) for name, number in document.get("revisions", {}).items()},
     )
     for word in (fleet.id, *fleet.machines, *fleet.machines.values()):
         if not _NAME.fullmatch(word):

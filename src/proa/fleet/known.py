@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import Any
 
 from proa import paths
-from proa.ssh.machines import Address, Selector
+from proa.ssh.address import Address, Selector
 from proa.wire.apps import known_fields
 from proa.wire.errors import UserError
 

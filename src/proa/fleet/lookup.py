@@ -19,7 +19,7 @@ from proa.server.monitoring import apps, workload
 from proa.server.monitoring.apps import AppInstance
 from proa.server.updates import inventory
 from proa.server.updates.inventory import ListedMachine
-from proa.ssh.machines import Address, Selector
+from proa.ssh.address import Address, Selector
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.text import printable
 from proa.wire.words import count

@@ -4,11 +4,12 @@ The server's kernel starts Proa in memory (kexec), with the server's own address
 The installer writes it to the disk only if it answers. Otherwise, the server reboots into its old
 system.
 
-    installation  plan and confirm an installation, and choose its release
+    standalone    `proa install --config`; a fleet has ``fleet.joining`` instead
+    installation  the steps that both share, and the choice of the release
     preflight     collect facts about the server, and check whether Proa can replace its system
     disks         choose its disks, and find them again
     network       describe its addresses and routes
     recovery      save the key of encrypted disks
     small         start Proa on a server with little memory
-    takeover      the steps in order
+    takeover      start Proa in memory, and run its installer
 """

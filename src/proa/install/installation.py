@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-import contextlib
 import shlex
-import tempfile
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from pathlib import Path
+from typing import Protocol
 
 from proa import paths
 from proa.factory.signing import repository
@@ -18,14 +17,12 @@ from proa.machine.cloudconfig import seed
 from proa.machine.disks.status import can_open
 from proa.machine.system.machine import size_words
 from proa.progress import Progress
-from proa.ssh.connection import Remote, Unreachable
+from proa.ssh.connection import Connection
+from proa.ssh.errors import Unreachable
 from proa.wire import manifest, variant
 from proa.wire.architecture import BY_MACHINE, Architecture
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.recovery import new as new_recovery_key
-
-_LONGEST_TMPDIR = 40
-"""The path of a socket must be short, and that of macOS's own directory is long."""
 
 
 @dataclass(frozen=True)
@@ -43,19 +40,21 @@ class InstallOptions:
     instance_id: str = "proa-install"
 
 
-@contextlib.contextmanager
-def work_directory() -> Iterator[Path]:
-    """Yield a temporary directory that can hold the sockets of SSH connections."""
-    parent = "/tmp" if len(tempfile.gettempdir()) > _LONGEST_TMPDIR else None  # noqa: S108
-    with tempfile.TemporaryDirectory(prefix="proa-", dir=parent) as directory:
-        yield Path(directory)
+class Owner(Protocol):
+    """The person who runs the command."""
+
+    def confirm(self, plan: Sequence[tuple[str, str]], action: str, hostname: str) -> None:
+        """Show the plan, and raise :class:`UserError` unless the owner agrees."""
+
+    def keep_recovery_key(self, file: Path | None) -> None:
+        """Say where the key of an encrypted disk is."""
 
 
 class Installation:
     """The steps of an installation. Only :meth:`run` changes the server."""
 
     def __init__(
-        self, old: Remote, options: InstallOptions, work: Path, progress: Progress
+        self, old: Connection, options: InstallOptions, work: Path, progress: Progress
     ) -> None:
         """Look at the server behind the open connection ``old``."""
         self._old = old
@@ -224,7 +223,7 @@ def choose_variant(available: Sequence[str], target: Architecture, *, is_physica
     return generic if is_physical and generic in available else usual
 
 
-def _disk_name(old: Remote, given: str) -> str:
+def _disk_name(old: Connection, given: str) -> str:
     """Return the kernel's name for a disk such as ``sdb`` or ``/dev/disk/by-id/…``."""
     if not given:
         raise UserError("--mirror needs a disk, such as /dev/sdb", kind=ErrorKind.USAGE)

@@ -25,7 +25,8 @@ from proa.factory.platforms import live
 from proa.install import disks, network, small
 from proa.install.preflight import Server
 from proa.progress import Report
-from proa.ssh.connection import Remote, Unreachable
+from proa.ssh.connection import Connection
+from proa.ssh.errors import HostKeyRejected, LoginRejected, Unreachable
 from proa.wire import initrd as drivers
 from proa.wire import manifest
 from proa.wire.errors import UserError
@@ -48,8 +49,6 @@ _SHOW = (
     "systemctl show -P ActiveState install proa-return.timer | grep .; "
     "journalctl _SYSTEMD_UNIT=install.service -o cat -n 3"
 )
-# What ssh says if a server answers, but not as Proa in memory does.
-_REJECTIONS = ("denied", "verification failed", "authentication failures")
 _HEADER = b"#cloud-config\n"
 
 # kexec_file_load(2): every Debian and Ubuntu has perl, but few have kexec-tools. Debian's kernel
@@ -161,7 +160,7 @@ def write_images(
 
 
 def start(
-    old: Remote, server: Server, release: Release, kernel: Path, initrd: Path, report: Report
+    old: Connection, server: Server, release: Release, kernel: Path, initrd: Path, report: Report
 ) -> None:
     """Send the system, and let the server's kernel start it."""
     files = {"vmlinuz": kernel, "initrd": initrd}
@@ -193,7 +192,7 @@ class Rebooting:
     ``old`` is a connection to its old system, and ``new`` one to Proa, in memory or installed.
     """
 
-    def __init__(self, server: Server, old: Remote, work: Path) -> None:
+    def __init__(self, server: Server, old: Connection, work: Path) -> None:
         self._server = server
         known = "".join(f"server {public}\n" for _, public in server.host_keys.values())
         (work / "known_hosts").write_text(known)
@@ -206,8 +205,8 @@ class Rebooting:
         ]
         host = old.target.rpartition("@")[2]
         key = ["-i", str(work / "key"), "-o", "IdentitiesOnly=yes"]
-        self.old = Remote(old.target, same_server, work / "old")
-        self.new = Remote(f"core@{host}", [*key, *same_server], work / "new")
+        self.old = Connection(old.target, same_server, work / "old")
+        self.new = Connection(f"core@{host}", [*key, *same_server], work / "new")
 
     def wait(self, expected: Callable[[], bool], report: Report, seconds: float = 900) -> bool:
         """Wait until the expected system answers. Return False if it does not in time."""
@@ -251,9 +250,7 @@ class Rebooting:
         """Return whether a system answers that does not accept the key, unlike Proa in memory."""
         try:
             self.new.connect()
-        except Unreachable as error:
-            if not any(reason in error.message for reason in _REJECTIONS):
-                raise
+        except (LoginRejected, HostKeyRejected):
             return True
         return False
 
@@ -261,9 +258,7 @@ class Rebooting:
         """Return whether the old system runs again, or None if the user cannot log in there."""
         try:
             self.old.connect()
-        except Unreachable as error:
-            if "denied" not in error.message:
-                raise
+        except LoginRejected:
             return None
         boot = self.old.run("test -e /run/proa || cat /proc/sys/kernel/random/boot_id")
         has_returned = boot not in ("", self._server.answers["boot"])
@@ -280,7 +275,7 @@ class Rebooting:
 
 
 def install(
-    new: Remote,
+    new: Connection,
     server: Server,
     release: Release,
     seed: Mapping[str, bytes],
@@ -325,7 +320,7 @@ def install(
         follow(new, server, report)
 
 
-def check_drivers(new: Remote, server: Server, release: Release, names: Sequence[str]) -> None:
+def check_drivers(new: Connection, server: Server, release: Release, names: Sequence[str]) -> None:
     """Return to the old system unless the release can boot from these disks.
 
     The installer checks this too, but not that of an earlier release.
@@ -339,7 +334,7 @@ def check_drivers(new: Remote, server: Server, release: Release, names: Sequence
             _give_up(new, server, f"{error.message}; {error.hint}")
 
 
-def _give_up(new: Remote, server: Server, message: str) -> NoReturn:
+def _give_up(new: Connection, server: Server, message: str) -> NoReturn:
     """Return to the old system, because nothing can be installed."""
     with contextlib.suppress(UserError):
         new.leave("systemctl reboot")
@@ -347,7 +342,7 @@ def _give_up(new: Remote, server: Server, message: str) -> NoReturn:
     raise UserError(message, hint=hint)
 
 
-def follow(new: Remote, server: Server, report: Report) -> None:
+def follow(new: Connection, server: Server, report: Report) -> None:
     """Report what the installer does until it reboots the server."""
     while True:
         try:
@@ -369,7 +364,7 @@ def follow(new: Remote, server: Server, report: Report) -> None:
 
 
 @contextlib.contextmanager
-def _served(new: Remote, repository: Path) -> Iterator[None]:
+def _served(new: Connection, repository: Path) -> Iterator[None]:
     """Let the server download from a repository on this machine, through the connection."""
 
     class Handler(http.server.SimpleHTTPRequestHandler):

@@ -1,1 +1,10 @@
-"""Connect to machines with the user's own ssh, copy files, and give machines tasks."""
+"""Reach machines with the user's own ssh.
+
+address           how ssh reaches a machine
+connection        one connection, and shell commands for systems that have no tasks
+errors            why a login or a connection has failed, as types
+machines          give a Proa machine the tasks of ``wire.tasks`` and ``wire.apps``
+exchange          send a task and its archive
+transfer          pack directories, and unpack downloads
+earlier_releases  tasks for a machine whose release does not know them
+"""

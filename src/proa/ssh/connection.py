@@ -5,21 +5,33 @@ from __future__ import annotations
 import contextlib
 import shlex
 import subprocess
-from collections.abc import Sequence
+import tempfile
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import BinaryIO, cast
 
 from proa.progress import Report
+from proa.ssh import errors
+from proa.ssh.errors import Unreachable
 from proa.wire.errors import UserError
 
+TIMEOUTS = ("-oConnectTimeout=20", "-oServerAliveInterval=15", "-oServerAliveCountMax=8")
+"""Options for ssh. Put them after the user's own, because ssh uses the first value."""
+
 _CHUNK = 1 << 20
+_LONGEST_TMPDIR = 40
+"""The path of a socket must be short, and that of macOS's own directory is long."""
 
 
-class Unreachable(UserError):
-    """ssh could not log in."""
+@contextlib.contextmanager
+def work_directory() -> Iterator[Path]:
+    """Yield a temporary directory that can hold the sockets of connections."""
+    parent = "/tmp" if len(tempfile.gettempdir()) > _LONGEST_TMPDIR else None  # noqa: S108
+    with tempfile.TemporaryDirectory(prefix="proa-", dir=parent) as directory:
+        yield Path(directory)
 
 
-class Remote:
+class Connection:
     """A server at ``target`` (``user@host``). ``options`` are for ssh.
 
     ``socket`` is the shared connection. Its path must be short.
@@ -40,10 +52,11 @@ class Remote:
         with (self._socket.parent / "ssh.log").open("w+b") as log:
             done = subprocess.run(command, stderr=log, stdout=log, check=False)
             log.seek(0)
-            # The reason is not always on the last line.
-            message = "; ".join(log.read().decode(errors="replace").split("\n")[-3:]).strip("; \r")
+            printed = log.read().decode(errors="replace").replace("\r", "")
         if done.returncode != 0:
-            raise Unreachable(f"cannot log in to {self.target}: {message}")
+            # The reason is not always on the last line.
+            reason = "; ".join(printed.split("\n")[-3:]).strip("; ")
+            raise errors.of_login(printed)(f"cannot log in to {self.target}: {reason}")
 
     def become_root(self) -> None:
         """Run all further commands as root."""
@@ -102,6 +115,11 @@ class Remote:
     def tunnel(self, port: int, remote_port: int) -> None:
         """Let programs on this machine connect to a port of the server."""
         self._forward("-L", f"127.0.0.1:{port}:127.0.0.1:{remote_port}")
+
+    def wait_until_lost(self) -> None:
+        """Return when the connection has ended."""
+        with subprocess.Popen(self.command("cat"), stdin=subprocess.PIPE) as session:
+            session.wait()
 
     def _forward(self, direction: str, ports: str) -> None:
         command = ["ssh", "-S", str(self._socket), "-O", "forward", direction, ports]

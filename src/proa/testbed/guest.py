@@ -15,9 +15,11 @@ from typing import Any, TypeVar
 from proa import paths
 from proa.deploy import rolling
 from proa.deploy.bundle import Bundle
+from proa.deploy.tasks import Result
 from proa.machine.system.errors import Code
 from proa.progress import Report
 from proa.ssh import machines
+from proa.ssh.address import Address
 from proa.testbed import app_copy, up
 from proa.testbed.app_copy import AppCopy, CopyFailed
 from proa.testbed.isolation import COUNTER, TABLE, Isolation, ruleset
@@ -71,9 +73,9 @@ _FAULTS_OF_THE_RELEASE = (Code.NO_ROOM, Code.WRONG_ARCHITECTURE)
 T = TypeVar("T")
 
 
-def ssh_address(machine: Machine, key: Path) -> machines.Address:
+def ssh_address(machine: Machine, key: Path) -> Address:
     """Return how `proa deploy` reaches a running test machine."""
-    return machines.Address(
+    return Address(
         name=machine.record.name,
         destination=f"{shell.USER}@127.0.0.1",
         options=(*shell.options(machine.directory, key), f"-p{machine.record.ssh_port}"),
@@ -83,7 +85,7 @@ def ssh_address(machine: Machine, key: Path) -> machines.Address:
 
 @dataclass(frozen=True)
 class _DeploymentListener:
-    """Passes the progress of a deployment on. It is a ``deploy.Listener``."""
+    """Passes the progress of a deployment on. It is a ``deploy.tasks.Listener``."""
 
     report: Report
 
@@ -94,7 +96,7 @@ class _DeploymentListener:
     def note(self, text: str) -> None:
         self.report(text)
 
-    def done(self, result: rolling.Result) -> None:
+    def done(self, result: Result) -> None:
         self.report(apps.summary(result.outcome))
 
 

@@ -27,6 +27,9 @@ MAX_SECRET_BYTES = 1 << 20
 TASK_PROGRAM = "/usr/lib/proa/app-task"
 """The machine's program that reads a task and prints its events."""
 
+COPIES = "deployed-apps"
+"""In the autopilot's data directory. It has a directory for each of a fleet's applications."""
+
 NAME = re.compile(r"[a-z0-9][a-z0-9_-]{0,49}")
 
 
@@ -82,6 +85,7 @@ class Risk(StrEnum):
     OTHER_PROJECT = "other-project"
     EMPTY_SECRETS = "empty-secrets"
     SECOND_DATABASE = "second-database"
+    OUTDATED = "outdated"
 
 
 @dataclass(frozen=True)
@@ -107,6 +111,10 @@ class Task:
     name: str
     revision: int = 0
     """The number that a new revision should get, or the revision to return to."""
+    replaces: int | None = None
+    """The revision that must still run, or 0 if none may. Otherwise, the task is rejected."""
+    source_hash: str = ""
+    """Identifies the files, variables and options. The revision keeps it."""
     compose_files: tuple[str, ...] = ()
     """Their paths in the archive. The first one is in the project's directory."""
     env_files: tuple[str, ...] = ()
@@ -193,6 +201,8 @@ class Outcome:
     """The backups in a list, or the one to restore."""
     question: str = ""
     """What the owner must confirm before the task is done."""
+    is_outdated: bool = False
+    """Whether the task was rejected because another revision runs than it was to replace."""
     has_data_returned: bool = False
     """Whether the revision that runs again has its earlier data."""
     data_note: str = ""
@@ -210,6 +220,20 @@ class Outcome:
     def has_switched(self) -> bool:
         """Whether another revision runs than before."""
         return self.is_good and self.revision != self.previous
+
+
+def outdated(name: str, replaces: int, current: int) -> Outcome:
+    """Return the outcome of a task that was to replace another revision than the current one."""
+    now = f"revision {current}" if current else "no revision"
+    return Outcome(
+        name=name,
+        verdict=None,
+        previous=current,
+        is_outdated=True,
+        reason=f"another change came first, and {now} runs now"
+        + (f" instead of {replaces}" if replaces else ""),
+        hint=f"see `proa apps history {name}`, and repeat this command if you still want it",
+    )
 
 
 def summary(outcome: Outcome) -> str:

@@ -14,7 +14,7 @@ from proa.testbed.app_copy import CopyFailed, NeedsNetwork
 from proa.testbed.isolation import Isolation
 from proa.wire import app_settings
 from proa.wire.app_settings import Domain, Settings
-from proa.wire.apps import Action, Task, dump_task
+from proa.wire.apps import COPIES, Action, Task, dump_task
 from proa.wire.errors import UserError
 from proa.wire.health import Verdict
 from support.builder import FakeBuilder, FakeMachine
@@ -140,7 +140,7 @@ def test_the_test_configuration_cannot_declare_applications(tmp_path):
 
 def test_copies_of_deployed_applications_are_isolated_and_never_block_a_fix(tmp_path):
     for name in ("blog", "shop"):
-        directory = tmp_path / deployed.DIRECTORY / name
+        directory = tmp_path / COPIES / name
         directory.mkdir(parents=True)
         (directory / deployed.FILES).touch()
         (directory / deployed.TASK).write_bytes(dump_task(Task(action=Action.DEPLOY, name=name)))

@@ -10,12 +10,12 @@ from types import SimpleNamespace
 
 import pytest
 
-from proa.cli.common import machine_options
+from proa.cli.common import machine_options, progress
 from proa.client import http, logins
-from proa.fleet import lookup as remote_fleet
+from proa.fleet import inventory, lookup
 from proa.server.store import machines as stored_machines
 from proa.server.updates import machines
-from proa.ssh.machines import Address
+from proa.ssh.address import Address
 from proa.wire.app_report import AppHealth, ReportedApp
 from proa.wire.errors import ErrorKind, UserError
 from support import fleet
@@ -57,7 +57,7 @@ def server(proa, small_repository, in_memory, monkeypatch):
 
         client = SimpleNamespace(call=call, close=lambda: None)
         monkeypatch.setattr(http, "log_in", {URL: client}.__getitem__)
-        monkeypatch.setattr(remote_fleet, "_PAGE_SIZE", 2)
+        monkeypatch.setattr(lookup, "_PAGE_SIZE", 2)
         logins.save_logins(logins.Logins(URL))
         server.point("alpha", "1.0.0")
         for number in (10, 2, 1):
@@ -70,10 +70,11 @@ def choose(line: str = "", *, command: str = "deploy", app: str = "shop") -> lis
     parser.add_argument("machines", nargs="*")
     machine_options.add_selectors(parser)
     machine_options.add_ssh_options(parser)
-    args = parser.parse_args(line.split(), argparse.Namespace(command=command))
-    chosen = machine_options.choose(args, args.machines, app)
+    args = parser.parse_args(line.split())
+    request = machine_options.request(args, args.machines)
+    chosen = inventory.choose(request, app, progress.warn, deploys=command == "deploy")
     if command == "deploy":
-        machine_options.remember(app, chosen)
+        inventory.remember(app, chosen)
     return chosen
 
 
@@ -148,7 +149,7 @@ def test_the_default_is_the_last_deployment_and_the_list_has_all(proa):
     choose("staging")
     choose("web-1 web-2")
     removed = Address("gone", "core@127.0.0.1", is_test_machine=True)
-    machine_options.remember("wiki", [removed])
+    inventory.remember("wiki", [removed])
     assert names() == names(command="apps") == "web-1 web-2"
     assert names(command="apps", app="") == "web-1 web-2 staging"
     with pytest.raises(UserError, match="need a login"):
@@ -164,15 +165,17 @@ def test_the_default_is_the_last_deployment_and_the_list_has_all(proa):
     ],
 )
 def test_public_addresses_come_first_and_local_ones_never(own, source, expected):
-    assert remote_fleet.hosts(own, source, is_behind_gateway=False) == expected
+    assert lookup.hosts(own, source, is_behind_gateway=False) == expected
 
 
 def test_without_a_login_no_library_of_the_server_is_imported(proa):
     program = (
-        "import argparse, sys\n"
-        "from proa.cli import apps, deploy, machine_options\n"
-        "args = argparse.Namespace(ssh=[], group='', label=[], command='deploy')\n"
-        "machine_options.remember('shop', machine_options.choose(args, ['web-1'], 'shop'))\n"
+        "import sys\n"
+        "from proa.cli.applications import apps\n"
+        "from proa.cli.start import deploy\n"
+        "from proa.fleet import applications, inventory\n"
+        "request = inventory.Request(names=['web-1'])\n"
+        "inventory.remember('shop', inventory.choose(request, 'shop', print))\n"
         "print(*{'httpx', 'pydantic', 'sqlalchemy', 'proa.server'} & set(sys.modules))"
     )
     assert subprocess.check_output([sys.executable, "-c", program], text=True) == "\n"

@@ -1,16 +1,21 @@
 """Machines change in turn, and all return if one gets worse."""
 
 import contextlib
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
 
 import pytest
 
 from proa.deploy import rolling
 from proa.deploy.bundle import Bundle
-from proa.ssh.machines import Interrupted, Lost
+from proa.ssh.errors import Interrupted, Lost
+from proa.wire import apps
 from proa.wire.apps import Action, Outcome, Pin, Task
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.health import Verdict
+from proa.wire.tasks import AppState, State
 
 
 @dataclass
@@ -24,6 +29,19 @@ class Machine:
     deployed: Task | None = None
     lacks_certificate: bool = False
     architecture: str = "amd64"
+    contents: dict = field(default_factory=dict)
+    reservation: object = field(default_factory=threading.Lock)
+    meanwhile: object = lambda: None
+
+    @property
+    def facts(self):
+        return State(machine_id=self.name, architecture=self.architecture)
+
+    def state(self):
+        return State(apps={"shop": AppState(revision=self.current)})
+
+    def reserved(self, _task, _progress):
+        return self.reservation
 
     def perform(self, task, _progress, _note, _archive=None):
         previous = self.current
@@ -35,8 +53,12 @@ class Machine:
         if task.action is Action.CERTIFY:
             self.lacks_certificate = False
             return Outcome(name=task.name)
+        self.meanwhile()
+        if task.replaces not in (None, self.current):
+            return apps.outdated(task.name, task.replaces, self.current)
         if task.action is Action.DEPLOY:
             self.deployed = task
+            self.contents[task.revision] = task.source_hash
             if isinstance(self.fault, BaseException):
                 raise self.fault
         verdict = self.fault or Verdict.GOOD
@@ -64,9 +86,38 @@ class Listener:
         pass
 
 
-def run(*machines):
-    task = Task(action=Action.DEPLOY, name="shop")
-    rolling.deploy(machines, task, Bundle(None, 0, ()), Listener())
+def run(*machines, source_hash="", planned=None):
+    task = Task(action=Action.DEPLOY, name="shop", source_hash=source_hash)
+    return rolling.deploy(machines, task, Bundle(None, 0, ()), Listener(), planned)
+
+
+def test_two_deployments_at_once_in_opposite_orders_give_each_number_one_content():
+    one, other = (Machine(name, 2, meanwhile=lambda: time.sleep(0.05)) for name in "ab")
+    with ThreadPoolExecutor() as pool:
+        both = [pool.submit(run, one, other, source_hash="A")]
+        both.append(pool.submit(run, other, one, source_hash="B"))
+    assert all(result.outcome.is_good for future in both for result in future.result())
+    assert one.contents == other.contents and sorted(one.contents.values()) == ["A", "B"]
+    assert one.current == other.current == 4
+
+
+def test_a_change_in_between_stays_and_the_deployment_is_undone_elsewhere():
+    first, second = Machine("a"), Machine("b")
+    second.meanwhile = lambda: setattr(second, "current", 2)
+    assert run(first, second)[1].outcome.is_outdated
+    assert (first.current, second.current, second.deployed) == (1, 2, None)
+
+
+def test_an_outdated_plan_changes_no_machine():
+    machines = Machine("a"), Machine("b", 2)
+    (result,) = run(*machines, planned={"a": 1, "b": 1})
+    assert result.outcome.is_outdated and not any(machine.deployed for machine in machines)
+
+
+def test_a_rollback_that_has_waited_does_not_undo_the_change_before_it():
+    machine = Machine("a", 3)
+    machine.meanwhile = lambda: setattr(machine, "current", 4)
+    assert rolling.rollback([machine], "shop", 0, Listener())[0].outcome.is_outdated
 
 
 def test_all_machines_get_the_same_number_images_and_keys():

@@ -1,41 +1,45 @@
 """What a fleet's directory sends, and what it keeps to itself."""
 
-import argparse
 import json
+import os
 import sys
 from datetime import UTC, datetime, timedelta
 
 import pytest
 
 from proa import paths
-from proa.cli.common import fleet_deploy, machine_options
 from proa.cli.main import main
 from proa.deploy import project
+from proa.deploy.deployment import DeployOptions
 from proa.factory import build, code, recipe, system
-from proa.fleet import apps, directory
-from proa.fleet.directory import FleetServer
+from proa.fleet import copies, deployment, directory, inventory, packed
 from proa.fleet.first_machine import inputs, new_server, signing
 from proa.release.keys import Keys
+from proa.ssh import transfer
 from proa.wire.errors import UserError
+from proa.wire.tasks import Directory
+from support import released
 
 
-@pytest.fixture
-def fleet(tmp_path, monkeypatch):
-    monkeypatch.setenv("PROA_HOME", str(tmp_path / "home"))
-    assert main(["init", str(tmp_path / "my-fleet")]) == 0
-    monkeypatch.chdir(tmp_path / "my-fleet")
-    fleet = directory.load_or_start()
-    fleet.machines = {"web-1": "192.0.2.10", "web-2": "192.0.2.11"}
-    fleet.server = FleetServer("web-1", "192.0.2.10", "", 1)
-    fleet.save()
-    return fleet
+def packed_shop(fleet, machines, service="{image: shop}", more=""):
+    file = fleet.directory / "compose.yaml"
+    file.write_text(f"name: shop\nservices:\n  web: {service}\n{more}")
+    options = DeployOptions(settings={"domain": ["shop.example.org"]})
+    return packed.pack(
+        fleet, project.load([file]), machines, options, fleet.directory.parent, print
+    )
 
 
 def shop(fleet, machines, service="{image: shop}"):
-    file = fleet.directory / "compose.yaml"
-    file.write_text(f"name: shop\nservices:\n  web: {service}\n")
-    apps.record(fleet, project.load([file]), machines, {"domain": ["shop.example.org"]})
-    return apps.load(fleet, "shop")
+    """Record a deployment, and return its hash."""
+    app = packed_shop(fleet, machines, service)
+    packed.record(fleet, app, 1)
+    return app.upload.task.source_hash
+
+
+def now(fleet):
+    """Return the shop as the next `proa deploy` sees it."""
+    return deployment._read_app(fleet, "shop", DeployOptions(), fleet.directory.parent, print)[0]
 
 
 def test_each_fleet_has_its_own_keys_and_login(fleet, monkeypatch):
@@ -57,9 +61,9 @@ def test_the_first_machine_gets_no_offline_key(fleet):
 
 def test_the_owner_is_reminded_three_months_before_the_keys_expire(fleet):
     signing.create(fleet, Keys(fleet.keys))
-    now = datetime.now(UTC)
-    assert not signing.reminder(fleet, now + timedelta(days=270))
-    assert "proa keys renew --publish" in signing.reminder(fleet, now + timedelta(days=280))
+    today = datetime.now(UTC)
+    assert not signing.reminder(fleet, today + timedelta(days=270))
+    assert "proa keys renew --publish" in signing.reminder(fleet, today + timedelta(days=280))
 
 
 def test_only_the_files_that_builds_need_are_sent(fleet):
@@ -68,8 +72,8 @@ def test_only_the_files_that_builds_need_are_sent(fleet):
     (fleet.directory / "recipe.toml").write_text('[os]\nextends = "base.toml"\n')
     (fleet.directory / "server.env").write_bytes(b"\xef\xbb\xbfA=b `c`\r\n")
     sent = inputs.collect(fleet.directory).directories
-    assert sent["fleet"].keys() == {"autopilot.toml", "recipe.toml", "base.toml"}
-    assert sent["settings"] == {"environment": b"A='b `c`'\n"}
+    assert sent[Directory.RECIPE].keys() == {"autopilot.toml", "recipe.toml", "base.toml"}
+    assert sent[Directory.ENVIRONMENT] == {"environment": b"A='b `c`'\n"}
     assert not any(name.startswith("src/proa/lab/") for name in sent["source"])
     assert {f"src/proa/{file.relative_to(paths.PACKAGE)}" for file in code.of_server()} <= {
         *sent["source"]
@@ -93,8 +97,8 @@ def test_a_replacement_uses_no_version_that_a_machine_may_have(fleet, tmp_path):
 
 def test_an_application_goes_to_the_first_machine_and_then_where_it_is(fleet):
     def chosen(*names):
-        args = argparse.Namespace(ssh=None, group=None, label=[])
-        return [address.destination for address in machine_options.choose(args, names, "shop")]
+        addresses = inventory.choose(inventory.Request(names=names), "shop", print)
+        return [address.destination for address in addresses]
 
     assert chosen() == ["core@192.0.2.10"]
     shop(fleet, ["web-2"])
@@ -102,18 +106,93 @@ def test_an_application_goes_to_the_first_machine_and_then_where_it_is(fleet):
 
 
 def test_a_changed_secret_is_a_change_but_stays_out_of_git(fleet):
-    assert not apps.has_changed(fleet, shop(fleet, ["web-1"]))
+    assert shop(fleet, ["web-1"]) == now(fleet).source_hash
     before = paths.fleet_file().read_text()
+    unchanged = now(fleet)
     (fleet.directory / ".env").write_text("PASSWORD=new\n")
-    assert apps.has_changed(fleet, apps.load(fleet, "shop"))
+    assert now(fleet).source_hash != unchanged.source_hash
     shop(fleet, ["web-1"])
     assert paths.fleet_file().read_text() == before
 
 
-def test_the_autopilot_gets_no_copy_that_could_do_harm(fleet):
-    assert not apps.why_untested(fleet, shop(fleet, ["web-1"]))
-    assert "other hosts" in apps.why_untested(fleet, shop(fleet, ["web-1"], "{network_mode: host}"))
-    assert "secrets" in apps.why_untested(fleet, shop(fleet, ["web-2"]))
+def test_a_changed_mode_is_a_change_and_a_new_time_is_none(fleet):
+    script = fleet.directory / "job.sh"
+    script.write_text("true")
+    deployed = shop(fleet, ["web-1"], "{image: shop, volumes: ['./job.sh:/job.sh:ro']}")
+    os.utime(script, (0, 0))
+    assert now(fleet).source_hash == deployed
+    before = transfer.fingerprint({"job.sh": script})
+    script.chmod(0o755)
+    assert now(fleet).source_hash != deployed
+    assert transfer.fingerprint({"job.sh": script}) != before
+
+
+def test_a_file_that_is_edited_during_a_deployment_does_not_count_as_sent(fleet):
+    app = packed_shop(fleet, ["web-1"])
+    (fleet.directory / "compose.yaml").write_text("name: shop\nservices: {web: {image: edited}}")
+    packed.record(fleet, app, 1)
+    assert now(fleet).source_hash != app.upload.task.source_hash
+
+
+def test_a_machine_that_is_new_to_an_application_gets_no_number_twice(fleet):
+    packed.record(fleet, packed_shop(fleet, ["web-1"]), 7)
+    assert packed_shop(fleet, ["web-2"]).upload.task.revision == 8
+
+
+def test_only_a_deployment_without_a_result_stays_unfinished(fleet):
+    app = packed_shop(fleet, ["web-1"])
+    with pytest.raises(KeyboardInterrupt), packed.sending(fleet, app):
+        raise KeyboardInterrupt
+    assert packed.desired(fleet, app).unfinished_hash == app.upload.task.source_hash
+    with packed.sending(fleet, app):
+        pass
+    assert not packed.desired(fleet, app).unfinished_hash
+
+
+@pytest.mark.parametrize(
+    ("service", "more"),
+    [
+        ("{image: nginxinc/nginx-unprivileged}", ""),
+        ("{image: shop, privileged: false}", ""),
+        ("{image: shop, privileged: '${ROOT:-false}'}", ""),
+        ("{image: shop, environment: {MODE: macvlan, A: /var/run/docker.sock}}", ""),
+        ("{image: shop, network_mode: 'service:vpn'}", ""),
+        ("{image: shop, hostname: host, volumes: [/run, '/run/shop:/run']}", ""),
+        ("{image: shop}", "  debug: {image: a, privileged: true, profiles: [debug]}"),
+    ],
+)
+def test_updates_are_tested_with_a_copy_whatever_words_its_file_has(fleet, service, more):
+    assert not copies.why_untested(fleet, packed_shop(fleet, ["web-1"], service, more))
+
+
+@pytest.mark.parametrize(
+    ("service", "more", "reason"),
+    [
+        ("{network_mode: host}", "", "network_mode: host"),
+        ("{privileged: '${ROOT:-true}'}", "", "web is privileged"),
+        ("{<<: {privileged: true}}", "", "web is privileged"),
+        ("{use_api_socket: true}", "", "socket"),
+        ("{volumes: ['/var/run/docker.sock:/a:ro']}", "", "socket"),
+        ("{volumes: ['/var/run:/host']}", "", "through /var/run"),
+        ("{volumes: [{type: bind, source: //run/., target: /a}]}", "", "socket"),
+        ("{volumes: ['/:/host']}", "", "socket"),
+        ("{image: a}", "volumes: {v: {driver_opts: {o: bind, device: /run}}}", "socket"),
+        ("{image: a}", "networks: {lan: {driver: macvlan}}", "macvlan"),
+        ("{image: a}", "networks: {own: {external: true, name: host}}", "machine's own"),
+    ],
+)
+def test_the_autopilot_gets_no_copy_that_could_do_harm(fleet, service, more, reason):
+    assert reason in copies.why_untested(fleet, packed_shop(fleet, ["web-1"], service, more))
+
+
+def test_the_secrets_of_other_machines_stay_away_from_a_first_machine_that_cannot_sign(fleet):
+    assert "secrets" in copies.why_untested(fleet, packed_shop(fleet, ["web-2"]))
+
+
+def test_version_0_3_0_reads_the_file(fleet):
+    shop(fleet, ["web-1"])
+    program = "from proa.fleet import directory; print(directory.load().apps['shop'].machines)"
+    assert released.python(released.sources("74ae7d82"), "-c", program).strip() == "['web-1']"
 
 
 @pytest.mark.parametrize(
@@ -126,13 +205,12 @@ def test_a_damaged_file_gets_a_clear_error(fleet, change, capsys):
     assert "damaged" in capsys.readouterr().err
 
 
-def test_an_application_is_not_sent_without_the_variables_of_last_time(fleet, monkeypatch, capsys):
+def test_an_application_is_not_sent_without_the_variables_of_last_time(fleet, monkeypatch):
     monkeypatch.setenv("TAG", "2")
     shop(fleet, ["web-1"], "{image: 'shop:$TAG'}")
-    assert list(fleet_deploy._projects(fleet))
+    assert not now(fleet).skip_reason
     monkeypatch.delenv("TAG")
-    assert not list(fleet_deploy._projects(fleet))
-    assert "does not set TAG" in capsys.readouterr().err
+    assert "does not set TAG" in now(fleet).skip_reason
 
 
 def test_an_installation_waits_for_that_of_a_first_machine(fleet):

@@ -8,7 +8,9 @@ import pytest
 
 from proa.install import disks, takeover
 from proa.install.preflight import Server
-from proa.ssh.connection import Remote, Unreachable
+from proa.ssh import errors
+from proa.ssh.connection import Connection
+from proa.ssh.errors import Unreachable
 from proa.wire import initrd
 from proa.wire.errors import UserError
 
@@ -26,7 +28,7 @@ SERVER = Server(
 )
 
 
-class Fake(Remote):
+class Fake(Connection):
     """A server that gives the same answers again and again. ``problem`` is why ssh fails."""
 
     def __init__(self, answer: str = "", problem: str = "") -> None:
@@ -35,7 +37,7 @@ class Fake(Remote):
 
     def connect(self) -> None:
         if self.problem:
-            raise Unreachable(self.problem)
+            raise errors.of_login(self.problem)(self.problem)
 
     def run(self, command: str, *, stdin: bytes = b"", seconds: float = 0) -> str:
         return self.answer

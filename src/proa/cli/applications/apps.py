@@ -3,25 +3,25 @@
 from __future__ import annotations
 
 import argparse
-import json
-import subprocess
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import asdict, replace
+from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from proa import paths
-from proa.cli.common import app_backups, app_output, machine_options, options, progress
-from proa.client import logins
+from proa.cli.applications import app_backups
+from proa.cli.common import app_output, machine_options, options, progress
+from proa.deploy import queries, rolling, tasks
+from proa.fleet import applications, inventory
+from proa.ssh.address import Address
+from proa.ssh.machines import connected
 from proa.wire import app_actions
-from proa.wire.apps import Action, Task, check_name
-from proa.wire.errors import ErrorKind, UserError
+from proa.wire.apps import check_name
+from proa.wire.errors import ErrorKind
 from proa.wire.text import printable
 
 if TYPE_CHECKING:
-    from proa.deploy.rolling import Result
-    from proa.ssh.machines import Address, Machine
+    from proa.server.monitoring.apps import AppInstance
 
 EPILOG = """\
 Without --on, --group or --label, Proa uses the machines of the application's last deployment from
@@ -48,6 +48,7 @@ EXITS = {
     ErrorKind.FAILED: "it has failed; the message says why",
     app_output.UNDONE: "the earlier revision does not work; a rollback is then undone",
     ErrorKind.WOULD_LOSE_DATA: "it would replace data, and was not confirmed",
+    ErrorKind.WRONG_STATE: "another change of the application came first",
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 
@@ -75,60 +76,28 @@ def run(args: argparse.Namespace) -> int:
     if args.json and args.action in app_actions.WITHOUT_JSON:
         args.parser.error(f"{args.action} has no --json")
     app = check_name(args.app) if "app" in args else ""
-    names_machines = args.on or args.group or args.label
-    if not (app or names_machines) and (rows := _ask_server()) is not None:
-        return _show_list(args, rows, 0)
-    addresses = machine_options.choose(args, args.on, app)
+    request = machine_options.request(args, args.on)
+    if (
+        not app
+        and request.is_empty
+        and (known := inventory.reported_apps(progress.warn)) is not None
+    ):
+        return _show_list(args, list(map(_row, known)), 0)
+    addresses = inventory.choose(request, app, progress.warn)
     return _ACTIONS[args.action or "list"](args, addresses)
 
 
-def _ask_server() -> list[dict[str, Any]] | None:
-    """Return the applications of the fleet, or None without a login to a server that answers."""
-    if not (url := logins.choose_server()):
-        return None
-    from proa.fleet import known, lookup
-
-    try:
-        with machine_options.connect(url) as server:
-            instances = list(lookup.applications(server))
-    except UserError as error:
-        if not known.names(paths.data_dir()):
-            raise
-        progress.warn(f"warning: {error.message}; asking the machines that this computer knows")
-        return None
-    rows = []
-    for instance in instances:
-        problems = [instance.problem, *(warning.text for warning in instance.warnings)]
-        drill = instance.drill.describe(time.time()) if instance.drill else ""
-        facts = [", ".join(instance.urls), drill]
-        detail = "; ".join(filter(None, problems)) or "; ".join(filter(None, facts))
-        shown = {"machine": printable(instance.machine), "detail": printable(detail)}
-        rows.append(asdict(instance) | shown)
-    return rows
-
-
-def _ask(addresses: Sequence[Address], words: Sequence[str]) -> tuple[list[dict[str, Any]], int]:
-    """Return the rows that `proactl apps` has on each machine, and the exit status."""
-    from proa.ssh import machines
-
-    rows = []
-    status = 0
-    for address in addresses:
-        try:
-            with machines.connected([address]) as (machine,):
-                answer = machine.output(["proactl", "apps", *words, "--json"])
-        except UserError as error:
-            if len(addresses) == 1:
-                raise
-            progress.warn(f"warning: {error.message}")
-            status = status or error.code
-        else:
-            rows += [{"machine": address.name, **row} for row in json.loads(answer)]
-    return rows, status
+def _row(instance: AppInstance) -> dict[str, Any]:
+    """Return what the update server knows about an application, as a machine would list it."""
+    problems = [instance.problem, *(warning.text for warning in instance.warnings)]
+    drill = instance.drill.describe(time.time()) if instance.drill else ""
+    facts = [", ".join(instance.urls), drill]
+    detail = "; ".join(filter(None, problems)) or "; ".join(filter(None, facts))
+    return asdict(instance) | {"machine": printable(instance.machine), "detail": printable(detail)}
 
 
 def _list(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
-    return _show_list(args, *_ask(addresses, ["list"]))
+    return _show_list(args, *queries.rows(addresses, ["list"], progress.warn))
 
 
 def _show_list(args: argparse.Namespace, rows: list[dict[str, Any]], status: int) -> int:
@@ -147,7 +116,7 @@ def _show_list(args: argparse.Namespace, rows: list[dict[str, Any]], status: int
 
 
 def _history(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
-    rows, status = _ask(addresses, ["history", args.app])
+    rows, status = queries.rows(addresses, ["history", args.app], progress.warn)
     if args.json:
         options.show_json(rows)
     elif rows:
@@ -169,102 +138,42 @@ def _history_cells(row: Mapping[str, Any]) -> Sequence[str]:
 
 
 def _logs(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
-    from proa.ssh import machines
+    def show(machine: str, line: str) -> None:
+        sys.stdout.write(f"{machine}  {line}\n" if len(addresses) > 1 else f"{line}\n")
+        sys.stdout.flush()
 
-    words = ["proactl", "apps", "logs", f"--lines={args.lines}"]
-    words += ["--follow"] * args.follow + ["--", args.app, *args.services]
-    with machines.connected(addresses) as connected:
-        return machines.print_output(connected, words)
+    words = ["logs", f"--lines={args.lines}", *["--follow"] * args.follow]
+    return queries.follow(addresses, [*words, "--", args.app, *args.services], show)
 
 
 def _exec(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
-    from proa.ssh import machines
-
-    words = ["proactl", "apps", "exec", args.app, args.service, *args.words]
-    with machines.connected(addresses[:1]) as (machine,):
-        is_terminal = sys.stdin.isatty() and sys.stdout.isatty()
-        command = machine.command(words, terminal=is_terminal)
-        return subprocess.run(command, check=False).returncode
+    words = ["exec", args.app, args.service, *args.words]
+    has_terminal = sys.stdin.isatty() and sys.stdout.isatty()
+    return queries.interact(addresses[0], words, has_terminal=has_terminal)
 
 
 def _rollback(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
-    from proa.deploy import rolling
-    from proa.ssh import machines
-
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
-    with machines.connected(addresses) as connected:
+    with connected(addresses) as machines:
         if args.with_data:
-            results = _roll_back_with_data(args, connected, printer)
+            asks = not args.yes
+            results = rolling.rollback_with_data(machines, args.app, args.to, printer, asks=asks)
         else:
-            results = rolling.rollback(connected, args.app, args.to, printer)
-    status = app_output.exit_status(results)
-    if args.json:
-        options.show_json(printer.as_document(results))
-    elif status == 0 and not args.with_data:
+            results = rolling.rollback(machines, args.app, args.to, printer)
+    if tasks.are_good(results) and not (args.json or args.with_data):
         print("The data in its volumes was not rolled back.")
-    return status
-
-
-def _roll_back_with_data(
-    args: argparse.Namespace, machines: Sequence[Machine], printer: app_output.Printer
-) -> list[Result]:
-    """Ask what each machine would lose, and go on only if all have a snapshot."""
-    from proa.deploy import rolling
-
-    task = Task(action=Action.ROLLBACK_WITH_DATA, name=args.app, revision=args.to)
-    questions = []
-    for machine in machines:
-        questions.append(rolling.perform(machine, task, printer))
-        if not questions[-1].outcome.question:
-            return questions[-1:]
-        if not args.yes:
-            progress.warn(printable(f"{machine.name}: {questions[-1].outcome.question}"))
-        task = replace(task, revision=questions[-1].outcome.revision)
-    if not args.yes:
-        app_backups.confirm(args, "Roll back?", "to roll back with the data, add --yes")
-    results = []
-    for machine, question in zip(machines, questions, strict=True):
-        confirmed = replace(task, snapshot=question.outcome.snapshots[0].id, confirmed=True)
-        results.append(rolling.perform(machine, confirmed, printer))
-        if not results[-1].outcome.is_good:
-            break
-    return results
+    return printer.finish(results)
 
 
 def _cancel(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
-    from proa.deploy import rolling
-    from proa.ssh import machines
-
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
-    with machines.connected(addresses) as connected:
-        results = rolling.cancel(connected, args.app, printer)
-    if args.json:
-        options.show_json(printer.as_document(results))
-    return app_output.exit_status(results)
+    with connected(addresses) as machines:
+        return printer.finish(tasks.cancel(machines, args.app, printer))
 
 
 def _remove(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
-    from proa.deploy import rolling
-    from proa.ssh import machines
-
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
-    task = Task(action=Action.REMOVE, name=args.app)
-    with machines.connected(addresses) as connected:
-        results = [rolling.perform(machine, task, printer) for machine in connected]
-    pairs = zip(addresses, results, strict=True)
-    gone = [
-        address
-        for address, result in pairs
-        if result.outcome.is_good or not result.outcome.previous
-    ]
-    machine_options.remember(args.app, gone, is_removed=True)
-    if paths.fleet_file():
-        from proa.cli.common import fleet_deploy
-
-        fleet_deploy.after_removal(args.app, gone)
-    if args.json:
-        options.show_json(printer.as_document(results))
-    return app_output.exit_status(results)
+    return printer.finish(applications.remove(args.app, addresses, printer))
 
 
 _ACTIONS: Mapping[str, Callable[[argparse.Namespace, Sequence[Address]], int]] = {

@@ -5,8 +5,8 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from proa.cli.common import exits, machine_options, options
-from proa.fleet import access, directory, kubeconfig
+from proa.cli.common import exits, machine_options, options, progress
+from proa.fleet import access, directory, inventory, kubeconfig
 from proa.ssh import machines
 from proa.wire.errors import ErrorKind, UserError
 
@@ -47,7 +47,8 @@ def arguments(parser: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     file = args.out or kubeconfig.default_file()
     existing = kubeconfig.read(file)
-    addresses = machine_options.choose(args, [args.machine or _first_machine()])
+    request = machine_options.request(args, [args.machine or _first_machine()])
+    addresses = inventory.choose(request, "", progress.warn)
     with machines.connected(addresses) as (machine,):
         new = kubeconfig.fetch(machine, access.user_name(), args.context)
     kubeconfig.write(file, kubeconfig.merged(existing, new))

@@ -9,7 +9,7 @@ from typing import NoReturn
 from proa import paths
 from proa.cli.common import progress, workstation
 from proa.fleet import directory
-from proa.ssh.machines import Address
+from proa.ssh.address import Address
 from proa.testbed import up
 from proa.testbed.machines import shell
 from proa.testbed.site import Site

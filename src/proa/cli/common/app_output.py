@@ -1,20 +1,27 @@
-"""Print what machines do with an application."""
+"""Print what machines do with an application, and ask the owner."""
 
 from __future__ import annotations
 
 import contextlib
+import sys
 from collections.abc import Iterator, Sequence
+from dataclasses import asdict
+from pathlib import Path
 from typing import TYPE_CHECKING
 
-from proa.cli.common import progress
+from proa import paths
+from proa.cli.common import options, progress
 from proa.progress import Report
 from proa.wire import apps
 from proa.wire.apps import Action, Outcome
+from proa.wire.errors import ErrorKind, UserError
 from proa.wire.health import Verdict
 from proa.wire.text import printable
 
 if TYPE_CHECKING:
-    from proa.deploy.rolling import Result
+    from proa.deploy.deployment import Deployed
+    from proa.deploy.reachability import Reachability
+    from proa.deploy.tasks import Result
 
 UNDONE = 4
 """The exit status if a revision was tried, and was not good."""
@@ -35,6 +42,7 @@ class Printer:
     def __init__(self, machines: Sequence[str], *, as_json: bool) -> None:
         self._width = max(map(len, machines))
         self._as_json = as_json
+        self.can_ask = not as_json and sys.stdin.isatty()
         self._notes: list[str] = []
         self._step: progress.Step | None = None
 
@@ -74,6 +82,37 @@ class Printer:
             lines.append(f"    {_offer(result)}")
         self.show(*lines)
 
+    def confirm(self, prompt: str, hint: str, details: Sequence[str] = ()) -> None:
+        for line in details:
+            progress.warn(printable(line))
+        if self.can_ask:
+            print(f"{prompt} [y/N] ", end="", file=sys.stderr, flush=True)
+            if sys.stdin.readline().strip().lower() in ("y", "yes"):
+                return
+        raise UserError("nothing was changed", hint=hint, kind=ErrorKind.WOULD_LOSE_DATA)
+
+    def password_saved(self, app: str, file: Path, new_password: str) -> None:
+        if new_password:
+            self.show(
+                f"The password of the backups of {app} is: {new_password}",
+                f"It is saved in {file}.",
+                "Keep a copy elsewhere: without it, nobody can restore them.",
+            )
+        else:  # not shown again, because this may be the log of a CI job
+            self.show(f"The password of the backups is saved in {file}.")
+
+    def finish(self, results: Sequence[Result], **more: object) -> int:
+        """Print the document of ``--json`` with ``more`` fields, and return the exit status."""
+        if self._as_json:
+            options.show_json({**self._document(results), **more})
+        return exit_status(results)
+
+    def finish_deployment(self, deployed: Deployed) -> int:
+        """Print whether the URLs answer, and return the exit status."""
+        if not self._as_json:
+            show_urls(deployed)
+        return self.finish(deployed.results, urls=list(map(asdict, deployed.urls)))
+
     def show(self, *lines: str) -> None:
         text = "\n".join(map(printable, lines))
         if self._as_json:
@@ -81,8 +120,7 @@ class Printer:
         else:
             print(text, flush=True)
 
-    def as_document(self, results: Sequence[Result]) -> dict[str, object]:
-        """Return what ``--json`` prints."""
+    def _document(self, results: Sequence[Result]) -> dict[str, object]:
         machines = [
             {
                 "machine": result.machine,
@@ -110,9 +148,38 @@ class Printer:
 def exit_status(results: Sequence[Result]) -> int:
     """Return the exit status for the first result that is not good."""
     for result in results:
+        if result.outcome.is_outdated:
+            return ErrorKind.WRONG_STATE.exit_status
         if not result.outcome.is_good:
             return 1 if result.outcome.verdict is None else UNDONE
     return 0
+
+
+def show_urls(deployed: Deployed) -> None:
+    """Print for each URL whether it answers, or what the owner must do."""
+    for url in deployed.urls:
+        print(_describe(url, deployed.test_machine))
+
+
+def _describe(url: Reachability, test_machine: str) -> str:
+    if url.answers:
+        return f"{url.url} answers."
+    scheme, _, name = url.url.partition("://")
+    if test_machine:
+        local, port = (8443, 443) if scheme == "https" else (8080, 80)
+        choice = "" if test_machine == "proa" else f" --name {test_machine}"
+        tunnel = f"{paths.command()} ssh{choice} -- -N -L {local}:127.0.0.1:{port}"
+        if not name.endswith(".localhost"):
+            return f"{url.url} answers on the machine. A name like app.localhost works here, too."
+        return f"To open {url.url}:{local} on this computer, run: {tunnel}"
+    if not url.records:
+        return f"{url.url} works on the machine, but not from here: {url.problem}."
+    these = "these records" if url.records[1:] else "this record"
+    lines = [f"{url.problem}. Unless a load balancer serves it, create {these}:"]
+    lines += [f"    {record}" for record in url.records]
+    if scheme == "https":
+        lines.append("Then run this command again, to get the certificate at once.")
+    return "\n".join(lines)
 
 
 def _offer(result: Result) -> str:

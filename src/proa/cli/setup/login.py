@@ -56,12 +56,12 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _over_ssh(args: argparse.Namespace) -> tuple[str, str]:
-    from proa.fleet import access, directory
+    from proa.fleet import access, directory, session
 
     fleet = directory.load()
     if args.ssh:
         fleet.save_ssh_options(fleet.machines.values(), machine_options.ssh_options(args))
-    with access.connected(fleet, fleet.first) as first:
+    with session.first_machine(fleet) as first:
         return fleet.url, access.log_in(fleet, first)
 
 

@@ -6,7 +6,6 @@ import argparse
 import contextlib
 import json
 import os
-import subprocess
 import sys
 import time
 from collections.abc import Iterator
@@ -125,17 +124,14 @@ def _names_another(args: argparse.Namespace) -> bool:
 
 
 def _on_first_machine(args: argparse.Namespace) -> int:
-    from proa.fleet import access, directory
+    from proa.fleet import directory
     from proa.fleet.first_machine import builder
 
     if args.every:
         raise UserError("the first machine runs the autopilot by itself", kind=ErrorKind.USAGE)
     flags = [f"--{name}" for name in ("all", "wait", "json") if getattr(args, name)]
     words = ["autopilot", *filter(None, [args.action]), *getattr(args, "sources", ()), *flags]
-    fleet = directory.load()
-    with access.connected(fleet, fleet.first) as first:
-        command = first.command(builder.command(words))
-        return subprocess.run(command, stdin=subprocess.DEVNULL, check=False).returncode
+    return builder.run_attached(directory.load(), words)
 
 
 @contextlib.contextmanager

@@ -3,32 +3,15 @@
 from __future__ import annotations
 
 import argparse
-import sys
-import tempfile
-from collections.abc import Sequence
-from dataclasses import asdict, fields, replace
+from dataclasses import fields
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from proa import paths
-from proa.cli.common import (
-    app_backups,
-    app_output,
-    machine_options,
-    options,
-    progress,
-    workstation,
-)
+from proa.cli.common import app_output, machine_options, options, progress, workstation
 from proa.wire import app_settings
-from proa.wire.apps import Risk, Task
+from proa.wire.apps import Risk
 from proa.wire.errors import ErrorKind, UserError
-
-if TYPE_CHECKING:
-    from proa.deploy.bundle import Bundle
-    from proa.deploy.project import Project
-    from proa.deploy.reachability import Reachability
-    from proa.deploy.rolling import Result
-    from proa.ssh.machines import Address, Machine
 
 EPILOG = """\
 Proa sends the Compose file with the files that it uses, such as .env, over SSH. The machine pulls
@@ -41,10 +24,12 @@ server knows. Without one, Proa uses those of the last deployment, or else the m
 Later deployments keep the settings. Each is also a key of `x-proa` in the Compose file.
 
 In a fleet's directory, a new application goes to the first machine. Without arguments, the command
-sends what has changed there: the cloud-config, applications, the recipe, and Proa itself.
+compares the machines with the directory, and sends what differs: the cloud-config, applications,
+the recipe, and Proa itself. It stops if that would undo what somebody else has deployed.
 
 examples:
   proa deploy
+  proa deploy --dry-run                             only print the plan
   proa deploy compose.yaml 192.0.2.10 --domain shop.example.org
   proa deploy compose.yaml web-1 web-2 --domain shop.example.org --beside
   proa deploy compose.yaml web-1 --domain shop.example.org=web:8080 --domain api.example.org=api
@@ -60,7 +45,7 @@ EXITS = {
     ErrorKind.FAILED: "a machine has refused it, or could not get its images",
     app_output.UNDONE: "it does not work, and all machines were rolled back",
     ErrorKind.WOULD_LOSE_DATA: "you have declined a second database behind one domain",
-    ErrorKind.WRONG_STATE: "the fleet's directory lacks something that its machines already have",
+    ErrorKind.WRONG_STATE: "it would undo a change that somebody else has deployed",
     ErrorKind.UNREACHABLE: "a machine cannot be reached",
 }
 
@@ -87,7 +72,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         default=[],
         choices=[risk.value for risk in Risk],
         metavar="RISK",
-        help=f"deploy although it could lose data: {', '.join(Risk)}",
+        help=f"deploy although it could lose data or undo work: {', '.join(Risk)}",
     )
     options.add(parser, "--json")
     project = parser.add_argument_group("as in docker compose")
@@ -198,132 +183,30 @@ def check(args: argparse.Namespace) -> None:
 
 
 def _given_settings(args: argparse.Namespace) -> dict[str, Any]:
-    given = {key: getattr(args, key) for key in _SETTINGS if getattr(args, key) is not None}
-    if "backup" in given:  # a login in the URL travels with the secrets
-        given["backup"] = app_settings.read(given).backup
-    return given
+    return {key: getattr(args, key) for key in _SETTINGS if getattr(args, key) is not None}
 
 
 def run(args: argparse.Namespace) -> int:
     from proa.deploy import project
+    from proa.deploy.deployment import DeployOptions
+    from proa.fleet import applications, inventory
 
+    deploy_options = DeployOptions(
+        settings=_given_settings(args),
+        allowed=tuple(args.allow),
+        drops_options=args.drop_options,
+        skip_backup=args.skip_backup,
+        dry_run=args.dry_run,
+        only_secrets=args.only_secrets,
+    )
     if args.file is None:
-        from proa.cli.common import fleet_deploy
+        from proa.cli.start import deploy_all
 
-        return fleet_deploy.run(args, _deploy)
-    found = project.load(
-        [Path(args.file), *args.more_files],
-        name=args.name,
-        profiles=args.profile,
-        env_files=args.env_file,
-    )
-    return _deploy(args, found)
-
-
-def _deploy(args: argparse.Namespace, found: Project) -> int:
-    from proa.deploy import bundle, rolling
-    from proa.ssh import machines
-
-    addresses = machine_options.choose(args, args.machines, found.name)
+        return deploy_all.run(args, deploy_options)
+    files = [Path(args.file), *args.more_files]
+    app = project.load(files, name=args.name, profiles=args.profile, env_files=args.env_file)
+    request = machine_options.request(args, args.machines)
+    addresses = inventory.choose(request, app.name, progress.warn, deploys=True)
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
-    if inherited := sorted(found.variables.keys() - {"COMPOSE_PROFILES"}):
-        origin = "of your shell are not sent" if args.only_secrets else "come from your shell"
-        printer.note(f"these variables {origin}: {', '.join(inherited)}")
-    if args.only_secrets:
-        found = rolling.without_bulk(found)
-    with tempfile.TemporaryDirectory(prefix="proa-") as directory:
-        packed = bundle.pack(found, Path(directory, "files.tar.gz"), printer.note)
-        task = rolling.task_for(found, packed, _given_settings(args))
-        task = replace(task, drops_options=args.drop_options)
-        task = replace(task, skip_backup=args.skip_backup, allowed=tuple(args.allow))
-        backup = found.x_proa.get("backup") if args.backup is None else args.backup
-        with machines.connected(addresses) as connected:
-            if not args.only_secrets:
-                _check_databases(args, connected, addresses, task, packed, printer)
-            if args.dry_run:
-                results = rolling.plan(connected, task, packed, printer)
-            else:
-                machine_options.remember(found.name, addresses)
-                results = app_backups.before_deployment(connected, task.name, backup, args, printer)
-                send = rolling.send_secrets if args.only_secrets else rolling.deploy
-                results = results or send(connected, task, packed, printer)
-    status = app_output.exit_status(results)
-    if status == 0 and paths.fleet_file() and not (args.dry_run or args.only_secrets):
-        from proa.cli.common import fleet_deploy
-
-        fleet_deploy.after_deployment(found, addresses, _given_settings(args))
-    urls = _check_urls(connected, results) if status == 0 and not args.dry_run else []
-    if args.json:
-        options.show_json({**printer.as_document(results), "urls": list(map(asdict, urls))})
-    else:
-        for url in urls:
-            print(_describe(url, connected[0]))
-    return status
-
-
-def _check_databases(
-    args: argparse.Namespace,
-    machines: Sequence[Machine],
-    addresses: Sequence[Address],
-    task: Task,
-    packed: Bundle,
-    printer: app_output.Printer,
-) -> None:
-    """Warn before a second database starts behind one domain. On a terminal, also ask."""
-    from proa.deploy import rolling
-
-    earlier = machine_options.last(args, task.name)
-    runs_elsewhere = any(not any(map(old.is_same_machine, addresses)) for old in earlier)
-    empty, services = rolling.second_databases(
-        machines, task, packed, printer, runs_elsewhere=runs_elsewhere
-    )
-    if not empty:
-        return
-    printer.note(
-        f"{', '.join(empty)} would get another, empty database in {', '.join(services)} behind the"
-        " same domain, so writes would be split; run the database as an application of its own"
-    )
-    if sys.stdin.isatty() and not (args.dry_run or args.json or Risk.SECOND_DATABASE in args.allow):
-        app_backups.confirm(args, "Deploy?", f"if you mean it, add --allow {Risk.SECOND_DATABASE}")
-
-
-def _check_urls(machines: Sequence[Machine], results: Sequence[Result]) -> list[Reachability]:
-    from proa.deploy import reachability
-
-    addresses = {
-        machine.name: [*sorted(reachability.resolve(machine.host)), *result.outcome.addresses]
-        for machine, result in zip(machines, results, strict=True)
-    }
-    found = []
-    for url in results[0].outcome.urls:
-        if _is_test_machine(machines[0]):
-            found.append(reachability.Reachability(url, False, "it is on a test machine"))
-            continue
-        with progress.announced(f"Requesting {url}"):
-            found.append(reachability.check(url, addresses))
-    return found
-
-
-def _is_test_machine(machine: Machine) -> bool:
-    return machine.host == "127.0.0.1"
-
-
-def _describe(url: Reachability, machine: Machine) -> str:
-    if url.answers:
-        return f"{url.url} answers."
-    scheme, _, name = url.url.partition("://")
-    if _is_test_machine(machine):
-        local, port = (8443, 443) if scheme == "https" else (8080, 80)
-        choice = "" if machine.name == "proa" else f" --name {machine.name}"
-        tunnel = f"{paths.command()} ssh{choice} -- -N -L {local}:127.0.0.1:{port}"
-        if not name.endswith(".localhost"):
-            return f"{url.url} answers on the machine. A name like app.localhost works here, too."
-        return f"To open {url.url}:{local} on this computer, run: {tunnel}"
-    if not url.records:
-        return f"{url.url} works on the machine, but not from here: {url.problem}."
-    these = "these records" if url.records[1:] else "this record"
-    lines = [f"{url.problem}. Unless a load balancer serves it, create {these}:"]
-    lines += [f"    {record}" for record in url.records]
-    if scheme == "https":
-        lines.append("Then run this command again, to get the certificate at once.")
-    return "\n".join(lines)
+    deployed = applications.deploy(app, addresses, deploy_options, printer, progress.TERMINAL)
+    return printer.finish_deployment(deployed)

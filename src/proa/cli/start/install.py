@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import argparse
-import contextlib
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -17,10 +16,9 @@ from proa.cli.common import (
 )
 from proa.fleet import directory
 from proa.fleet.directory import Fleet
-from proa.install import installation as install
+from proa.install import standalone
 from proa.install.installation import InstallOptions
 from proa.machine.cloudconfig import seed
-from proa.ssh.connection import Remote
 from proa.wire.errors import ErrorKind, UserError
 
 EPILOG = """\
@@ -115,27 +113,19 @@ def _options(args: argparse.Namespace, config: Path) -> InstallOptions:
 
 
 def _from_repository(args: argparse.Namespace) -> None:
-    chosen = _options(args, args.config)
-    owner = _Terminal(args.yes)
-    with install.work_directory() as work:
-        with progress.step("Checking the release") as step:
-            release = install.find_release(args.repo, args.version, work / "release")
-            step.text = f"Release {release.version}"
-        with contextlib.closing(Remote(args.server, args.ssh or (), work / "ssh")) as old:
-            old.connect()
-            installation = install.Installation(old, chosen, work, progress.TERMINAL)
-            installation.prepare(release)
-            server = installation.server
-            owner.confirm(
-                installation.plan(), installation.action(release.version), server.hostname
-            )
-            owner.keep_recovery_key(installation.save_recovery_key())
-            installation.run()
+    server, version = standalone.install(
+        args.server,
+        args.ssh or (),
+        (args.repo, args.version),
+        _options(args, args.config),
+        _Terminal(args.yes),
+        progress.TERMINAL,
+    )
     if args.rehearse:
         print(f"The rehearsal succeeded. {server.hostname} runs {server.system} again.")
     else:
         host = args.server.rpartition("@")[2]
-        print(f"{server.hostname} runs Proa {release.version}. Log in: ssh core@{host}")
+        print(f"{server.hostname} runs Proa {version}. Log in: ssh core@{host}")
 
 
 def _into_fleet(args: argparse.Namespace) -> None:
@@ -145,8 +135,9 @@ def _into_fleet(args: argparse.Namespace) -> None:
 
 def _join(args: argparse.Namespace, fleet: Fleet) -> None:
     from proa.fleet import joining  # the server's libraries take long to import
+    from proa.fleet.candidate import JoinOptions
 
-    request = joining.JoinOptions(
+    request = JoinOptions(
         target=args.server,
         ssh=machine_options.ssh_options(args),
         install=_options(args, fleet.cloud_config),

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Iterator
+from datetime import UTC, datetime
 
 from proa import paths
-from proa.cli.common import options, target
+from proa.cli.common import options, progress, target
 from proa.server.monitoring import status
 from proa.server.monitoring.status import FleetStatus
 from proa.server.updates import autopilot
@@ -28,10 +29,11 @@ def show(args: argparse.Namespace) -> int:
         facts = [*_machines(fleet), *(line for pilot in autopilots for line in _autopilot(pilot))]
         print(*_problems(fleet), "", options.facts(facts), sep="\n")
     if paths.fleet_file():
-        from proa.cli.common import fleet_deploy
         from proa.fleet import directory
+        from proa.fleet.first_machine import signing
 
-        fleet_deploy.remind(directory.load())
+        if warning := signing.reminder(directory.load(), datetime.now(UTC)):
+            progress.warn(warning)
     return PROBLEM_EXIT if fleet.issues else 0
 
 

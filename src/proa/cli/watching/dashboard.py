@@ -5,15 +5,13 @@ from __future__ import annotations
 import argparse
 import contextlib
 import os
-import subprocess
 import sys
 import webbrowser
 
 from proa.cli.common import exits, progress
 from proa.client import logins
-from proa.fleet import access, directory
-from proa.fleet.directory import LOOPBACK_PORT, Fleet
-from proa.server.accounts import users
+from proa.fleet import access, directory, session
+from proa.fleet.directory import LOOPBACK_PORT
 from proa.testbed.machines.machine import free_port
 from proa.wire.errors import ErrorKind, UserError
 
@@ -38,24 +36,15 @@ def run(args: argparse.Namespace) -> int:
         _open(args, url)
         return 0
     fleet = directory.load()
-    path = _login_path(fleet)
+    path = access.dashboard_path(fleet)
     port = free_port()
-    with contextlib.suppress(KeyboardInterrupt), access.connected(fleet, fleet.first) as first:
-        first.tunnel(port, LOOPBACK_PORT)
+    with contextlib.suppress(KeyboardInterrupt), session.first_machine(fleet) as first:
+        first.connection.tunnel(port, LOOPBACK_PORT)
         _open(args, f"http://127.0.0.1:{port}/{path}")
         progress.warn("The link works once. Press Ctrl-C to close the tunnel.")
-        with subprocess.Popen(first.command("cat"), stdin=subprocess.PIPE) as session:
-            session.wait()
+        first.connection.wait_until_lost()
         raise UserError(f"the connection to {fleet.first} was lost", kind=ErrorKind.UNREACHABLE)
     return 0
-
-
-def _login_path(fleet: Fleet) -> str:
-    name = access.user_name()
-    with access.api(fleet) as server:
-        if all(user.name != name for user in server.call(users.list_users)):
-            server.call(users.add_user, name, users.Role.ADMINISTER)
-        return server.call(users.create_link, name, set_password=False).path
 
 
 def _open(args: argparse.Namespace, url: str) -> None:

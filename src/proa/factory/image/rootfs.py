@@ -52,6 +52,7 @@ _PROGRAMS = {
     "usr/lib/proa/quiet": "proa.machine.reboot.quiet",
     "usr/lib/proa/reboot": "proa.machine.reboot.service",
     "usr/lib/proa/sockets": "proa.machine.health.sockets",
+    "usr/lib/proa/task": "proa.machine.tasks.main",
     "usr/lib/proa/update-firewall": "proa.machine.firewall.main",
     "usr/lib/proa/update-soon": "proa.machine.update.soon",
 }

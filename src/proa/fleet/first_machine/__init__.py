@@ -1,1 +1,11 @@
-"""Set up the machine that builds and serves a fleet's updates, replace it, or rescue it."""
+"""The machine that builds and serves a fleet's updates.
+
+installing   make a server the first machine, or its replacement
+inputs       the files that its builds need
+builder      build a release there, with os/builder.sh
+new_server   the first release and the database, which this computer prepares
+certificate  the update server's certificate
+signing      which keys it gets
+rescue       update it without its update server
+shell        copy files to a system that has no tasks
+"""

@@ -10,57 +10,30 @@ cache/ root/
 
 from __future__ import annotations
 
-import re
 import shlex
 import subprocess
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from proa import __version__
+from proa.fleet import plan, session
 from proa.fleet.directory import Fleet
-from proa.fleet.first_machine import signing
+from proa.fleet.first_machine import shell, signing
 from proa.fleet.first_machine.inputs import Inputs
 from proa.progress import WARNING, Progress, Report
-from proa.ssh import transfer
-from proa.ssh.connection import Remote
-from proa.ssh.transfer import Files
+from proa.ssh.connection import Connection
 from proa.wire import variant
 from proa.wire.errors import UserError
+from proa.wire.tasks import AUTOPILOT_UNIT, BUILDER_HOME, Directory
 from proa.wire.text import printable
 
-HOME = "/var/lib/proa-builder"
-UNIT = "proa-autopilot.service"
 _UNPUBLISHED = ("disk.raw", "initrd", "vmlinuz")
-
-
-def outdated(remote: Remote, directories: Mapping[str, Files]) -> dict[str, Files]:
-    """Return those of the directories that the server lacks, or has with other content."""
-    there = transfer.read(remote, f"{HOME}/source/version")
-    if _numbers(there) > _numbers(__version__):
-        message = f"the fleet uses Proa {printable(there)}, but this computer has {__version__}"
-        raise UserError(message, hint="upgrade Proa on this computer")
-    return {
-        name: files
-        for name, files in directories.items()
-        if not transfer.has(remote, f"{HOME}/{name}", transfer.fingerprint(files))
-    }
-
-
-def _numbers(version: str) -> list[int]:
-    return [int(number) for number in re.findall("[0-9]+", version)[:3]]
-
-
-def send(remote: Remote, directories: Mapping[str, Files], report: Report) -> None:
-    """Replace directories. An interrupted run of the autopilot continues at its next start."""
-    remote.run(f"systemctl stop {UNIT} 2> /dev/null || true", seconds=300)
-    for name, files in directories.items():
-        transfer.send(remote, f"{HOME}/{name}", files, transfer.fingerprint(files), report)
 
 
 def build(
     fleet: Fleet,
-    remote: Remote,
+    remote: Connection,
     inputs: Inputs,
     version: str,
     variants: Sequence[str],
@@ -73,31 +46,42 @@ def build(
     """
     arguments = ["build", "--version", version, "--recipe", inputs.recipe_path]
     arguments += ["--root", "/builder/roots/root.json", "--out", "/builder/release"]
-    plan = inputs.recipe
-    arguments += ["--flavours", plan.kernel, *plan.flavours, *map(variant.flavour, variants)]
-    arguments += ["--architectures", *plan.architectures, *map(variant.architecture, variants)]
+    recipe = inputs.recipe
+    arguments += ["--flavours", recipe.kernel, *recipe.flavours, *map(variant.flavour, variants)]
+    arguments += ["--architectures", *recipe.architectures, *map(variant.architecture, variants)]
     if inputs.settings.extensions:
         arguments += ["--extensions", *inputs.settings.extensions]
     with progress.step(f"Building {version} on the server") as step:
-        directories = {**inputs.directories, "roots": signing.for_builds(fleet)}
-        send(remote, outdated(remote, directories), step.report)
+        plan.check_version(__version__, shell.read(remote, f"{Directory.SOURCE}/version"))
+        # An interrupted run of the autopilot continues at its next start.
+        remote.run(f"systemctl stop {AUTOPILOT_UNIT} 2> /dev/null || true", seconds=300)
+        for directory, files in inputs.directories.items():
+            shell.send(remote, directory, files, step.report)
+        shell.send(remote, f"{BUILDER_HOME}/roots", signing.for_builds(fleet), step.report)
         # The build of an interrupted command may still run.
-        remote.run(f"flock {HOME}/lock rm -rf {HOME}/release", seconds=3600)
+        remote.run(f"flock {BUILDER_HOME}/lock rm -rf {BUILDER_HOME}/release", seconds=3600)
         run(remote, arguments, step.report)
     with progress.step(f"Downloading {version}") as step:
         selection = [*(f"--exclude={name}" for name in _UNPUBLISHED), "."]
-        transfer.receive(remote, f"{HOME}/release", selection, out, step.report)
-        remote.run(f"rm -rf {HOME}/release")
+        shell.receive(remote, f"{BUILDER_HOME}/release", selection, out, step.report)
+        remote.run(f"rm -rf {BUILDER_HOME}/release")
+
+
+def run_attached(fleet: Fleet, arguments: Sequence[str]) -> int:
+    """Run a `proa` command on the first machine with this process's output. Return its status."""
+    with session.first_machine(fleet) as first:
+        ssh = first.command(["sh", "-c", command(arguments)])
+        return subprocess.run(ssh, stdin=subprocess.DEVNULL, check=False).returncode
 
 
 def command(arguments: Sequence[str]) -> str:
     """Return the shell command that runs `proa` on the server. Applications come first."""
     limited = "systemd-run --quiet --collect --scope --slice=proabuilder choom -n 1000 --"
-    script = shlex.join(["nice", "bash", f"{HOME}/source/os/builder.sh", *arguments])
+    script = shlex.join(["nice", "bash", f"{BUILDER_HOME}/source/os/builder.sh", *arguments])
     return f"if [ -d /usr/lib/proa ]; then {limited} {script}; else {script}; fi"
 
 
-def run(remote: Remote, arguments: Sequence[str], report: Report) -> None:
+def run(remote: Connection, arguments: Sequence[str], report: Report) -> None:
     """Run a `proa` command on the server, and show its progress."""
     last = deque[str](maxlen=20)
     with subprocess.Popen(

@@ -18,6 +18,7 @@ from proa.ssh import transfer
 from proa.ssh.transfer import Files
 from proa.wire.architecture import ARCHITECTURES
 from proa.wire.errors import ErrorKind, UserError
+from proa.wire.tasks import Directory
 
 ENVIRONMENT = "server.env"
 
@@ -46,8 +47,7 @@ class Inputs:
     recipe: recipe.Recipe
     recipe_path: str
     """Relative to the directory."""
-    directories: Mapping[str, Files]
-    """Those of :mod:`proa.fleet.first_machine.builder`, by name."""
+    directories: Mapping[Directory, Files]
 
 
 def collect(directory: Path) -> Inputs:
@@ -65,11 +65,11 @@ def collect(directory: Path) -> Inputs:
     used += [source for source in plan.sources if source != recipe.DEFAULT]
     for file in plan.source_files(plan.extensions):
         used += filter(None, map(file.local_file, ARCHITECTURES.values()))
-    directories = {"source": _own_source()}
+    directories = {Directory.SOURCE: _own_source()}
     if paths.exists(directory / ENVIRONMENT):  # it is not in git, so another person may lack it
         values = _environment(directory / ENVIRONMENT)
         text = "".join(f"{name}={shlex.quote(value)}\n" for name, value in values.items())
-        directories["settings"] = {"environment": text.encode()}
+        directories[Directory.ENVIRONMENT] = {"environment": text.encode()}
     used += paths.glob(directory, "*.gpg")  # for PROA_MIRROR_KEYRING
     files: dict[str, Path] = {}
     for path in filter(paths.exists, used):
@@ -78,7 +78,7 @@ def collect(directory: Path) -> Inputs:
             files |= transfer.files_in(path, f"{name}/")
         else:
             files[name] = path.resolve()
-    directories["fleet"] = files
+    directories[Directory.RECIPE] = files
     return Inputs(chosen, plan, _relative(chosen.recipe, directory), directories)
 
 

@@ -6,7 +6,6 @@ used twice, even if the backup is older than the machines.
 
 from __future__ import annotations
 
-import contextlib
 import dataclasses
 import secrets
 import shutil
@@ -24,11 +23,10 @@ from proa.factory.remote.directory import DirectoryLink
 from proa.factory.signing import keys, review
 from proa.factory.signing import repository as signed
 from proa.factory.signing.builder import adopt_roots
-from proa.factory.signing.storage import State
-from proa.fleet import access
-from proa.fleet.access import SERVER_HOME
-from proa.fleet.directory import Fleet, FleetServer
-from proa.fleet.first_machine import builder, certificate, signing
+from proa.factory.signing.storage import State as RepositoryState
+from proa.fleet import access, session
+from proa.fleet.directory import Fleet
+from proa.fleet.first_machine import builder, signing
 from proa.fleet.first_machine.inputs import Inputs
 from proa.progress import SILENT, Progress
 from proa.release.editor import Editor
@@ -44,18 +42,10 @@ from proa.server.accounts import users
 from proa.server.backup import archive, restore
 from proa.server.updates import channels, inventory, machines, rollouts
 from proa.ssh import transfer
-from proa.ssh.connection import Remote, Unreachable
+from proa.ssh.connection import Connection
+from proa.ssh.machines import Machine
+from proa.wire.tasks import Directory, ReplaceDirectory, State
 from proa.wire.version import parse
-
-UNITS = "proa-server.service proa-server-tls.service"
-RETIRE = f"""
-if [ -e {SERVER_HOME} ]; then
-    systemctl stop {UNITS} {builder.UNIT} proa-autopilot.timer
-    mv {SERVER_HOME} {SERVER_HOME}.$(date +%Y%m%d-%H%M%S)
-fi
-rm -rf {builder.HOME}/token {builder.HOME}/home
-"""
-"""Stops a machine's server and keeps its data. The signing key is deleted."""
 
 
 @dataclass(frozen=True)
@@ -80,7 +70,7 @@ class NewServer:
     def repository(self) -> Path:
         return self._data / "repository"
 
-    def prepare(self, remote: Remote, variants: Sequence[str], running: Sequence[str]) -> None:
+    def prepare(self, remote: Connection, variants: Sequence[str], running: Sequence[str]) -> None:
         """Build on ``remote`` and sign here, unless an earlier run has done so."""
         if self.fleet.server is None:
             signing.create(self.fleet, self.keys)
@@ -100,14 +90,14 @@ class NewServer:
         (self._work / "mark").write_text(secrets.token_hex())
         atomic.write(done, self._fingerprint(variants).encode())
 
-    def start_on(self, remote: Remote, name: str, address: str) -> FleetServer:
-        """Give the data and a new certificate to a machine."""
+    def send(self, machine: Machine, name: str, state: State) -> None:
+        """Give the data to a machine, unless it has got it from an earlier run."""
         mark = (self._work / "mark").read_text()
+        present = state.server.marks[Directory.SERVER_DATA]
         with self.progress.step(f"Sending the update server's data to {name}") as step:
-            if not transfer.has(remote, SERVER_HOME, mark):
-                remote.run(RETIRE, seconds=600)
-                transfer.send(remote, SERVER_HOME, transfer.files_in(self._data), mark, step.report)
-        return certify(self.fleet, remote, name, address)
+            if present != mark:
+                files = transfer.pack(transfer.files_in(self._data), mark, self._work / "data.tar")
+                machine.run(ReplaceDirectory(Directory.SERVER_DATA, present), files, step.report)
 
     def discard(self) -> None:
         shutil.rmtree(self._work, ignore_errors=True)
@@ -134,7 +124,7 @@ class NewServer:
         """Withdraw a backup's releases if it trusts a key that the owner has revoked since."""
         accepted = keys.builder_id(keys.roots(self.fleet.keys)[-1].signed)
 
-        def withdraw(targets: Targets, state: State) -> None:
+        def withdraw(targets: Targets, state: RepositoryState) -> None:
             if keys.builder_id(state.root) not in (None, accepted):
                 review.drop_unknown(targets)
                 review.undo(targets, [review.Change(Targets(), state.targets, datetime.now(UTC))])
@@ -144,15 +134,12 @@ class NewServer:
             Editor(workspace, self.keys, self.progress).change(part, withdraw, revoking=True)
 
     def _running_versions(self) -> list[str]:
-        versions = []
-        for name in self.fleet.machines:
-            with (
-                self.progress.announce(f"Asking {name} for its version"),
-                contextlib.suppress(Unreachable),
-                access.connected(self.fleet, name) as remote,
-            ):
-                versions.append(access.version_of(remote))
-        return versions
+        with (
+            self.progress.announce("Asking the machines for their versions"),
+            session.opened(self.fleet) as fleet_machines,
+        ):
+            fleet_machines.ask(self.fleet.machines)
+            return [state.version for state in fleet_machines.states.values()]
 
     def _ship(self, version: str) -> None:
         settings = self.inputs.settings
@@ -167,14 +154,6 @@ class NewServer:
                 channels.set_channel(server, settings.channel, version, create=True)
                 # Without an administrator, the server would log a link that makes one.
                 users.add_user(server, access.user_name(), users.Role.ADMINISTER)
-
-
-def certify(fleet: Fleet, remote: Remote, name: str, address: str) -> FleetServer:
-    """Give the first machine a certificate for an address. Its server must then start again."""
-    public, private = certificate.create(address, datetime.now(UTC))
-    transfer.write(remote, f"{SERVER_HOME}/tls.pem", public + private, 0o600)
-    remote.run(f"chown -R proa-server: {SERVER_HOME} && systemctl stop {UNITS}")
-    return FleetServer(name, address, public, fleet.server.generation + 1 if fleet.server else 1)
 
 
 def next_version(repository: Path, inputs: Inputs, running: Iterable[str]) -> str:

@@ -9,17 +9,15 @@ from pathlib import Path
 from proa import paths
 from proa.factory.signing import builder, keys, secureboot
 from proa.fleet import access
-from proa.fleet.directory import Fleet
+from proa.fleet.directory import AUTOMATIC, MANUAL, Fleet
 from proa.progress import Progress
 from proa.release.keys import Keys
 from proa.release.repository import ServerRepository
 from proa.release.resign import resign
 from proa.release.revoke import revoke_builder
 from proa.ssh import transfer
-from proa.ssh.connection import Remote
+from proa.wire.tasks import State
 
-AUTOMATIC = "automatic"
-MANUAL = "manual"
 _REMIND_BEFORE = timedelta(days=90)
 
 
@@ -44,10 +42,11 @@ def create(fleet: Fleet, owner: Keys) -> None:
 
 
 def choose(fleet: Fleet, mode: str, owner: Keys, progress: Progress) -> None:
-    """Let the first machine sign releases, or revoke its key. What it has signed stays valid."""
+    """Let the first machine sign releases, or revoke its key. What it has signed stays valid.
+
+    The keys must have caught up with the first machine.
+    """
     require_offline_keys(fleet)
-    with access.connected(fleet, fleet.first) as first:
-        catch_up(fleet, first)
     with access.api(fleet) as server:
         repository = ServerRepository(server)
         if mode == AUTOMATIC:
@@ -66,12 +65,11 @@ def is_automatic(fleet: Fleet) -> bool:
     return accepted in keys.key_ids(_machine_keys(fleet), "targets")
 
 
-def catch_up(fleet: Fleet, first: Remote) -> None:
+def catch_up(fleet: Fleet, first: State) -> None:
     """Get the roots that were published since these keys were copied, or restored from a backup."""
 
     def read(name: str) -> bytes | None:
-        path = f"{access.SERVER_HOME}/repository/metadata/{name}"
-        return transfer.read(first, path).encode() or None
+        return first.server.roots.get(name, "").encode() or None
 
     if paths.exists(fleet.keys):
         builder.adopt_roots(fleet.keys, read)

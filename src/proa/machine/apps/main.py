@@ -167,6 +167,8 @@ def wait_for_system(system: System, reporter: Reporter) -> None:
 
 
 def _perform(app: App, task: Task, stream: IO[bytes], reporter: Reporter) -> Outcome:
+    if task.replaces not in (None, current := app.state().current):
+        return apps.outdated(app.name, task.replaces or 0, current)
     match task.action:
         case Action.INSPECT:
             return tasks.inspect(app)

@@ -98,6 +98,7 @@ def make(
         permanent=current.permanent if current else (),
         successful=current.successful if current else (),
     )
+    revision = revision.with_source(task.source_hash, current)
     # A declaration has no options, and its entry is what the owner has asked for.
     allowed = tuple(Risk) if task.declaration else task.allowed
     revision = risk_check.with_data(app, revision, image_info, task.allowed)

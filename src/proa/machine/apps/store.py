@@ -60,6 +60,10 @@ class Revision:
     """Who or what has deployed it."""
     declaration: str = ""
     """Identifies the entry of ``proa.apps`` and the secrets from which it comes, if it does."""
+    source_hash: str = ""
+    """Identifies what a workstation has sent. Automatic updates keep it."""
+    source_revision: int = 0
+    """The first revision with that hash, or 0 without a hash."""
     verdict: str = ""
     """A value of ``health.Verdict``, or "" while it is on trial."""
     reason: str = ""
@@ -103,6 +107,13 @@ class Revision:
     def is_from(self, fingerprint: str) -> bool:
         """Return whether it comes from the declaration with this fingerprint."""
         return self.declaration.startswith(f"{fingerprint}/")
+
+    def with_source(self, source_hash: str, previous: Revision | None) -> Revision:
+        """Return this revision with the hash of its source."""
+        first = self.number if source_hash else 0
+        if previous is not None and previous.source_hash == source_hash:
+            first = previous.source_revision
+        return replace(self, source_hash=source_hash, source_revision=first)
 
     def runs_like(self, other: Revision) -> bool:
         """Return whether switching to the other revision would change nothing."""

@@ -146,6 +146,7 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
             mounts=revision.mounts,
             declaration=revision.declaration or current.declaration,
         )
+        current = current.with_source(task.source_hash, current)
         app.save(current)
         return _confirm(app, current, image_info, reporter)
     for name, path in project.trees.items():

@@ -9,6 +9,7 @@ from pathlib import PurePosixPath
 import pytest
 
 from proa.deploy import backups
+from proa.deploy.vault import Vault
 from proa.machine.apps.backup import access, catalog, changes, record, restic, save
 from proa.machine.apps.backup.catalog import Stored
 from proa.machine.apps.backup.record import Record, Restoring
@@ -155,7 +156,7 @@ def test_an_empty_machine_uses_the_ssh_key_that_the_workstation_has_kept(app, mo
 
 
 def test_the_workstation_loses_no_password_and_shares_a_repository(tmp_path):
-    vault = backups.Vault(tmp_path, "shop")
+    vault = Vault(tmp_path, "shop")
     assert vault.keep(URL, {PASSWORD: "one"})
     assert not vault.keep(URL, {PASSWORD: "one"})
     assert vault.keep("/srv/restic", {PASSWORD: "two"})
@@ -163,8 +164,8 @@ def test_the_workstation_loses_no_password_and_shares_a_repository(tmp_path):
     files = sorted((tmp_path / "backups").iterdir())
     assert [file.read_text() for file in files[1:]] == ["two\n", "one\n"]
     assert {file.stat().st_mode & 0o777 for file in files} == {0o600}
-    assert backups.Vault(tmp_path, "blog").keys(URL) == app_backups.as_keys(URL, {PASSWORD: "one"})
-    assert backups.Vault(tmp_path, "blog").keys("/other") == {}
+    assert Vault(tmp_path, "blog").keys(URL) == app_backups.as_keys(URL, {PASSWORD: "one"})
+    assert Vault(tmp_path, "blog").keys("/other") == {}
 
 
 def test_only_a_setting_turns_backups_off(app):
@@ -333,7 +334,7 @@ def test_an_extension_is_created_in_the_version_that_was_dumped():
 
 
 def test_a_login_that_expires_is_never_kept_for_the_night(tmp_path):
-    vault = backups.Vault(tmp_path, "shop")
+    vault = Vault(tmp_path, "shop")
     shell = {"AWS_ACCESS_KEY_ID": "a", "AWS_SESSION_TOKEN": "t", PASSWORD: "p"}
     task = backups.task_for(Action.OPEN_BACKUPS, vault, URL, shell)
     with pytest.raises(UserError, match="AWS_SESSION_TOKEN expires"):
@@ -345,7 +346,7 @@ def test_a_login_that_expires_is_never_kept_for_the_night(tmp_path):
 def test_the_key_file_of_google_reaches_restic_as_a_file(app, tmp_path):
     (tmp_path / "key.json").write_text("the key")
     shell = {"GOOGLE_APPLICATION_CREDENTIALS": f"{tmp_path}/key.json", "GOOGLE_ACCESS_TOKEN": "t"}
-    task = backups.task_for(Action.OPEN_BACKUPS, backups.Vault(tmp_path, "shop"), "gs:b:/", shell)
+    task = backups.task_for(Action.OPEN_BACKUPS, Vault(tmp_path, "shop"), "gs:b:/", shell)
     assert not app_backups.temporary_login(task.credentials)
     variables = Repository(app, task.repository, task.credentials)._environment()
     assert "the key" not in variables.values()

@@ -1,0 +1,174 @@
+"""Deploy, restore or remove one application, and record its machines. A fleet is optional."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Sequence
+from pathlib import Path
+
+from proa.deploy import backups, deployment, rolling, tasks
+from proa.deploy.deployment import Deployed, DeployOptions
+from proa.deploy.project import Project
+from proa.deploy.tasks import Dialog, Result
+from proa.fleet import copies, directory, inventory, packed, plan_apps, session
+from proa.fleet.directory import Fleet
+from proa.fleet.model import DeployApp
+from proa.fleet.packed import PackedApp
+from proa.progress import Progress
+from proa.ssh.address import Address
+from proa.ssh.connection import work_directory
+from proa.ssh.machines import Machine, connected
+from proa.wire.apps import Risk
+from proa.wire.errors import UserError
+from proa.wire.tasks import RecordSource, RemoveCopy
+
+
+def deploy(
+    project: Project,
+    addresses: Sequence[Address],
+    options: DeployOptions,
+    listener: Dialog,
+    progress: Progress,
+) -> Deployed:
+    """Deploy a project to machines, as `proa deploy FILE` does."""
+    fleet = None if options.only_secrets else directory.find()
+    with work_directory() as work:
+        if fleet and any(address.name in fleet.machines for address in addresses):
+            return _deploy_in(fleet, project, addresses, options, work, listener, progress)
+        upload = deployment.pack(project, options, work, listener.note)
+        with connected(addresses) as machines:
+            _check_and_remember(machines, upload, listener)
+            results = deployment.send(machines, upload, listener)
+            return deployment.request_urls(machines, upload, results, progress)
+
+
+def _deploy_in(
+    fleet: Fleet,
+    project: Project,
+    addresses: Sequence[Address],
+    options: DeployOptions,
+    work: Path,
+    listener: Dialog,
+    progress: Progress,
+) -> Deployed:
+    members = [address.name for address in addresses if address.name in fleet.machines]
+    earlier = fleet.apps[project.name].machines if project.name in fleet.apps else []
+    app = packed.pack(fleet, project, members, options, work, listener.note)
+    desired = packed.desired(fleet, app)
+    with connected(addresses) as machines:
+        states = {machine.name: machine.state() for machine in machines if machine.name in members}
+        running = plan_apps.on_machines(desired, states)
+        step = plan_apps.deployment(
+            desired, running, may_overwrite=Risk.OUTDATED in options.allowed
+        )
+        deployed = apply(fleet, step, app, machines, listener, progress)
+    if options.dry_run or not tasks.are_good(deployed.results):
+        return deployed
+    if left := ", ".join(name for name in earlier if name not in members):
+        progress.warn(
+            f"warning: {project.name} stays on {left}, but gets no more deployments there"
+        )
+    try:
+        with session.first_machine(fleet) as first:
+            copies.send(fleet, first, app, progress)
+    except UserError as error:
+        progress.warn(f"warning: the autopilot has no copy of this revision: {error.message}")
+    return deployed
+
+
+def apply(
+    fleet: Fleet,
+    step: DeployApp,
+    app: PackedApp,
+    machines: Sequence[Machine],
+    listener: Dialog,
+    progress: Progress,
+) -> Deployed:
+    """Apply a plan's step for an application, and record it in the fleet's directory."""
+    upload = app.upload
+    _check_and_remember(machines, upload, listener)
+    if upload.options.dry_run:
+        return Deployed(deployment.send(machines, upload, listener))
+    with packed.sending(fleet, app):
+        results = deployment.send(machines, upload, listener, step.replaces)
+        if tasks.are_good(results):
+            packed.record(fleet, app, max(result.outcome.revision for result in results))
+            for machine, result in zip(machines, results, strict=True):
+                if machine.is_earlier_release:
+                    revision = result.outcome.revision
+                    machine.run(RecordSource(step.app, revision, upload.task.source_hash))
+    return deployment.request_urls(machines, upload, results, progress)
+
+
+def _check_and_remember(
+    machines: Sequence[Machine], upload: deployment.Upload, listener: Dialog
+) -> None:
+    name = upload.task.name
+    addresses = [machine.address for machine in machines]
+    runs_elsewhere = bool(inventory.others(name, addresses, ()))
+    deployment.check(machines, upload, listener, runs_elsewhere=runs_elsewhere)
+    if not upload.options.dry_run:
+        inventory.remember(name, addresses)
+
+
+def restore(
+    app: str,
+    address: Address,
+    options: backups.RestoreOptions,
+    ssh: tuple[str, ...],
+    listener: Dialog,
+) -> tuple[Result, bool]:
+    """Restore a backup. Return the result, and whether the application has moved to the machine."""
+    with connected([address]) as (machine,):
+        result, is_new = backups.restore(machine, app, options, listener)
+    if not is_new:
+        return result, False
+    earlier = inventory.others(app, [address], ssh)
+    serving = [other.name for other in earlier if _runs(app, other, listener)]
+    inventory.remember(app, [address], is_copy=bool(serving))
+    if serving:
+        listener.note(
+            f"{app} still runs on {', '.join(serving)}, and deployments still go there;"
+            f" to change that, deploy to {address.name} by name"
+        )
+        return result, False
+    if earlier:
+        listener.note(f"deployments of {app} now go to {address.name}")
+    if (fleet := directory.find()) and address.name in fleet.machines:
+        with fleet.changing():
+            if app in fleet.apps and address.name not in fleet.apps[app].machines:
+                fleet.apps[app].machines.append(address.name)
+    return result, True
+
+
+def _runs(app: str, address: Address, listener: Dialog) -> bool:
+    with contextlib.suppress(UserError), connected([address]) as machines:
+        return bool(tasks.inspect(machines, app, listener)[0].previous)
+    return False
+
+
+def remove(app: str, addresses: Sequence[Address], listener: Dialog) -> list[Result]:
+    """Remove an application from machines. With its last one, a fleet forgets it."""
+    with connected(addresses) as machines:
+        results = rolling.remove(machines, app, listener)
+    gone = [
+        address
+        for address, result in zip(addresses, results, strict=True)
+        if result.outcome.is_good or not result.outcome.previous
+    ]
+    inventory.remember(app, gone, is_removed=True)
+    if (fleet := directory.find()) and _forget(fleet, app, {address.name for address in gone}):
+        with session.first_machine(fleet) as first:
+            first.run(RemoveCopy(app))
+    return results
+
+
+def _forget(fleet: Fleet, app: str, machines: set[str]) -> bool:
+    """Remove machines from an application's entry. Return whether they were its last ones."""
+    with fleet.changing():
+        if (entry := fleet.apps.get(app)) is None:
+            return False
+        entry.machines = [machine for machine in entry.machines if machine not in machines]
+        if not entry.machines:
+            del fleet.apps[app]
+    return not entry.machines

@@ -1,0 +1,128 @@
+"""Install a fleet's first machine, or make a server its replacement."""
+
+from __future__ import annotations
+
+import ipaddress
+import socket
+from collections.abc import Iterator, Sequence
+from datetime import UTC, datetime
+
+from proa.fleet.candidate import Candidate, JoinOptions
+from proa.fleet.directory import PORT, Fleet, FleetServer
+from proa.fleet.first_machine import certificate, signing
+from proa.fleet.first_machine.new_server import NewServer
+from proa.install.installation import find_release
+from proa.install.preflight import MIB_PER_GB, Server
+from proa.ssh.address import ssh_settings
+from proa.ssh.connection import Connection
+from proa.ssh.machines import Machine
+from proa.wire import tasks, variant
+from proa.wire.architecture import BY_MACHINE
+from proa.wire.errors import ErrorKind, UserError
+
+_DISK_GB = 30
+_FREE_GB = 8
+
+
+def install(candidate: Candidate) -> tuple[str, str] | None:
+    """Build a release on the server, install it, and send the update server's data.
+
+    Return the machine's name and version, or None after a rehearsal.
+    """
+    fleet = candidate.fleet
+    options = candidate.options
+    address = ip_address(options)
+    _check_backup(candidate)
+    instead = f" instead of {fleet.first}" if fleet.server else ""
+    role = [
+        ("role", f"builds and serves the fleet's updates{instead}, at {address}"),
+        ("firewall", f"open: SSH, 80, 443, and {PORT} for updates"),
+    ]
+    with candidate.connect(options.target) as server:
+        if (installed := candidate.installed_state(server)) is None:
+            _take_over(candidate, server, role)
+        else:
+            if options.backup:
+                candidate.owner.confirm(role, "Restore the update server on", installed.hostname)
+            server.become_root()
+            _prepare_data(candidate, server, [installed.version])
+    if options.install.rehearse:
+        return None
+    with candidate.started() as (machine, state), fleet.changing():
+        name = candidate.add_to_file(state, is_empty=installed is None)
+        _data(candidate).send(machine, name, state)
+        fleet.server = certify(fleet, machine, name, address)
+    return name, state.version
+
+
+def discard_data(candidate: Candidate) -> None:
+    """Delete this computer's copy of the new server's data."""
+    _data(candidate).discard()
+
+
+def _data(candidate: Candidate) -> NewServer:
+    backup = candidate.options.backup
+    return NewServer(candidate.fleet, candidate.inputs, candidate.keys, backup, candidate.progress)
+
+
+def _check_backup(candidate: Candidate) -> None:
+    if (backup := candidate.options.backup) is None:
+        return
+    if candidate.fleet.server is None:
+        hint = "run the command in the fleet's directory, which has proa-fleet.json"
+        raise UserError("there is no fleet to restore", hint=hint, kind=ErrorKind.USAGE)
+    signing.require_offline_keys(candidate.fleet)
+    backup.open("rb").close()
+
+
+def _take_over(candidate: Candidate, old: Connection, role: Sequence[tuple[str, str]]) -> None:
+    installation = candidate.inspect(old)
+    problems = list(preflight_errors(installation.server))
+    if not old.run("command -v apt-get || true"):
+        problems.append("the first machine builds with apt; start with Debian or Ubuntu")
+    candidate.check(installation, 0, problems)
+    candidate.confirm(installation, role)
+    _prepare_data(candidate, old, ())
+    release = find_release(_data(candidate).repository, None, candidate.work / "release")
+    candidate.take_over(installation, release)
+
+
+def preflight_errors(server: Server) -> Iterator[str]:
+    """Yield the reasons why a server is too small to be the first machine."""
+    memory = server.memory >> 20
+    if memory < 2 * MIB_PER_GB:
+        yield f"it has {memory} MiB of memory; the first machine needs 2 GB"
+    disk_gb = min((disk.size for disk in server.layout.targets), default=0) // 10**9
+    if 0 < disk_gb < _DISK_GB:
+        yield f"its disk has {disk_gb} GB; the first machine needs {_DISK_GB} GB"
+    if server.free < _FREE_GB * 10**9:
+        yield f"/var has {server.free // 10**9} GB free; the first build needs {_FREE_GB} GB"
+
+
+def _prepare_data(candidate: Candidate, server: Connection, running: Sequence[str]) -> None:
+    fleet = candidate.fleet
+    if fleet.server is None:
+        fleet.signing = candidate.options.signing or fleet.signing
+    fleet.save()
+    is_physical = server.run("systemd-detect-virt || true") in ("", "none")
+    flavour = variant.GENERIC if is_physical else candidate.inputs.recipe.kernel
+    architecture = BY_MACHINE[server.run("uname -m")]
+    _data(candidate).prepare(server, [f"{architecture.name}-{flavour}"], running)
+
+
+def certify(fleet: Fleet, machine: Machine, name: str, address: str) -> FleetServer:
+    """Give the first machine a certificate for an address. Its server must then start again."""
+    public, private = certificate.create(address, datetime.now(UTC))
+    machine.run(tasks.SetCertificate(public + private))
+    return FleetServer(name, address, public, fleet.server.generation + 1 if fleet.server else 1)
+
+
+def ip_address(options: JoinOptions) -> str:
+    """Return the address at which the other machines reach a server, if possible with IPv4."""
+    host = options.address or ssh_settings(options.target, options.ssh)["hostname"]
+    try:
+        addresses = [ipaddress.ip_address(entry[4][0]) for entry in socket.getaddrinfo(host, PORT)]
+    except (OSError, ValueError):
+        hint = "check its name, or give its IP address with --address"
+        raise UserError(f"cannot find {host!r}", hint=hint, kind=ErrorKind.USAGE) from None
+    return str(min(addresses, key=lambda address: address.version))

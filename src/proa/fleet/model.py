@@ -1,0 +1,138 @@
+"""What a fleet's directory asks for, and the steps that get the machines there."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+
+from proa.wire.tasks import Directory, Settings, Task
+
+
+@dataclass(frozen=True, kw_only=True)
+class DesiredApp:
+    """An application as the directory has it now."""
+
+    name: str
+    machines: tuple[str, ...]
+    source_hash: str
+    """It is "" if this computer cannot read the application's files."""
+    known_revision: int = 0
+    """The newest revision whose changes the directory has."""
+    unfinished_hash: str = ""
+    """The source of a deployment from this computer whose result it has not seen."""
+    skip_reason: str = ""
+    """Why this computer must not deploy it."""
+    copy_mark: str = ""
+    """Identifies the copy that the autopilot should have."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Desired:
+    """All that the directory asks for."""
+
+    settings: Mapping[str, Settings]
+    """Those of each machine. The first machine comes first, and the others as they were added."""
+    deployed: int = 0
+    """The count of changes that the directory has."""
+    cloud_config: bytes = field(default=b"", repr=False)
+    kubernetes: tuple[str, ...] = ()
+    """The recipe's minor versions."""
+    apps: tuple[DesiredApp, ...] = ()
+    marks: Mapping[Directory, str] = field(default_factory=dict)
+    """Those of the first machine's directories that this computer has the content of."""
+    proa_version: str = ""
+    may_overwrite: bool = False
+    """Whether changes that the directory lacks may be undone."""
+
+    @property
+    def first(self) -> str:
+        return next(iter(self.settings))
+
+
+@dataclass(frozen=True)
+class RunTask:
+    """Give a machine a task that needs nothing else. Without ``what``, no line is printed."""
+
+    machine: str
+    what: str
+    task: Task
+
+
+@dataclass(frozen=True)
+class SendCloudConfig:
+    """Try a cloud-config, and keep it if the machine works and still admits the owner."""
+
+    machine: str
+    document: bytes = field(repr=False)
+    replaces: str
+    what = "cloud-config.yaml"
+
+
+@dataclass(frozen=True)
+class JoinKubernetes:
+    """Get a join token from the update server, and give it to a machine."""
+
+    machine: str
+    version: str
+    replaces_version: bool
+    what = "the settings for Kubernetes"
+
+
+@dataclass(frozen=True)
+class SendDirectory:
+    """Replace one of the first machine's directories."""
+
+    machine: str
+    what: str
+    directory: Directory
+    replaces: str
+
+
+@dataclass(frozen=True)
+class SendCopy:
+    """Give the autopilot a copy of an application, unless its deployment has failed."""
+
+    machine: str
+    app: str
+    what = ""
+
+
+@dataclass(frozen=True)
+class SkipMachine:
+    """Report a machine that does not answer."""
+
+    machine: str
+    reason: str
+    what = SendCloudConfig.what
+
+
+@dataclass(frozen=True)
+class DeployApp:
+    """Deploy an application to one machine after another."""
+
+    app: str
+    replaces: Mapping[str, int]
+    """The revision on each of its machines."""
+
+
+@dataclass(frozen=True)
+class RecordRevision:
+    """Note in the directory that the machines already run its files as this revision."""
+
+    app: str
+    revision: int
+
+
+MachineStep = RunTask | SendCloudConfig | JoinKubernetes | SendDirectory | SendCopy | SkipMachine
+Step = MachineStep | DeployApp | RecordRevision
+
+
+@dataclass(frozen=True)
+class Plan:
+    """The steps in their order."""
+
+    steps: tuple[Step, ...]
+    skipped: tuple[str, ...] = ()
+    """Why applications are left out, one sentence each."""
+    is_complete: bool = True
+    """Whether the applications that are left out are known to be unchanged."""

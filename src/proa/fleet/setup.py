@@ -1,0 +1,146 @@
+"""Set up a machine that `proa install` has added. Each function can be repeated at any time.
+
+It applies the same steps as `proa deploy`, and enrols the machine between them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from proa.fleet import access, desired, enrolment, kubernetes, plan, plan_cluster, session
+from proa.fleet.apply import Applier
+from proa.fleet.candidate import Candidate
+from proa.fleet.directory import AUTOMATIC, LOOPBACK_PORT, Fleet
+from proa.fleet.first_machine import signing
+from proa.fleet.model import Desired, MachineStep, RunTask, SendDirectory
+from proa.fleet.session import Session
+from proa.progress import Report, ignore, within
+from proa.server.accounts import tokens
+from proa.server.updates import autopilot
+from proa.wire import tasks
+from proa.wire.errors import UserError
+from proa.wire.tasks import Directory
+
+
+def further_machine(candidate: Candidate, name: str) -> None:
+    """Point a machine to the update server, enrol it, and let it join Kubernetes."""
+    with session.opened(candidate.fleet) as machines:
+        _enrol(candidate, machines, name)
+
+
+def first_machine(candidate: Candidate) -> set[str]:
+    """Start the update server and the autopilot. Return the machines that follow them now."""
+    fleet = candidate.fleet
+    with session.opened(fleet) as machines:
+        with candidate.progress.step("Starting the update server") as step:
+            first = machines.connect(fleet.first)
+            state = machines.states[fleet.first]
+            plan.check_count(fleet.deployed, [state])
+            signing.catch_up(fleet, state)
+            wanted = _desired(candidate)
+            steps = [
+                *plan.configure(wanted, fleet.first, state),
+                *plan.update_server(wanted, state),
+            ]
+            _apply(candidate, machines, steps, step.report)
+            access.log_in(fleet, first)
+            access.wait_for_server(fleet)
+        if candidate.inputs.recipe.kubernetes:
+            kubernetes.forget_if_lost(machines, candidate.progress)
+        _enrol(candidate, machines, fleet.first)
+        if candidate.options.signing:
+            choose_signing(candidate, candidate.options.signing)
+        channel = candidate.inputs.settings.channel
+        login = "" if state.server.has_autopilot_login else _autopilot_login(fleet, channel)
+        first.run(tasks.StartAutopilot(login))
+        others = sorted(fleet.machines.keys() - {fleet.first})
+        return {fleet.first, *(name for name in others if _follows(candidate, machines, name))}
+
+
+def choose_signing(candidate: Candidate, mode: str) -> None:
+    """Record who signs releases. If that changes, change the keys and the first machine's copy."""
+    fleet = candidate.fleet
+    if mode == (fleet.signing or AUTOMATIC):
+        with fleet.changing():
+            fleet.signing = mode
+        return
+    with session.opened(fleet) as machines:
+        machines.connect(fleet.first)
+        state = machines.states[fleet.first]
+        signing.catch_up(fleet, state)
+        signing.choose(fleet, mode, candidate.keys, candidate.progress)
+        keys = Directory.AUTOPILOT_KEYS
+        step = SendDirectory(fleet.first, "the keys", keys, state.server.marks[keys])
+        _apply(candidate, machines, [step], ignore)
+
+
+def _enrol(candidate: Candidate, machines: Session, name: str) -> None:
+    fleet = candidate.fleet
+    wanted = _desired(candidate)
+    with candidate.progress.step(f"Enrolling {name}") as step:
+        machine = machines.connect(name)
+        state = machines.states[name]
+        _apply(candidate, machines, plan.configure(wanted, name, state), step.report)
+        enrolment.enrol(fleet, machine, state.machine_id)
+        if wanted.kubernetes:
+            _join_kubernetes(candidate, machines, wanted, name, step.report)
+
+
+def _join_kubernetes(
+    candidate: Candidate, machines: Session, wanted: Desired, name: str, report: Report
+) -> None:
+    fleet = candidate.fleet
+    for other in fleet.machines.keys() - machines.states.keys() - machines.unreachable.keys():
+        try:
+            machines.connect(other)
+        except UserError as error:  # it only does not count as a control plane
+            machines.unreachable[other] = error.message
+    if fleet.first not in machines.states:
+        machines.connect(fleet.first)
+    later = "; the next `proa deploy` does that"
+    for step in plan_cluster.steps(wanted, machines.states, [name]):
+        try:
+            _apply(candidate, machines, [step], report)
+        except UserError as error:
+            if not isinstance(step, RunTask):
+                raise
+            report(f"warning: cannot add control planes now: {error.message}{later}")
+    is_unknown = not machines.states[fleet.first].cluster.control_planes
+    if is_unknown and name != fleet.first and len(fleet.machines) >= plan_cluster.CONTROL_PLANES:
+        report(f"warning: Kubernetes does not answer yet, so no control plane was added{later}")
+
+
+def _follows(candidate: Candidate, machines: Session, name: str) -> bool:
+    """Point a machine to a new first one. Only the owner knows whether a silent one is lost."""
+    try:
+        _enrol(candidate, machines, name)
+    except UserError as error:
+        candidate.progress.warn(
+            f"warning: {name} gets no updates: {error.message}\n"
+            f"  If it returns, run: proa install core@{candidate.fleet.machines[name]}\n"
+            f"  If it is lost, run: proa machines remove {name}"
+        )
+        return False
+    return True
+
+
+def _autopilot_login(fleet: Fleet, channel: str) -> str:
+    with access.api(fleet) as server:
+        # From now on, the server raises an alert if the autopilot never reports.
+        server.call(autopilot.report_run, channel, True, "It was set up, and has not run yet.")
+        new = server.call(tokens.create_token, "autopilot", tokens.Scope.SHIP, replaces=True)
+    return f"PROA_SERVER=http://127.0.0.1:{LOOPBACK_PORT}\nPROA_TOKEN={new.token}\n"
+
+
+def _desired(candidate: Candidate) -> Desired:
+    directories = desired.directories(candidate.fleet, candidate.inputs)
+    return desired.read(candidate.fleet, candidate.inputs, directories)
+
+
+def _apply(
+    candidate: Candidate, machines: Session, steps: Iterable[MachineStep], report: Report
+) -> None:
+    directories = desired.directories(candidate.fleet, candidate.inputs)
+    applier = Applier(machines, candidate.work, within(report), directories, counts_changes=False)
+    for step in steps:
+        applier.apply(step)

@@ -1,0 +1,29 @@
+"""Perform the tasks of :mod:`proa.wire.tasks`, which a workstation sends over SSH.
+
+    main           read one task, and print its result (/usr/lib/proa/task)
+    state          what the machine has and runs
+    settings       the fleet's settings, and the files that they become
+    cloud_config   the trial of a new cloud-config
+    enrolment      the first contact with the update server
+    cluster        join the fleet's cluster, and add control planes
+    apps           what a fleet's deployments need besides ``machine.apps``
+    first_machine  the files and units of the update server and the autopilot
+
+A machine of an earlier release runs the workstation's copy of this package, with the modules that
+it imports. So these modules use only files, units and programs that every release since 0.3.0 has,
+and leave cloud-configs and applications to the release's own programs.
+"""
+
+from proa.wire.errors import ErrorKind, UserError
+
+DIRECTORY = "/etc/proa/fleet"
+
+
+def check_replaces(what: str, present: object, replaces: object) -> None:
+    """Raise :class:`UserError` if something has changed since the workstation made its plan."""
+    if present != replaces:
+        raise UserError(
+            f"another command has just changed {what}",
+            hint="get its changes with git, and repeat this command",
+            kind=ErrorKind.WRONG_STATE,
+        )

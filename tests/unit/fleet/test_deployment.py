@@ -1,0 +1,190 @@
+"""`proa deploy` with the real tasks, on machines that are directories."""
+
+import json
+import shutil
+import subprocess
+import sys
+import threading
+
+import pytest
+
+from proa.cli.main import main
+from proa.fleet import candidate, directory
+from proa.ssh import earlier_releases, transfer
+from proa.ssh.errors import HostKeyRejected, LoginRejected, Unreachable
+from proa.ssh.machines import connected
+from proa.wire import tasks
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.tasks import Directory
+
+FIRST = "192.0.2.10"
+SECOND = "192.0.2.11"
+DENIED = "root@192.0.2.10: Permission denied (publickey).\r\n"
+MANY_KEYS = (
+    "Received disconnect from 192.0.2.10 port 22:2: Too many authentication failures\r\n"
+    "Disconnected from 192.0.2.10 port 22\r\n"
+)
+NO_ROUTE = "ssh: connect to host 192.0.2.10 port 22: No route to host\r\n"
+
+
+@pytest.fixture
+def deploy(fleet, hosts, capsys, monkeypatch):
+    """Return the command, for two machines that have just been installed."""
+    monkeypatch.setattr("proa.fleet.first_machine.inputs._own_source", lambda: {"version": b"0"})
+    for host in fleet.machines.values():
+        hosts.add(host, fleet.id, fleet.cloud_config.read_text())
+
+    def run(*options, status=0):
+        capsys.readouterr()
+        actual = main(["deploy", *options])
+        printed = "".join(capsys.readouterr())
+        assert actual == status, printed
+        return printed
+
+    return run
+
+
+def add_line(name, line="# changed"):
+    with directory.load().directory.joinpath(name).open("a") as file:
+        print(line, file=file)
+
+
+def test_a_dry_run_prints_what_the_next_run_sends(deploy, hosts):
+    add_line("cloud-config.yaml")
+    planned = [line.split() for line in deploy("--dry-run").splitlines() if "would get" in line]
+    assert not (hosts.home / SECOND / "etc/proa").exists()
+    sent = [line.split()[1:] for line in deploy().splitlines() if line.startswith("✓")]
+    assert [[name, *what] for name, _, _, *what in planned] == [[n, *what] for n, _, *what in sent]
+    assert "MACHINE_ALIAS=web-2" in (hosts.home / SECOND / "etc/proa/fleet/update.conf").read_text()
+    assert (hosts.home / f"{FIRST}{Directory.RECIPE}/recipe.toml").exists()
+    assert "Nothing has changed." in deploy()
+
+
+def test_a_file_that_was_changed_on_a_machine_is_noticed(deploy, hosts):
+    deploy()
+    (hosts.home / SECOND / "etc/proa/firewall/fleet").write_text("23\n")
+    assert "web-2  has the update settings" in deploy()
+
+
+def test_an_outdated_checkout_changes_nothing_unless_it_is_allowed_to(deploy, fleet, monkeypatch):
+    deploy()
+    behind = shutil.copytree(fleet.directory, fleet.directory.with_name("behind"))
+    add_line("recipe.toml")
+    assert "web-1  has the recipe" in deploy()
+    monkeypatch.chdir(behind)
+    assert "this directory lacks" in deploy(status=14)
+    assert "web-1  has the recipe" in deploy("--allow", "outdated")
+    monkeypatch.chdir(fleet.directory)
+    assert "this directory lacks" in deploy(status=14)
+
+
+def test_of_two_commands_at_once_one_undoes_its_change_and_stays_behind(deploy, hosts):
+    deploy()
+    before = directory.load().deployed
+    add_line("cloud-config.yaml")
+    count = hosts.home / FIRST / "etc/proa/fleet/deployed"
+    (hosts.home / SECOND / "meanwhile").write_text(f"echo {before + 1} > {count}")
+    assert "another command has just changed the fleet" in deploy(status=14)
+    assert (hosts.home / SECOND / "commands").read_text().endswith("proactl config revert\n")
+    assert directory.load().deployed == before
+
+
+def test_the_others_get_their_changes_while_the_first_machine_is_gone(deploy, hosts):
+    hosts.reject(f"core@{FIRST}", NO_ROUTE)
+    add_line("cloud-config.yaml")
+    printed = deploy(status=ErrorKind.UNREACHABLE.exit_status)
+    assert "web-2  has cloud-config.yaml" in printed and "web-1  was skipped" in printed
+
+
+def test_a_document_that_rejects_the_next_login_is_undone(deploy, hosts):
+    add_line("cloud-config.yaml")
+    root = hosts.home / SECOND
+    (root / "meanwhile").write_text(f"echo '{DENIED}' > {root}/core@{SECOND}")
+    assert "web-1" not in deploy(status=4).partition("it would lock you out")[2]
+    assert (root / "commands").read_text().endswith("proactl config revert\n")
+
+
+def test_a_machine_rejects_a_task_for_something_that_it_no_longer_has(deploy, fleet, tmp_path):
+    deploy()
+    archive = transfer.pack({"a": b""}, "new", tmp_path / "tar")
+    with connected([fleet.address("web-1")]) as (machine,):
+        before = machine.state()
+        for task in (
+            tasks.Configure(before.settings, replaces=None),
+            tasks.CountChange(9, replaces=before.deployed - 1),
+            tasks.TryCloudConfig(replaces="another"),
+            tasks.ReplaceDirectory(Directory.RECIPE, replaces="another"),
+        ):
+            with pytest.raises(UserError, match="has just changed") as raised:
+                machine.run(task, archive)
+            assert raised.value.kind is ErrorKind.WRONG_STATE
+        assert machine.state() == before
+
+
+def test_half_an_archive_changes_nothing(deploy, hosts, monkeypatch):
+    deploy()
+    recipe = hosts.home / f"{FIRST}{Directory.RECIPE}"
+    mark = (recipe / tasks.MARK).read_text()
+    line = tasks.dump(tasks.ReplaceDirectory(Directory.RECIPE, mark), 10_000)
+    monkeypatch.setenv("PROA_ROOT", str(hosts.home / FIRST))
+    answer = subprocess.check_output(["task", "1"], input=line + b"only this")
+    assert "incomplete" in json.loads(answer)["error"]
+    assert sorted(path.name for path in recipe.parent.iterdir()) == ["fleet", "source"]
+    assert (recipe / tasks.MARK).read_text() == mark
+
+
+def test_a_second_command_waits_for_a_reservation_and_says_for_whom(deploy, fleet):
+    waits = []
+    is_waiting = threading.Event()
+
+    def report(text):
+        waits.append(text)
+        is_waiting.set()
+
+    def second_command():
+        with other.reserved(tasks.ReserveApp("shop", "bob@desk"), report):
+            waits.append("got it")
+
+    with connected([fleet.address("web-1")] * 2) as (one, other):
+        thread = threading.Thread(target=second_command)
+        with one.reserved(tasks.ReserveApp("shop", "ann@laptop"), print):
+            thread.start()
+            assert is_waiting.wait(60) and "got it" not in waits
+        thread.join(60)
+    assert "ann@laptop" in waits[0] and waits[-1] == "got it"
+
+
+def test_the_program_for_earlier_releases_needs_only_python(hosts, tmp_path):
+    (tmp_path / "task.zip").write_bytes(earlier_releases.task_program())
+    command = [sys.executable, "-IS", tmp_path / "task.zip", str(tasks.VERSION)]
+    environment = {"PROA_ROOT": hosts.add(FIRST, "0123")}
+    answer = subprocess.check_output(command, input=tasks.dump(tasks.GetState()), env=environment)
+    assert tasks.decode(tasks.State, json.loads(answer)["result"]).fleet_id == "0123"
+    newer = subprocess.run([*command[:-1], str(tasks.VERSION + 1)], check=False)
+    assert newer.returncode == tasks.TOO_OLD
+
+
+@pytest.mark.parametrize("printed", [DENIED, MANY_KEYS])
+def test_a_repeated_installation_logs_in_as_core_when_root_is_rejected(hosts, tmp_path, printed):
+    hosts.add(FIRST)
+    hosts.reject(f"root@{FIRST}", printed)
+    assert candidate.log_in(f"root@{FIRST}", (), tmp_path).target == f"core@{FIRST}"
+    hosts.reject(f"core@{FIRST}", printed)
+    with pytest.raises(LoginRejected, match="root@"):
+        candidate.log_in(f"root@{FIRST}", (), tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("printed", "error"),
+    [
+        (NO_ROUTE, Unreachable),
+        ("ssh: connect to host 192.0.2.10 port 22: Permission denied\r\n", Unreachable),
+        ("Host key verification failed.\r\n", HostKeyRejected),
+    ],
+)
+def test_other_failures_are_not_about_the_user(hosts, tmp_path, printed, error):
+    hosts.add(FIRST)
+    hosts.reject(f"root@{FIRST}", printed)
+    with pytest.raises(Unreachable) as raised:
+        candidate.log_in(f"root@{FIRST}", (), tmp_path)
+    assert raised.type is error

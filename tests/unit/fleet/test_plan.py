@@ -1,0 +1,254 @@
+"""What `proa deploy` does for a directory and the states of its machines."""
+
+import hashlib
+from dataclasses import replace
+
+import pytest
+
+from proa.fleet import plan
+from proa.fleet.model import (
+    DeployApp,
+    Desired,
+    DesiredApp,
+    JoinKubernetes,
+    RecordRevision,
+    RunTask,
+    SendCloudConfig,
+    SendCopy,
+    SendDirectory,
+    SkipMachine,
+)
+from proa.wire import tasks
+from proa.wire.errors import ErrorKind, UserError
+from proa.wire.tasks import AppState, ClusterState, Directory, ServerState, Settings, State
+
+URL = "https://192.0.2.10:7762"
+DOCUMENT = b"#cloud-config\n"
+SHOP = DesiredApp(
+    name="shop", machines=("web-1", "web-2"), source_hash="b", known_revision=2, copy_mark="copy"
+)
+RUNNING = AppState(revision=2, source_hash="b", source_revision=2, user="ann@laptop")
+COLLEAGUES = AppState(revision=3, source_hash="c", source_revision=3, user="bob@desk")
+NODE = ClusterState(is_configured=True, joined_through=URL, kubernetes="1.34", is_node=True)
+
+
+def settings(name):
+    return Settings(
+        name=name,
+        is_first=name == "web-1",
+        generation=1,
+        server_url=URL,
+        update_url=f"{URL}/v1/update/",
+        certificate="certificate",
+        channel="stable",
+        open_ports=("80", "443"),
+    )
+
+
+def directory(count=2, **changes):
+    desired = Desired(
+        settings={f"web-{n}": settings(f"web-{n}") for n in range(1, count + 1)},
+        deployed=4,
+        cloud_config=DOCUMENT,
+        apps=(SHOP,),
+        marks={Directory.RECIPE: "recipe"},
+        proa_version="0.4.0",
+    )
+    return replace(desired, **changes)
+
+
+def machines(count=2, **changes):
+    """Return machines that have all of :func:`directory`."""
+    server = ServerState(marks={Directory.RECIPE: "recipe"}, copies={"shop": "copy"})
+    state = State(
+        memory=4 << 30,
+        deployed=4,
+        cloud_config=hashlib.sha256(DOCUMENT).hexdigest(),
+        apps={"shop": RUNNING},
+        server=server,
+    )
+    names = (f"web-{number}" for number in range(1, count + 1))
+    return {name: replace(state, **{"settings": settings(name), **changes}) for name in names}
+
+
+def steps(desired, states):
+    """Return the steps, except for the one that always makes sure that the server runs."""
+    unreachable = dict.fromkeys(desired.settings.keys() - states.keys(), "no route")
+    always = RunTask("web-1", "", tasks.StartServer())
+    return [step for step in plan.make(desired, states, unreachable).steps if step != always]
+
+
+def rejection(desired, states):
+    with pytest.raises(UserError) as raised:
+        steps(desired, states)
+    return raised.value
+
+
+def with_shop(**changes):
+    return directory(apps=(replace(SHOP, **changes),))
+
+
+def test_machines_that_have_everything_get_nothing():
+    assert steps(directory(), machines()) == []
+
+
+def test_the_first_machine_gets_a_cloud_config_last_and_each_step_names_what_it_replaces():
+    old = hashlib.sha256(DOCUMENT).hexdigest()
+    assert steps(directory(cloud_config=b"new"), machines()) == [
+        SendCloudConfig("web-2", b"new", replaces=old),
+        SendCloudConfig("web-1", b"new", replaces=old),
+    ]
+
+
+def test_a_machine_whose_settings_were_damaged_gets_them_again():
+    states = machines()
+    states["web-2"] = replace(states["web-2"], settings=None)
+    task = tasks.Configure(settings("web-2"), replaces=None)
+    assert steps(directory(), states) == [RunTask("web-2", "the update settings", task)]
+
+
+def test_a_changed_recipe_starts_the_autopilot_and_missing_keys_are_left_alone():
+    server = ServerState(
+        marks={Directory.RECIPE: "old", Directory.AUTOPILOT_KEYS: "keys"}, copies={"shop": "copy"}
+    )
+    assert steps(directory(), machines(server=server)) == [
+        SendDirectory("web-1", "the recipe", Directory.RECIPE, replaces="old"),
+        RunTask("web-1", "", tasks.StartAutopilot()),
+    ]
+
+
+def test_an_older_proa_changes_nothing():
+    states = machines(server=ServerState(proa_version="0.10.0"))
+    assert "upgrade Proa" in rejection(directory(cloud_config=b"new"), states).hint
+
+
+# --- Applications ---
+
+
+def test_changed_files_are_deployed_and_then_copied_for_the_autopilot():
+    assert steps(with_shop(source_hash="new", copy_mark="new"), machines()) == [
+        DeployApp("shop", {"web-1": 2, "web-2": 2}),
+        SendCopy("web-1", "shop"),
+    ]
+
+
+def test_unchanged_files_are_deployed_again_after_a_rollback_on_one_machine():
+    states = machines()
+    rolled_back = AppState(revision=1, source_hash="a", source_revision=1)
+    states["web-2"] = replace(states["web-2"], apps={"shop": rolled_back})
+    assert steps(directory(), states) == [DeployApp("shop", {"web-1": 2, "web-2": 1})]
+
+
+def test_a_revision_of_unknown_source_is_never_called_unchanged():
+    states = machines(apps={"shop": AppState(revision=7)})
+    assert steps(directory(), states) == [DeployApp("shop", {"web-1": 7, "web-2": 7})]
+
+
+def test_an_automatic_update_is_neither_undone_nor_a_conflict():
+    states = machines(apps={"shop": replace(RUNNING, revision=9)})
+    assert steps(directory(), states) == []
+    assert steps(with_shop(source_hash="new"), states)[0].replaces == {"web-1": 9, "web-2": 9}
+
+
+@pytest.mark.parametrize("source_hash", ["b", "edited here"])
+def test_an_outdated_checkout_does_not_undo_a_colleagues_application(source_hash):
+    states = machines(apps={"shop": COLLEAGUES})
+    error = rejection(with_shop(source_hash=source_hash), states)
+    assert error.kind is ErrorKind.WRONG_STATE
+    assert "bob@desk" in error.message and "shop, revision 3" in error.message
+    overwriting = replace(with_shop(source_hash=source_hash), may_overwrite=True)
+    assert steps(overwriting, states) == [DeployApp("shop", {"web-1": 3, "web-2": 3})]
+
+
+def test_a_checkout_that_has_the_colleagues_revision_deploys():
+    current = with_shop(source_hash="edited here", known_revision=3)
+    assert steps(current, machines(apps={"shop": COLLEAGUES}))[0].app == "shop"
+
+
+def test_an_interrupted_deployment_is_not_taken_for_a_colleagues():
+    states = machines(apps={"shop": COLLEAGUES})
+    assert steps(with_shop(source_hash="c"), states) == [RecordRevision("shop", 3)]
+    assert steps(with_shop(source_hash="d", unfinished_hash="c"), states)[0].app == "shop"
+
+
+def test_an_outdated_checkout_does_not_undo_a_colleagues_cloud_config():
+    states = machines()
+    states["web-2"] = replace(states["web-2"], deployed=5, cloud_config="the colleague's")
+    assert rejection(directory(), states).kind is ErrorKind.WRONG_STATE
+    assert steps(directory(may_overwrite=True), states)[0].machine == "web-2"
+
+
+def test_a_machine_that_was_off_catches_up():
+    states = machines()
+    older = AppState(revision=1, source_hash="a", source_revision=1)
+    states["web-2"] = replace(states["web-2"], deployed=1, cloud_config="", apps={"shop": older})
+    assert list(map(type, steps(directory(), states))) == [SendCloudConfig, DeployApp]
+
+
+def test_a_removed_application_does_not_come_back_by_itself():
+    states = machines(apps={"shop": AppState(was_removed=True)})
+    assert steps(directory(), states) == []
+    assert "removed it from web-1" in plan.make(directory(), states, {}).skipped[0]
+
+
+@pytest.mark.parametrize(("source_hash", "is_complete"), [("b", True), ("c", False), ("", False)])
+def test_a_skipped_application_counts_as_unchanged_only_if_it_is(source_hash, is_complete):
+    made = plan.make(with_shop(source_hash=source_hash, skip_reason="no secrets"), machines(), {})
+    assert (made.skipped, made.is_complete) == (("no secrets",), is_complete)
+
+
+def test_an_application_waits_until_all_its_machines_answer():
+    states = machines(1)
+    assert steps(with_shop(source_hash="new"), states) == [SkipMachine("web-2", "no route")]
+    made = plan.make(with_shop(source_hash="new"), states, {"web-2": "no route"})
+    assert "web-2 cannot be reached" in made.skipped[0]
+
+
+# --- Kubernetes ---
+
+
+def cluster(count, control_planes):
+    states = machines(count, cluster=NODE)
+    first = replace(NODE, control_planes=control_planes)
+    return {**states, "web-1": replace(states["web-1"], cluster=first)}
+
+
+GROW = RunTask("web-1", "the setting for three control planes", tasks.ResizeCluster(3))
+
+
+@pytest.mark.parametrize(
+    ("count", "control_planes", "expected"),
+    [(2, 1, []), (3, 1, [GROW]), (4, 1, [GROW]), (9, 1, [GROW]), (4, 3, []), (6, 5, [])],
+)
+def test_each_fleet_of_three_or_more_gets_three_control_planes(count, control_planes, expected):
+    desired = directory(count, kubernetes=("1.34",))
+    assert steps(desired, cluster(count, control_planes)) == expected
+
+
+def test_a_machine_whose_installation_has_failed_joins_before_the_cluster_grows():
+    states = cluster(3, 1)
+    states["web-3"] = replace(states["web-3"], cluster=ClusterState())
+    desired = directory(3, kubernetes=("1.34", "1.35"))
+    assert steps(desired, states) == [JoinKubernetes("web-3", "1.34", False), GROW]
+    del states["web-3"]
+    assert steps(desired, states) == [SkipMachine("web-3", "no route")]
+
+
+def test_a_cluster_starts_only_with_all_its_control_planes():
+    desired = directory(4, kubernetes=("1.34",))
+    assert "without web-3" in rejection(desired, machines(2)).message
+    assert "needs 4 GB" in rejection(desired, machines(3, memory=2 << 30)).message
+    joining = [step for step in steps(desired, machines(3)) if isinstance(step, JoinKubernetes)]
+    assert [step.machine for step in joining] == ["web-1", "web-2", "web-3"]
+
+
+def test_only_a_version_that_does_not_run_yet_can_be_replaced():
+    desired = directory(1, kubernetes=("1.35",), apps=())
+    assert '["1.34", "1.35"]' in rejection(desired, machines(1, cluster=NODE)).hint
+    waiting = machines(1, cluster=replace(NODE, is_node=False))
+    assert steps(desired, waiting) == [JoinKubernetes("web-1", "1.35", True)]
+
+
+def test_the_owners_own_cluster_is_left_alone():
+    states = machines(3, cluster=ClusterState(is_configured=True, control_planes=1))
+    assert steps(directory(3, kubernetes=("1.34",)), states) == []
