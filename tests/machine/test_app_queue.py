@@ -1,4 +1,4 @@
-"""A job that hangs can be ended, and the commands that were stopped meanwhile never run."""
+"""Commands take turns, a job that hangs can be ended, and stopped commands never run."""
 
 import json
 import os
@@ -6,12 +6,13 @@ import signal
 
 import pytest
 
-from proa.deploy import rolling
+from proa.deploy import tasks
 from support import apps, released
 
 pytestmark = [pytest.mark.machine, pytest.mark.slow]
 
 WEB = "web-1"
+OTHER = "web-2"
 HANGS = "echo half > /data/schema; sleep 100000"
 # A server that accepts connections and never answers.
 SILENT = "import socket, time; s = socket.create_server(('127.0.0.1', 5000)); time.sleep(600)"
@@ -19,7 +20,7 @@ SILENT = "import socket, time; s = socket.create_server(('127.0.0.1', 5000)); ti
 
 @pytest.fixture(scope="module")
 def machines(site, release):
-    with apps.running(site, release, [WEB]) as running:
+    with apps.running(site, release, [WEB, OTHER]) as running:
         yield running
 
 
@@ -123,7 +124,7 @@ def test_the_command_for_earlier_releases_ends_a_job(mig):
     write_job(mig, HANGS)
     with mig.start("deploy", "compose.yaml", "--job-timeout", "1h") as deployment:
         wait_for(deployment, "running migrate")
-        kill = rolling._KILL_HINT.format("mig").splitlines()[-1]
+        kill = tasks._KILL_HINT.format("mig").splitlines()[-1]
         mig.run(WEB, f"until {kill}; do sleep 1; done")
         wait_for(deployment, "migrate exited with status 137")
         wait_for(deployment, "back at revision 1")
@@ -152,3 +153,27 @@ def test_a_rollback_with_data_that_is_confirmed_beforehand_asks_nothing(mig):
     output = mig.proa("apps", "rollback", "mig", "--with-data", "--yes")
     assert "back at revision 1, with its data" in output and "gets its data from" not in output
     assert_is_as_before(mig)
+
+
+def test_two_deployments_in_opposite_orders_leave_one_content_under_each_number(machines, tmp_path):
+    copies = {version: apps.Workstation(machines, tmp_path / version) for version in "AB"}
+    for version, copy in copies.items():
+        copy.write({"web": apps.service(environment={"VERSION": version})}, name="both")
+    command = ("deploy", "compose.yaml", "--allow", "other-project")
+    with (
+        copies["A"].start(*command, WEB, OTHER) as one,
+        copies["B"].start(*command, OTHER, WEB) as two,
+    ):
+        output = one.communicate(timeout=600)[0] + two.communicate(timeout=600)[0]
+    assert (one.returncode, two.returncode) == (0, 0), output
+    assert "who has been changing both since" in output and output.count("revision 2 is good") == 2
+    show = "sudo proactl apps exec both web printenv VERSION"
+    assert machines.run(WEB, show) == machines.run(OTHER, show)
+
+
+def test_a_rollback_that_waits_for_a_deployment_does_not_undo_it(mig):
+    write_job(mig, "sleep 15")
+    with mig.start("deploy", "compose.yaml") as deployment:
+        wait_for(deployment, "running migrate")
+        assert "another change came first" in mig.proa("apps", "rollback", "mig", status=14)
+        wait_for(deployment, "is good")

@@ -30,7 +30,7 @@ DATA_MODULES = (
     "install/installation.py",
     "release/**/*.py",
     "server/**/*.py",
-    "ssh/*.py",
+    "ssh/transfer.py",
 )
 
 

@@ -90,7 +90,7 @@ def rollback(
     machines: Sequence[Machine], name: str, revision: int, listener: Listener
 ) -> list[Result]:
     """Roll back to a revision, or else to the one that the first machine had before."""
-    running = _revisions_now(machines, name)
+    running = _revisions_now(machines, name, listener)
 
     def roll_back_on(machine: Machine, earlier: Sequence[Result]) -> Result:
         number = earlier[0].outcome.revision if earlier else revision
@@ -106,7 +106,7 @@ def rollback_with_data(
     machines: Sequence[Machine], name: str, revision: int, listener: Dialog, *, asks: bool
 ) -> list[Result]:
     """Ask what each machine would lose, and go on only if all have a snapshot."""
-    running = _revisions_now(machines, name)
+    running = _revisions_now(machines, name, listener)
     task = Task(action=Action.ROLLBACK_WITH_DATA, name=name, revision=revision)
     questions = []
     for machine in machines:
@@ -129,7 +129,7 @@ def rollback_with_data(
 
 def remove(machines: Sequence[Machine], name: str, listener: Listener) -> list[Result]:
     """Remove an application from each machine."""
-    running = _revisions_now(machines, name)
+    running = _revisions_now(machines, name, listener)
     task = Task(action=Action.REMOVE, name=name)
     return [perform(m, replace(task, replaces=running[m.name]), listener) for m in machines]
 
@@ -149,12 +149,19 @@ def sync_revision(task: Task, answers: Sequence[Outcome]) -> Task:
     )
 
 
-def _revisions_now(machines: Sequence[Machine], name: str) -> dict[str, int]:
-    """Return the revision on each machine, without waiting for a change that runs there."""
+def _revisions_now(machines: Sequence[Machine], name: str, listener: Listener) -> dict[str, int]:
+    """Return the revision on each machine before any change that runs there now."""
     with ThreadPoolExecutor(8) as pool:
-        states = pool.map(lambda machine: machine.state(), machines)
-        pairs = zip(machines, states, strict=True)
-        return {m.name: state.apps.get(name, AppState()).revision for m, state in pairs}
+        pairs = zip(machines, pool.map(lambda machine: machine.state(), machines), strict=True)
+        running = {m.name: state.apps.get(name, AppState()).revision for m, state in pairs}
+    # Release 0.3.0 ignores `replaces`, and never drops a task that waits. So a harmless one waits.
+    for machine in filter(lambda machine: machine.is_earlier_release, machines):
+        (answer,) = tasks.inspect([machine], name, listener)
+        if answer.previous != running[machine.name]:
+            rejected = apps.outdated(name, running[machine.name], answer.previous)
+            message = f"{machine.name}: {apps.summary(rejected)}"
+            raise UserError(message, hint=rejected.hint, kind=ErrorKind.WRONG_STATE)
+    return running
 
 
 @contextlib.contextmanager

@@ -225,7 +225,7 @@ def _distinct(addresses: Sequence[Address]) -> list[Address]:
 
 def _test_machine(name: str) -> Address | None:
     """Return the machine of `proa up` with this name, if there is one."""
-    if not (paths.data_dir() / "machines" / name / "machine.json").exists():
+    if not paths.exists(paths.data_dir() / "machines" / name / "machine.json"):
         return None
     from proa.testbed import up
     from proa.testbed.guest import ssh_address

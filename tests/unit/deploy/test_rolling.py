@@ -32,6 +32,7 @@ class Machine:
     contents: dict = field(default_factory=dict)
     reservation: object = field(default_factory=threading.Lock)
     meanwhile: object = lambda: None
+    is_earlier_release: bool = False
 
     @property
     def facts(self):

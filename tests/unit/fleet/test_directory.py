@@ -74,9 +74,9 @@ def test_only_the_files_that_builds_need_are_sent(fleet):
     sent = inputs.collect(fleet.directory).directories
     assert sent[Directory.RECIPE].keys() == {"autopilot.toml", "recipe.toml", "base.toml"}
     assert sent[Directory.ENVIRONMENT] == {"environment": b"A='b `c`'\n"}
-    assert not any(name.startswith("src/proa/lab/") for name in sent["source"])
+    assert not any(name.startswith("src/proa/lab/") for name in sent[Directory.SOURCE])
     assert {f"src/proa/{file.relative_to(paths.PACKAGE)}" for file in code.of_server()} <= {
-        *sent["source"]
+        *sent[Directory.SOURCE]
     }
 
 
