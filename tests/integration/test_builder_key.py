@@ -8,9 +8,9 @@ import pytest
 from tuf.api.exceptions import UnsignedMetadataError
 
 from proa.cli.signing import revoke_builder
-from proa.factory.remote.mirror import Mirror
 from proa.factory.signing import keys, repository, retention, storage
 from proa.factory.signing.accept import Publisher
+from proa.release.transfer.mirror import Mirror
 from proa.wire.errors import ErrorKind, UserError
 from support import hosts, thief
 from support.hosts import Host

@@ -12,9 +12,9 @@ from datetime import UTC, datetime
 import httpx
 import pytest
 
-from proa.factory.remote import mirror, transfer
 from proa.factory.signing import parts
 from proa.factory.signing.accept import Publisher
+from proa.release.transfer import mirror, transport
 from proa.wire.errors import UserError
 from proa.wire.publication import Draft
 from support import hosts, payload_releases, released
@@ -143,7 +143,7 @@ def test_the_releases_of_the_lab_never_reach_the_server(office):
 
 def test_an_interrupted_upload_continues_within_a_file(office, monkeypatch):
     alice, server = office
-    monkeypatch.setattr(transfer, "PAUSES", (0, 0))
+    monkeypatch.setattr(transport, "PAUSES", (0, 0))
     release = alice.release("1.0.0", size=4_000_000)
     with contextlib.closing(Relay(alice.variables["PROA_SERVER"])) as relay:
         alice.variables["PROA_SERVER"], relay.limit = relay.url, 11_000_000

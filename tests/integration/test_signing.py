@@ -16,7 +16,7 @@ import httpx
 import pytest
 
 from proa.client.http import Client
-from proa.factory.remote import transfer
+from proa.release.transfer import transport
 from proa.server.releases import publications
 from proa.server.repository import metadata, uploads
 from proa.wire import changelogs, manifest
@@ -240,7 +240,7 @@ def test_the_owner_declines_or_agrees_on_a_terminal(office):
 @pytest.mark.slow
 def test_an_interrupted_submission_continues_and_repairs_damaged_files(office, monkeypatch):
     builder = office.builder
-    monkeypatch.setattr(transfer, "PAUSES", (0, 0))
+    monkeypatch.setattr(transport, "PAUSES", (0, 0))
     with contextlib.closing(Relay(builder.variables["PROA_SERVER"])) as relay:
         builder.variables["PROA_SERVER"], relay.limit = relay.url, 11_000_000
         assert submit(builder, "1.1.0", size=4_000_000).status == 16

@@ -24,7 +24,6 @@ DATA_MODULES = (
     "cli/serving/backup.py",
     "deploy/*.py",
     "factory/publish.py",
-    "factory/remote/*.py",
     "factory/signing/*.py",
     "fleet/**/*.py",
     "install/installation.py",

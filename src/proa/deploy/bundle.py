@@ -92,14 +92,14 @@ def _entries(
     reference: Reference, others: dict[Path, os.stat_result], project: Project
 ) -> dict[Path, os.stat_result]:
     """Return the files of a reference. It stops at once when they exceed the limits."""
-    found = {}
+    entries = {}
     size = sum(status.st_size for status in others.values())
     for path, status in _walk(reference):
         if stat.S_ISREG(status.st_mode) and not os.access(path, os.R_OK):
             raise PermissionError(13, "Permission denied", str(path))
         size += 0 if path in others else status.st_size
-        found[path] = status
-        if size > MAX_BYTES or len(found) + len(others) > MAX_FILES:
+        entries[path] = status
+        if size > MAX_BYTES or len(entries) + len(others) > MAX_FILES:
             is_context = reference.dockerfile is not None
             raise UserError(
                 f"with {_shown(reference.path, project)}, the application has more than"
@@ -109,7 +109,7 @@ def _entries(
                 else "move that data away, or copy it with rsync and mount it by its absolute path",
                 kind=ErrorKind.USAGE,
             )
-    return found
+    return entries
 
 
 def _walk(reference: Reference) -> Iterator[tuple[Path, os.stat_result]]:

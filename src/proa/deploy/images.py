@@ -69,8 +69,8 @@ def _copy(source: Machine, target: Machine, references: Sequence[str]) -> None:
     save = source.command([*shell, f"docker save {shlex.join(missing)} | zstd -q -T0"])
     load = target.command([*shell, "zstd -q -d | docker load --quiet"])
     with subprocess.Popen(save, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as saving:
-        done = subprocess.run(load, stdin=saving.stdout, capture_output=True, check=False)
+        result = subprocess.run(load, stdin=saving.stdout, capture_output=True, check=False)
         saving.kill()
-    if done.returncode != 0:
-        reason = target.error(done.returncode, done.stderr).message
+    if result.returncode != 0:
+        reason = target.error(result.returncode, result.stderr).message
         raise UserError(f"cannot copy the images from {source.name}: {reason}")

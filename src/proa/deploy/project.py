@@ -86,14 +86,16 @@ def load(
     documents = [reader.read(file, files[0].parent) for file in files]
     names = [reader.text(document.get("name")) for document in reversed(documents)]
     from_directory = re.sub(r"[^a-z0-9_-]", "", files[0].parent.name.lower()).lstrip("_-")
-    chosen = next(filter(None, (name, reader.values.get("COMPOSE_PROJECT_NAME"), *names)), None)
+    explicit_name = next(
+        filter(None, (name, reader.values.get("COMPOSE_PROJECT_NAME"), *names)), None
+    )
     x_proa: dict[str, Any] = {}
     for document in documents:
         x_proa |= _mapping(document.get("x-proa"))
     if isinstance(x_proa.get("backup"), str):  # its credentials come from this computer
         x_proa["backup"] = reader.text(x_proa["backup"])
     return Project(
-        name=check_name(chosen or from_directory),
+        name=check_name(explicit_name or from_directory),
         files=tuple(files),
         references=tuple(dict.fromkeys(reader.references)),
         variables={key: allowed[key] for key in sorted(reader.used & allowed.keys())},

@@ -32,10 +32,10 @@ class Reachability:
 def resolve(name: str) -> set[str]:
     """Return the addresses of a name, or none."""
     try:
-        found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
+        entries = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
         return set()
-    return {str(entry[4][0]) for entry in found}
+    return {str(entry[4][0]) for entry in entries}
 
 
 def check(url: str, machines: Mapping[str, Sequence[str]]) -> Reachability:
@@ -44,17 +44,17 @@ def check(url: str, machines: Mapping[str, Sequence[str]]) -> Reachability:
     ``machines`` has the addresses of each machine by name, the one that ssh uses first.
     """
     scheme, _, name = url.partition("://")
-    found = resolve(name)
+    in_dns = resolve(name)
     own = {address for addresses in machines.values() for address in addresses}
-    if not found & own:
-        leads = f"leads to {', '.join(sorted(found))}" if found else "is not in DNS yet"
+    if not in_dns & own:
+        leads = f"leads to {', '.join(sorted(in_dns))}" if in_dns else "is not in DNS yet"
         return Reachability(url, False, f"{name} {leads}", records(name, machines.values()))
     deadline = time.monotonic() + _CERTIFICATE_SECONDS
     for machine, addresses in machines.items():
-        named = [address for address in dict.fromkeys(addresses) if address in found]
+        named = [address for address in dict.fromkeys(addresses) if address in in_dns]
         error = _request_until(deadline, scheme, name, named) if named else None
         if error is not None:
-            problem = _explain(error, scheme, name, strangers=found - own)
+            problem = _explain(error, scheme, name, strangers=in_dns - own)
             return Reachability(
                 url, False, f"{machine}: {problem}" if len(machines) > 1 else problem
             )
@@ -67,9 +67,9 @@ def records(name: str, machines: Collection[Sequence[str]]) -> tuple[str, ...]:
     for addresses in machines:
         parsed = [ipaddress.ip_address(address.partition("%")[0]) for address in addresses]
         usable = [address for address in parsed if not address.is_loopback]
-        chosen = [address for address in usable if address.is_global] or usable[:1]
+        published = [address for address in usable if address.is_global] or usable[:1]
         for version, kind in ((4, "A"), (6, "AAAA")):
-            of_version = [address for address in chosen if address.version == version]
+            of_version = [address for address in published if address.version == version]
             lines += [f"{name}. {kind} {address}" for address in of_version[:1]]
     return tuple(dict.fromkeys(lines))
 

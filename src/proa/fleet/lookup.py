@@ -33,17 +33,17 @@ def locate(server: Server, address: Address, note: Report) -> Address:
     """Add the hosts that the server knows for a machine. Other names are left to ssh."""
     name = address.destination.rpartition("@")[2]
     wanted = address.machine_id or name
-    found = [
+    matching = [
         machine
         for machine in _listed(server, query=wanted)
         if wanted in (machine.id, machine.alias)
     ]
-    trusted = list(filter(_is_trusted, found))
+    trusted = list(filter(_is_trusted, matching))
     if not trusted and address.machine_id:
         hint = "`proa machines` lists them; name those that you mean"
         raise UserError(f"{name} is no longer an approved machine", hint=hint)
     if not trusted:
-        if found:  # anybody can invent such a machine, so this must not stop a deployment
+        if matching:  # anybody can invent such a machine, so this must not stop a deployment
             note(f"{name} or its key is not approved, so the address that it reports is not used")
         return address
     # A machine that was installed again leaves a missing one with the same name.
@@ -59,17 +59,17 @@ def select(
 ) -> list[Address]:
     """Return the running machines of a group or with labels, in the order of their names."""
     listed = _listed(server, group=selector.group, labels=selector.labels)
-    chosen = _usable([machine for machine in listed if _matches(machine, selector)], note)
-    if not chosen:
+    usable = _usable([machine for machine in listed if _matches(machine, selector)], note)
+    if not usable:
         raise UserError(
             f"no approved machine with {selector} is running",
             hint="`proa machines` lists the machines",
             kind=ErrorKind.NOT_FOUND,
         )
-    aliases = Counter(machine.alias.lower() for machine in chosen)
-    sources = Counter(machine.ip for machine in chosen)
+    aliases = Counter(machine.alias.lower() for machine in usable)
+    sources = Counter(machine.ip for machine in usable)
     addresses = []
-    for machine in chosen:
+    for machine in usable:
         name = _name(machine) if aliases[machine.alias.lower()] == 1 else machine.id
         address = Address(name, name, tuple(options), server=selector.server, selector=selector)
         is_behind_gateway = sources[machine.ip] > 1
@@ -119,8 +119,8 @@ def _with_hosts(
     own = server.call(workload.present_health, machine.id).addresses
     if machine.address != machine.ip:  # after a reboot, only the primary one is known at first
         own.append(machine.address)
-    found = hosts(own, machine.ip, is_behind_gateway=is_behind_gateway)
-    return replace(address, hosts=found, machine_id=machine.id)
+    candidates = hosts(own, machine.ip, is_behind_gateway=is_behind_gateway)
+    return replace(address, hosts=candidates, machine_id=machine.id)
 
 
 def _listed(

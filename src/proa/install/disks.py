@@ -56,8 +56,8 @@ class Layout:
     @property
     def targets(self) -> tuple[Disk, ...]:
         """The disks that are erased. If there are two, Proa is mirrored."""
-        chosen = (disk for disk in self.disks if disk.name == self.mirror)
-        return (*self.system, *(disk for disk in chosen if disk not in self.system))
+        mirrors = (disk for disk in self.disks if disk.name == self.mirror)
+        return (*self.system, *(disk for disk in mirrors if disk not in self.system))
 
     @property
     def others(self) -> tuple[Disk, ...]:

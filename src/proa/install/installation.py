@@ -203,11 +203,11 @@ def find_release(repo: Path, version: str | None, directory: Path) -> Release:
     published = [entry.version for entry in repository.list_versions(repo) if not entry.withdrawn]
     if not published:
         raise UserError(f"{repo} has no releases", hint="publish one with `proa publish`")
-    chosen = version or published[-1]
-    files = repository.find_release(repo, chosen, directory)
+    selected_version = version or published[-1]
+    files = repository.find_release(repo, selected_version, directory)
     if manifest.BOOT not in manifest.load((files / manifest.MANIFEST).read_bytes()).files:
-        raise UserError(f"{chosen} is too old", hint="build and publish a new version")
-    return Release(chosen, files, repo)
+        raise UserError(f"{selected_version} is too old", hint="build and publish a new version")
+    return Release(selected_version, files, repo)
 
 
 def choose_variant(available: Sequence[str], target: Architecture, *, is_physical: bool) -> str:

@@ -288,8 +288,10 @@ def install(
 
     With a ``recovery_key``, the disks are encrypted.
     """
-    found = disks.parse(new.run("udevadm settle; sh -s", stdin=disks.SCRIPT.encode(), seconds=300))
-    names = disks.identify(server.layout, found)
+    present = disks.parse(
+        new.run("udevadm settle; sh -s", stdin=disks.SCRIPT.encode(), seconds=300)
+    )
+    names = disks.identify(server.layout, present)
     if not names:
         _give_up(new, server, f"cannot identify the disks of {server.hostname}")
     check_drivers(new, server, release, names)

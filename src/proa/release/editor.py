@@ -8,13 +8,13 @@ from datetime import UTC, datetime
 
 from tuf.api.metadata import Targets
 
-from proa.factory.remote.mirror import retrying
 from proa.factory.signing import storage
 from proa.factory.signing.keys import roots
 from proa.factory.signing.signer import next_metadata, sign_all
 from proa.factory.signing.storage import State
 from proa.progress import Progress, ignore
 from proa.release.keys import Keys
+from proa.release.transfer.mirror import retrying
 from proa.release.workspace import Workspace, directory_of
 
 Edit = Callable[[Targets, State], None]

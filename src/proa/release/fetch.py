@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from proa.factory.remote import fetch as download
-from proa.factory.remote.fetch import Fetched
 from proa.progress import SILENT, Progress
 from proa.release.keys import Keys
 from proa.release.repository import Repository
+from proa.release.transfer import fetch as download
+from proa.release.transfer.fetch import Fetched
 
 
 def fetch(

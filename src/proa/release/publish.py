@@ -11,7 +11,6 @@ from pathlib import Path
 from proa import paths
 from proa.factory import cache
 from proa.factory.publish import Route
-from proa.factory.remote.mirror import Pushed, retrying
 from proa.factory.signing import repository as signed_repository
 from proa.factory.signing.repository import Published
 from proa.progress import SILENT, Progress, Report
@@ -20,6 +19,7 @@ from proa.release.keys import BACK_LIFETIME, Keys
 from proa.release.part import SYSTEM, Part, parts_of
 from proa.release.payloads import PayloadMaker, PayloadOptions
 from proa.release.repository import Repository
+from proa.release.transfer.mirror import Pushed, retrying
 from proa.wire.back import WayBack
 from proa.wire.manifest import VARIANTS
 

@@ -20,15 +20,15 @@ from proa import paths
 from proa.client.http import Client
 from proa.client.server import LocalServer, Server, choose_database
 from proa.factory import cache
-from proa.factory.remote import mirror
-from proa.factory.remote.directory import DirectoryLink
-from proa.factory.remote.mirror import Mirror
-from proa.factory.remote.transfer import Link, Transport
 from proa.factory.signing import repository as signed_repository
 from proa.factory.signing import storage, sweep
 from proa.factory.signing.accept import Publisher
 from proa.factory.signing.signer import DEFAULT_LIFETIMES
 from proa.release.keys import Keys
+from proa.release.transfer import mirror
+from proa.release.transfer.directory import DirectoryLink
+from proa.release.transfer.mirror import Mirror
+from proa.release.transfer.transport import Link, Transport
 from proa.release.workspace import InPlace, Workspace
 from proa.server import context
 from proa.server.context import RequestContext

@@ -10,7 +10,6 @@ from datetime import UTC, datetime, timedelta
 
 from tuf.api.metadata import Targets
 
-from proa.factory.remote.mirror import retrying
 from proa.factory.signing import repository as signed_repository
 from proa.factory.signing import targets
 from proa.progress import SILENT, Progress, ignore
@@ -18,6 +17,7 @@ from proa.release import warnings
 from proa.release.keys import BACK_LIFETIME, Keys
 from proa.release.part import SYSTEM
 from proa.release.repository import Repository
+from proa.release.transfer.mirror import retrying
 from proa.wire import offers
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import CHANNEL_NAME

@@ -12,11 +12,11 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
-from proa.factory.remote import fetch
-from proa.factory.remote.mirror import Mirror
 from proa.factory.signing import keys, retention
 from proa.factory.signing.targets import OPTIONAL_FILES
 from proa.release.part import SYSTEM
+from proa.release.transfer import fetch
+from proa.release.transfer.mirror import Mirror
 from proa.server.releases import review
 from proa.server.releases.publications import Submission
 from proa.server.releases.review import Review

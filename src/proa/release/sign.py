@@ -10,7 +10,6 @@ from enum import Enum, auto
 from typing import Protocol
 
 from proa.client.server import Server
-from proa.factory.remote.mirror import Mirror, retrying
 from proa.factory.signing import candidates
 from proa.progress import SILENT, Progress, Step
 from proa.release import prune, warnings
@@ -20,6 +19,7 @@ from proa.release.part import SYSTEM
 from proa.release.prune import PruneResult
 from proa.release.repository import Repository, ServedRepository
 from proa.release.review import ReviewedRelease, review_release
+from proa.release.transfer.mirror import Mirror, retrying
 from proa.release.workspace import directory_of
 from proa.server.releases import publications, release_list
 from proa.server.releases.publications import Submission

@@ -9,7 +9,6 @@ from pathlib import Path
 
 from proa.client.server import Server
 from proa.factory import cache
-from proa.factory.remote.mirror import ROUNDS, upload_all, upload_error
 from proa.factory.signing import candidates
 from proa.progress import SILENT, Progress
 from proa.release import payloads, warnings
@@ -17,6 +16,7 @@ from proa.release.keys import Keys
 from proa.release.part import Part, parts_of
 from proa.release.payloads import PayloadMaker, PayloadOptions
 from proa.release.repository import Repository, ServedRepository
+from proa.release.transfer.mirror import ROUNDS, upload_all, upload_error
 from proa.server.model import Rules
 from proa.server.releases import publications
 from proa.server.releases.publications import Submitted

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from proa.factory import previous_release, publish
-from proa.factory.remote.mirror import Pushed
 from proa.progress import Report
 from proa.release.repository import Repository
+from proa.release.transfer.mirror import Pushed
 from proa.release.workspace import Workspace
 from proa.server.repository import listing
 from proa.wire.errors import ErrorKind, UserError

@@ -12,14 +12,14 @@ from pathlib import Path
 from typing import Protocol
 
 from proa.factory import publish
-from proa.factory.remote.directory import DirectoryLink
-from proa.factory.remote.mirror import Pushed, prefix
 from proa.factory.signing import builder, sweep
 from proa.progress import Report
+from proa.release.transfer.directory import DirectoryLink
+from proa.release.transfer.mirror import Pushed, prefix
 
 
 class Workspace(Protocol):
-    """A :class:`proa.factory.remote.mirror.Mirror`, or an :class:`InPlace`."""
+    """A :class:`proa.release.transfer.mirror.Mirror`, or an :class:`InPlace`."""
 
     @property
     def directory(self) -> Path:

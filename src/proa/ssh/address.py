@@ -63,10 +63,10 @@ class Address:
 def ssh_settings(destination: str, options: Sequence[str]) -> dict[str, str]:
     """Return the settings that ssh would use. It does not connect."""
     command = ["ssh", "-G", *options, "--", destination]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
-    if done.returncode != 0 or destination.startswith("-"):
-        reason = done.stderr.strip().partition("\n")[0]
+    result = subprocess.run(command, capture_output=True, text=True, check=False)
+    if result.returncode != 0 or destination.startswith("-"):
+        reason = result.stderr.strip().partition("\n")[0]
         raise UserError(f"ssh rejects {destination!r}: {reason}", kind=ErrorKind.USAGE)
     return {
-        key: value for key, _, value in (line.partition(" ") for line in done.stdout.splitlines())
+        key: value for key, _, value in (line.partition(" ") for line in result.stdout.splitlines())
     }

@@ -50,10 +50,10 @@ class Connection:
         command = ["ssh", *master, *self.options, self.target]
         # The connection remains in the background, so its output must not be a pipe.
         with (self._socket.parent / "ssh.log").open("w+b") as log:
-            done = subprocess.run(command, stderr=log, stdout=log, check=False)
+            result = subprocess.run(command, stderr=log, stdout=log, check=False)
             log.seek(0)
             printed = log.read().decode(errors="replace").replace("\r", "")
-        if done.returncode != 0:
+        if result.returncode != 0:
             # The reason is not always on the last line.
             reason = "; ".join(printed.split("\n")[-3:]).strip("; ")
             raise errors.of_login(printed)(f"cannot log in to {self.target}: {reason}")
@@ -72,17 +72,17 @@ class Connection:
         """Run a shell command and return its output, or raise :class:`UserError`."""
         ssh = self.command(command)
         try:
-            done = subprocess.run(
+            result = subprocess.run(
                 ssh, input=stdin, capture_output=True, timeout=seconds, check=False
             )
         except subprocess.TimeoutExpired:
             raise Unreachable(f"{self.target} did not answer for {seconds:.0f} s") from None
-        output = done.stdout.decode(errors="replace").strip()
-        if done.returncode == 255:
+        output = result.stdout.decode(errors="replace").strip()
+        if result.returncode == 255:
             raise Unreachable(f"the connection to {self.target} was lost")
-        if done.returncode != 0:
+        if result.returncode != 0:
             # Proa's programs print hints on indented lines.
-            text = done.stderr.decode(errors="replace").strip() or output
+            text = result.stderr.decode(errors="replace").strip() or output
             lines = [line for line in text.splitlines() if not line.startswith(" ")]
             raise UserError(f"{self.target}: {lines[-1] if lines else 'a command failed'}")
         return output
@@ -123,11 +123,11 @@ class Connection:
 
     def _forward(self, direction: str, ports: str) -> None:
         command = ["ssh", "-S", str(self._socket), "-O", "forward", direction, ports]
-        done = subprocess.run(
+        result = subprocess.run(
             [*command, *self.options, self.target], capture_output=True, text=True, check=False
         )
-        if done.returncode != 0:
-            raise UserError(f"cannot forward a port to {self.target}: {done.stderr.strip()}")
+        if result.returncode != 0:
+            raise UserError(f"cannot forward a port to {self.target}: {result.stderr.strip()}")
 
     def command(self, command: str, *, terminal: bool = False) -> list[str]:
         """Return the ssh command that runs a shell command over the open connection."""

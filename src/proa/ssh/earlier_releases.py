@@ -33,9 +33,9 @@ def send_task_program(
     digest = hashlib.sha256(task_program()).hexdigest()
     path = f"/run/proa-task-{digest[:16]}.zip"
     save = command(["sh", "-c", _SAVE, "-", digest, path])
-    done = subprocess.run(save, input=task_program(), capture_output=True, check=False)
-    if done.returncode != 0:
-        raise error(done.returncode, done.stderr)
+    result = subprocess.run(save, input=task_program(), capture_output=True, check=False)
+    if result.returncode != 0:
+        raise error(result.returncode, result.stderr)
     return ("/usr/bin/python3", "-IS", path)
 
 

@@ -103,10 +103,10 @@ class Machine:
     def output(self, words: Sequence[str]) -> str:
         """Run a program and return its output, or raise :class:`UserError`."""
         command = self.command(words)
-        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
-        if done.returncode != 0:
-            raise self.error(done.returncode, done.stderr)
-        return done.stdout.decode(errors="replace")
+        result = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, check=False)
+        if result.returncode != 0:
+            raise self.error(result.returncode, result.stderr)
+        return result.stdout.decode(errors="replace")
 
     @functools.cached_property
     def facts(self) -> tasks.State:

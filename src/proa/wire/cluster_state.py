@@ -163,8 +163,10 @@ def _machine(value: object) -> Machine:
 
 def _service(value: object) -> Service:
     match value:
-        case {"name": name, "healthy": healthy, "instances": found}:
-            return Service(_text(name), _number(healthy), _list(found, _instance, MAX_INSTANCES))
+        case {"name": name, "healthy": healthy, "instances": instances}:
+            return Service(
+                _text(name), _number(healthy), _list(instances, _instance, MAX_INSTANCES)
+            )
     raise InvalidReport("a service is invalid")
 
 

@@ -264,7 +264,7 @@ def test_a_change_of_the_code_on_the_machine_starts_a_release(week, tmp_path, mo
     package = tmp_path / "src/proa"
     shutil.copytree(paths.PACKAGE, package)
     monkeypatch.setattr(paths, "PACKAGE", package)
-    for name in ("cli/start/deploy.py", "factory/remote/fetch.py", "server/model.py"):
+    for name in ("cli/start/deploy.py", "release/transfer/fetch.py", "server/model.py"):
         (package / name).write_text('"""Another help text."""')
     assert week.run() == []
     (package / "machine/new.py").touch()

@@ -52,16 +52,16 @@ class Inputs:
 
 def collect(directory: Path) -> Inputs:
     """Return the inputs, or raise :class:`UserError` if the first machine would reject them."""
-    chosen = settings.load(directory / settings.FILE)
-    machine.check(chosen.test)
-    plan = recipe.load(chosen.recipe)
+    autopilot = settings.load(directory / settings.FILE)
+    machine.check(autopilot.test)
+    plan = recipe.load(autopilot.recipe)
     if not plan.update_server:
         raise UserError(
-            f"{chosen.recipe} does not include the update server",
+            f"{autopilot.recipe} does not include the update server",
             hint="add update_server = true below [os]; with your own server, use --config",
             kind=ErrorKind.USAGE,
         )
-    used = [directory / settings.FILE, *_named_files(chosen)]
+    used = [directory / settings.FILE, *_named_files(autopilot)]
     used += [source for source in plan.sources if source != recipe.DEFAULT]
     for file in plan.source_files(plan.extensions):
         used += filter(None, map(file.local_file, ARCHITECTURES.values()))
@@ -79,7 +79,7 @@ def collect(directory: Path) -> Inputs:
         else:
             files[name] = path.resolve()
     directories[Directory.RECIPE] = files
-    return Inputs(chosen, plan, _relative(chosen.recipe, directory), directories)
+    return Inputs(autopilot, plan, _relative(autopilot.recipe, directory), directories)
 
 
 def _environment(file: Path) -> dict[str, str]:
@@ -90,13 +90,13 @@ def _environment(file: Path) -> dict[str, str]:
     return values
 
 
-def _named_files(chosen: Settings) -> Iterator[Path]:
-    yield from filter(None, (chosen.test.config, chosen.test.files))
-    if chosen.tracker.startswith("/"):
-        yield Path(chosen.tracker)
-    for app in chosen.test.apps:
-        found = project.load([app.file, *app.overrides], name=app.name, profiles=app.profiles)
-        yield from (reference.path for reference in found.references)
+def _named_files(autopilot: Settings) -> Iterator[Path]:
+    yield from filter(None, (autopilot.test.config, autopilot.test.files))
+    if autopilot.tracker.startswith("/"):
+        yield Path(autopilot.tracker)
+    for app in autopilot.test.apps:
+        app_project = project.load([app.file, *app.overrides], name=app.name, profiles=app.profiles)
+        yield from (reference.path for reference in app_project.references)
 
 
 def _relative(path: Path, directory: Path) -> str:

@@ -19,7 +19,6 @@ from tuf.api.metadata import Targets
 from proa import paths
 from proa.factory import atomic
 from proa.factory import publish as published
-from proa.factory.remote.directory import DirectoryLink
 from proa.factory.signing import keys, review
 from proa.factory.signing import repository as signed
 from proa.factory.signing.builder import adopt_roots
@@ -36,6 +35,7 @@ from proa.release.payloads import PayloadOptions
 from proa.release.publish import PublishOptions, publish
 from proa.release.repository import DirectoryRepository
 from proa.release.resign import resign
+from proa.release.transfer.directory import DirectoryLink
 from proa.release.workspace import InPlace
 from proa.server import context
 from proa.server.accounts import users
@@ -74,8 +74,8 @@ class NewServer:
         """Build on ``remote`` and sign here, unless an earlier run has done so."""
         if self.fleet.server is None:
             signing.create(self.fleet, self.keys)
-        done = self._work / "inputs"
-        if paths.exists(done) and done.read_text() == self._fingerprint(variants):
+        prepared_for = self._work / "inputs"
+        if paths.exists(prepared_for) and prepared_for.read_text() == self._fingerprint(variants):
             signed.refresh(self.repository, self.fleet.keys / "online", datetime.now(UTC))
             return
         self.discard()
@@ -88,7 +88,7 @@ class NewServer:
         self._ship(version)
         shutil.rmtree(release)
         (self._work / "mark").write_text(secrets.token_hex())
-        atomic.write(done, self._fingerprint(variants).encode())
+        atomic.write(prepared_for, self._fingerprint(variants).encode())
 
     def send(self, machine: Machine, name: str, state: State) -> None:
         """Give the data to a machine, unless it has got it from an earlier run."""

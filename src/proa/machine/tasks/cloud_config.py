@@ -40,11 +40,11 @@ def try_document(system: System, task: TryCloudConfig, upload: Upload) -> str:
         upload.copy_to(document)
         document.seek(0)
         check_replaces("the cloud-config", digest(system), task.replaces)
-        done = subprocess.run([*_TRY, _PROGRAM], stdin=document, capture_output=True, check=False)
-    if done.returncode != 0:
-        reason = done.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        result = subprocess.run([*_TRY, _PROGRAM], stdin=document, capture_output=True, check=False)
+    if result.returncode != 0:
+        reason = result.stderr.decode(errors="replace").strip().rpartition("\n")[2]
         raise UserError(f"cannot try the cloud-config: {reason}")
-    outcome = json.loads(done.stdout.splitlines()[-1])
+    outcome = json.loads(result.stdout.splitlines()[-1])
     return "" if outcome["good"] else outcome["reason"] or "the machine is no longer healthy"
 
 

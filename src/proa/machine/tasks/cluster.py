@@ -36,9 +36,9 @@ def read(system: System, *, is_first: bool) -> ClusterState:
 
 
 def _control_planes(system: System) -> int:
-    done = system.run(["proactl", "kubernetes", "status", "--json"], 60)
+    result = system.run(["proactl", "kubernetes", "status", "--json"], 60)
     try:
-        return int(json.loads(done.output)["size"])
+        return int(json.loads(result.output)["size"])
     except (ValueError, KeyError):
         return 0  # Kubernetes does not answer
 
@@ -54,10 +54,10 @@ def join(system: System, task: JoinCluster) -> None:
     # Existing settings of Kubernetes may have the owner's networks.
     applied = cluster if system.text(KUBERNETES_CONF) else both
     system.files.replace(system.path(_DOCUMENT), _document({"proa": applied}), 0o600)
-    done = system.run(["proactl", "config", "apply", _DOCUMENT], _APPLY_SECONDS)
+    result = system.run(["proactl", "config", "apply", _DOCUMENT], _APPLY_SECONDS)
     system.files.remove(system.path(_DOCUMENT))
-    if done.code != 0:
-        raise UserError(f"cannot join the cluster: {done.output.strip()}")
+    if result.code != 0:
+        raise UserError(f"cannot join the cluster: {result.output.strip()}")
     if task.replaces_version:  # a cloud-config only sets the first one
         system.files.replace(system.path(KUBERNETES_EXTENSION), f"{extension(task.kubernetes)}\n")
         system.output("systemctl", "restart", "--no-block", EXTENSIONS_SERVICE)

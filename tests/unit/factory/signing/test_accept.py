@@ -7,10 +7,10 @@ from datetime import UTC, datetime, timedelta
 import pytest
 from tuf.api.metadata import TargetFile
 
-from proa.factory.remote import transfer
 from proa.factory.signing import keys, repository, storage
 from proa.factory.signing.accept import Publisher
 from proa.factory.signing.targets import verify_release
+from proa.release.transfer import transport
 from proa.server.repository import uploads
 from proa.wire.errors import UserError
 from proa.wire.publication import MAX_CHUNK, Draft
@@ -143,5 +143,5 @@ def test_uploads_are_deleted_after_a_day(tmp_path):
 def test_chunks_fit_the_time_that_the_server_gives_a_request(bytes_per_second):
     size = 32 << 10
     for _ in range(10):
-        size = transfer.next_chunk(size, size / bytes_per_second)
+        size = transport.next_chunk(size, size / bytes_per_second)
     assert size == min(4 * bytes_per_second, MAX_CHUNK)

@@ -45,6 +45,6 @@ def _link(keys: LinkKeys) -> Link | None:
 
 
 DIRECTORIES = list_of(table(DirectoryKeys, _directory)).then(
-    lambda _, found: tuple(sorted(found, key=lambda directory: directory.path))
+    lambda _, directories: tuple(sorted(directories, key=lambda directory: directory.path))
 )
 LINKS = list_of(table(LinkKeys, _link))

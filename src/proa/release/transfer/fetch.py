@@ -12,13 +12,13 @@ from tuf.api.metadata import Targets
 from proa import file_locks, paths
 from proa.factory import atomic, cache, publish
 from proa.factory.image import assemble
-from proa.factory.remote.mirror import Counter, fetch_metadata, matches, prefix
-from proa.factory.remote.transfer import Transport
 from proa.factory.signing import builder, keys, retention
 from proa.factory.signing.errors import PublishError
 from proa.factory.signing.storage import load_state
 from proa.factory.signing.targets import OPTIONAL_FILES, variant_directory, withdrawn_versions
 from proa.progress import Report
+from proa.release.transfer.mirror import Counter, fetch_metadata, matches, prefix
+from proa.release.transfer.transport import Transport
 from proa.wire import manifest, removed, variant
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import MANIFEST, PAYLOAD_FILES, Manifest

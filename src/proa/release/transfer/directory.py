@@ -8,15 +8,15 @@ from pathlib import Path
 
 from proa import paths
 from proa.factory import atomic
-from proa.factory.remote.transfer import OnBytes
 from proa.factory.signing.errors import damaged
 from proa.progress import ignore
+from proa.release.transfer.transport import OnBytes
 from proa.wire.publication import UPLOADS
 
 
 @dataclass(frozen=True)
 class DirectoryLink:
-    """The methods of :class:`proa.factory.remote.transfer.Link` for a directory."""
+    """The methods of :class:`proa.release.transfer.transport.Link` for a directory."""
 
     repository: Path
 

@@ -19,12 +19,12 @@ from tuf.api.metadata import Metadata, TargetFile, Targets
 
 from proa import file_locks, paths
 from proa.factory import atomic, cache, publish
-from proa.factory.remote.transfer import Transport
 from proa.factory.signing import builder, keys, sweep
 from proa.factory.signing.errors import PublishError
 from proa.factory.signing.storage import State, load_state, target_path
 from proa.factory.signing.targets import version_of
 from proa.progress import Report
+from proa.release.transfer.transport import Transport
 from proa.wire import layout, publication, variant, version
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.manifest import EXTENSIONS, MANIFEST, PAYLOAD_FILES
