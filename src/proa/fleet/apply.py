@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
@@ -16,6 +16,7 @@ from proa.fleet.model import (
     SendCloudConfig,
     SendCopy,
     SendDirectory,
+    SendSettings,
     SkipMachine,
 )
 from proa.fleet.packed import PackedApp
@@ -46,13 +47,16 @@ class SentChange:
     what: str
     state: ChangeState
     reason: str = ""
+    details: tuple[str, ...] = ()
+    """The settings that differ."""
 
 
 def preview(step: MachineStep) -> SentChange:
     """Return what a dry run shows for a step."""
     if isinstance(step, SkipMachine):
         return SentChange(step.machine, step.what, ChangeState.UNREACHABLE, step.reason)
-    return SentChange(step.machine, step.what, ChangeState.PLANNED)
+    details = step.changed_fields if isinstance(step, SendSettings) else ()
+    return SentChange(step.machine, step.what, ChangeState.PLANNED, details=tuple(details))
 
 
 @dataclass
@@ -82,6 +86,10 @@ class Applier:
             match step:
                 case RunTask():
                     machine.run(step.task)
+                case SendSettings():
+                    if step.replaces is not None:  # a repair is nothing that others must pull
+                        self._count_change(step.machine)
+                    machine.run(tasks.Configure(step.settings, step.replaces))
                 case SendCloudConfig():
                     reason = self._try_cloud_config(step)
                 case JoinKubernetes():
@@ -95,7 +103,7 @@ class Applier:
                     task = tasks.ReplaceDirectory(step.directory, step.replaces)
                     machine.run(task, archive, running.report)
         state = ChangeState.UNDONE if reason else ChangeState.SENT
-        return SentChange(step.machine, step.what, state, reason)
+        return replace(preview(step), state=state, reason=reason)
 
     def _try_cloud_config(self, step: SendCloudConfig) -> str:
         """Return why the machine has not kept the document, or ""."""

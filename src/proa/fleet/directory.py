@@ -64,7 +64,7 @@ class FleetApp:
 
 @dataclass
 class Fleet:
-    """The content of the file."""
+    """The content of the file. A new key needs a field here, and a line in :func:`_parse`."""
 
     directory: Path
     id: str
@@ -72,7 +72,7 @@ class Fleet:
     signing: str = ""
     """"automatic" or "manual". Until the owner has chosen, a single machine signs."""
     deployed: int = 0
-    """Counts the changes of the cloud-config and the autopilot. Machines have the count, too."""
+    """Counts the changes of everything but applications. Machines have the count, too."""
     machines: dict[str, str] = field(default_factory=dict)
     """The host for ssh, by the machine's name."""
     apps: dict[str, FleetApp] = field(default_factory=dict)
@@ -81,6 +81,8 @@ class Fleet:
 
     It is not a field of :class:`FleetApp`, where version 0.3.0 would reject it.
     """
+    other_keys: dict[str, Any] = field(default_factory=dict)
+    """Those of a later version. They are saved again."""
 
     @property
     def private(self) -> Path:
@@ -149,7 +151,7 @@ class Fleet:
         """Read the file again, and save it afterwards. Other commands wait meanwhile."""
         self.private.mkdir(mode=0o700, parents=True, exist_ok=True)
         with file_locks.held(self.private / "lock"):
-            vars(self).update(vars(_parse(self.directory / paths.FLEET_FILE)))
+            vars(self).update(vars(_read(self.directory / paths.FLEET_FILE)))
             yield
             self.save()
 
@@ -157,20 +159,16 @@ class Fleet:
         """Write the file, and create the private directory."""
         document = {"format": _FORMAT, **asdict(self)}
         del document["directory"]
-        text = json.dumps(document, indent=2) + "\n"
+        other_keys = document.pop("other_keys")
+        text = json.dumps(document | other_keys, indent=2) + "\n"
         self.private.mkdir(mode=0o700, parents=True, exist_ok=True)
         atomic.write(self.directory / paths.FLEET_FILE, text.encode())
 
 
 def find() -> Fleet | None:
     """Return the fleet of the current directory, if there is one."""
-    if (file := paths.fleet_file()) is None:
-        return None
-    try:
-        return _parse(file)
-    except (ValueError, KeyError, TypeError, AttributeError) as error:
-        hint = "correct it, or restore it from git"
-        raise UserError(f"{file} is damaged: {error}", hint=hint) from None
+    file = paths.fleet_file()
+    return None if file is None else _read(file)
 
 
 def load() -> Fleet:
@@ -216,6 +214,14 @@ def forget_machines(names: Iterable[str]) -> None:
             fleet.forget(name)
 
 
+def _read(file: Path) -> Fleet:
+    try:
+        return _parse(file)
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        hint = "correct it, or restore it from git"
+        raise UserError(f"{file} is damaged: {error}", hint=hint) from None
+
+
 def _parse(file: Path) -> Fleet:
     document = json.loads(decode(file.read_bytes()))
     if document["format"] != _FORMAT:
@@ -230,6 +236,9 @@ def _parse(file: Path) -> Fleet:
         apps={check_name(name): FleetApp(**app) for name, app in document["apps"].items()},
         revisions={name: int(number) for name, number in document.get("revisions", {}).items()},
     )
+    fleet.other_keys = {
+        key: document[key] for key in document if key not in ("format", *vars(fleet))
+    }
     for word in (fleet.id, *fleet.machines, *fleet.machines.values()):
         if not _NAME.fullmatch(word):
             raise ValueError(f"{word!r} is not a valid name")

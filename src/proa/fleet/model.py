@@ -59,6 +59,21 @@ class RunTask:
 
 
 @dataclass(frozen=True)
+class SendSettings:
+    """Give a machine its settings. It has none, or damaged ones, if ``replaces`` is None."""
+
+    machine: str
+    settings: Settings
+    replaces: Settings | None
+    what = "the update settings"
+
+    @property
+    def changed_fields(self) -> list[str]:
+        earlier = vars(self.replaces or self.settings)
+        return [name for name, value in vars(self.settings).items() if value != earlier[name]]
+
+
+@dataclass(frozen=True)
 class SendCloudConfig:
     """Try a cloud-config, and keep it if the machine works and still admits the owner."""
 
@@ -123,7 +138,15 @@ class RecordRevision:
     revision: int
 
 
-MachineStep = RunTask | SendCloudConfig | JoinKubernetes | SendDirectory | SendCopy | SkipMachine
+MachineStep = (
+    RunTask
+    | SendSettings
+    | SendCloudConfig
+    | JoinKubernetes
+    | SendDirectory
+    | SendCopy
+    | SkipMachine
+)
 Step = MachineStep | DeployApp | RecordRevision
 
 

@@ -14,6 +14,7 @@ from proa.fleet.model import (
     RunTask,
     SendCloudConfig,
     SendDirectory,
+    SendSettings,
     SkipMachine,
     Step,
 )
@@ -71,8 +72,7 @@ def check_count(deployed: int, states: Iterable[State]) -> None:
 def configure(desired: Desired, name: str, state: State) -> Iterator[MachineStep]:
     """Yield the step that gives a machine its settings, unless it has them."""
     if state.settings != desired.settings[name]:
-        task = tasks.Configure(desired.settings[name], replaces=state.settings)
-        yield RunTask(name, "the update settings", task)
+        yield SendSettings(name, desired.settings[name], replaces=state.settings)
 
 
 def _cloud_config(desired: Desired, name: str, state: State) -> Iterator[Step]:

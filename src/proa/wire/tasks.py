@@ -43,7 +43,7 @@ class Settings:
     """What `proa deploy` and `proa install` give every machine, besides the cloud-config.
 
     :func:`proa.fleet.desired.settings` chooses them, and :mod:`proa.machine.tasks.settings` turns
-    them into files.
+    them into files. A new field needs a default, which stands for what machines had before.
     """
 
     name: str

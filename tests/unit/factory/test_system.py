@@ -11,7 +11,7 @@ WORKSTATION = (
     *("autopilot", "deploy", "fleet", "install", "lab", "release", "ssh", "testbed"),
     *("cli/main.py", "cli/host.py", "cli/common/workstation.py", "cli/watching/dashboard.py"),
     *("cli/applications", "cli/building", "cli/images", "cli/setup", "cli/signing"),
-    *("cli/start", "cli/testing", "factory/payload/make.py", "factory/platforms", "release"),
+    *("cli/start", "cli/testing", "factory/payload/make.py", "factory/platforms"),
 )
 
 

@@ -78,6 +78,19 @@ def test_an_outdated_checkout_changes_nothing_unless_it_is_allowed_to(deploy, fl
     assert "this directory lacks" in deploy(status=14)
 
 
+def test_a_changed_setting_is_named_and_older_checkouts_cannot_undo_it(deploy, fleet):
+    deploy()
+    file = fleet.directory / "proa-fleet.json"
+    before = file.read_text()
+    file.write_text(
+        json.dumps(json.loads(before.replace(': "certificate"', ': "new"')) | {"later": 1})
+    )
+    assert "web-2  has the update settings: certificate" in deploy()
+    assert json.loads(file.read_text())["later"] == 1
+    file.write_text(before)
+    deploy(status=14)
+
+
 def test_of_two_commands_at_once_one_undoes_its_change_and_stays_behind(deploy, hosts):
     deploy()
     before = directory.load().deployed

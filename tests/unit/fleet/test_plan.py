@@ -16,6 +16,7 @@ from proa.fleet.model import (
     SendCloudConfig,
     SendCopy,
     SendDirectory,
+    SendSettings,
     SkipMachine,
 )
 from proa.wire import tasks
@@ -103,8 +104,7 @@ def test_the_first_machine_gets_a_cloud_config_last_and_each_step_names_what_it_
 def test_a_machine_whose_settings_were_damaged_gets_them_again():
     states = machines()
     states["web-2"] = replace(states["web-2"], settings=None)
-    task = tasks.Configure(settings("web-2"), replaces=None)
-    assert steps(directory(), states) == [RunTask("web-2", "the update settings", task)]
+    assert steps(directory(), states) == [SendSettings("web-2", settings("web-2"), replaces=None)]
 
 
 def test_a_changed_recipe_starts_the_autopilot_and_missing_keys_are_left_alone():

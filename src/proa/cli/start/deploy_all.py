@@ -62,7 +62,8 @@ class _Lines:
     """Prints each result as it comes."""
 
     def changed(self, change: SentChange) -> None:
-        print(_LINES[change.state].format(**vars(change)), flush=True)
+        details = f": {', '.join(change.details)}" if change.details else ""
+        print(_LINES[change.state].format(**vars(change)) + details, flush=True)
 
     def for_app(self, machines: Sequence[str]) -> app_output.Printer:
         return app_output.Printer(machines, as_json=False)

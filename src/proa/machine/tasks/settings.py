@@ -19,7 +19,7 @@ _DEPLOYED = f"{DIRECTORY}/deployed"
 
 
 def files(settings: Settings) -> dict[str, str]:
-    """Return the text of each file that the settings become."""
+    """Return the text of each file that the settings become. A file without text is removed."""
     lines = {
         GENERATION: [str(settings.generation)],
         f"{DIRECTORY}/server.crt": settings.certificate.splitlines(),
@@ -52,7 +52,10 @@ def configure(system: System, task: Configure) -> None:
         check_replaces("the update settings", read(system), task.replaces)
         system.files.remove(system.path(_APPLIED))
         for path, text in files(task.settings).items():
-            _write(system, path, text)
+            if text:
+                _write(system, path, text)
+            else:
+                system.files.remove(system.path(path))
         system.output("/usr/lib/proa/update-firewall")
         if not task.settings.is_first:
             first_machine.retire(system)
