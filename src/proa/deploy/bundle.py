@@ -126,7 +126,9 @@ def _walk(reference: Reference) -> Iterator[tuple[Path, os.stat_result]]:
     while pending:
         path, status = pending.pop()
         relative = path.relative_to(reference.path).as_posix()
-        is_wanted = path == reference.path or relative not in ignored
+        # Each deployment changes a fleet's file, so with it, the next one would differ again.
+        is_left_out = relative in ignored or path.name == paths.FLEET_FILE
+        is_wanted = path == reference.path or not is_left_out
         if is_wanted and stat.S_IFMT(status.st_mode) in (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK):
             yield path, status
         if stat.S_ISDIR(status.st_mode) and (is_wanted or ignored.has_exception_in(relative)):
@@ -164,7 +166,8 @@ def _add(
     else:
         entry.type = tarfile.SYMTYPE
         entry.linkname = str(path.readlink())
-    add_to_hash(repr((name, entry.type, entry.mode, entry.size, entry.linkname)).encode())
+    mode = entry.mode & ~stat.S_IWGRP  # in a checkout, that bit comes from each person's umask
+    add_to_hash(repr((name, entry.type, mode, entry.size, entry.linkname)).encode())
     if entry.isfile():
         with path.open("rb") as file:
             tar.addfile(entry, _Copying(file, add_to_hash))

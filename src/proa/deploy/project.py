@@ -153,7 +153,8 @@ class _Reader:
         document = self._parse(file)
         for section in ("networks", "volumes"):
             for name, entry in _mapping(document.get(section)).items():
-                self._merge(section, name, _mapping(entry))
+                own_name = {"name": name} if _mapping(entry).get("external") else {}
+                self._merge(section, name, {**own_name, **_mapping(entry)})
         for name, service in _mapping(document.get("services")).items():
             if only_service in ("", name):
                 self._read_service(name, _mapping(service), file, base)
@@ -216,7 +217,6 @@ class _Reader:
         active = set(self.values.get("COMPOSE_PROFILES", "").split(","))
         if profiles and not (profiles & active or "*" in active):
             return
-        self._merge("services", name, service)
         for entry in (*_entries(service.get("env_file")), *_entries(service.get("label_file"))):
             self._add(base, entry.get("path") if isinstance(entry, dict) else entry)
         for entry in _entries(service.get("volumes")):
@@ -234,6 +234,7 @@ class _Reader:
                 self.read(other, other.parent, str(extends.get("service")))
         elif extends is not None:
             self.read(file, base, str(_mapping(extends).get("service", extends)))
+        self._merge("services", name, service)  # after the service that it extends
 
     def _read_mount(self, mount: object, base: Path) -> None:
         if isinstance(mount, dict):

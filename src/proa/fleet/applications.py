@@ -20,7 +20,7 @@ from proa.ssh.connection import work_directory
 from proa.ssh.machines import Machine, connected
 from proa.wire.apps import Risk
 from proa.wire.errors import UserError
-from proa.wire.tasks import RecordSource, RemoveCopy
+from proa.wire.tasks import AppState, RecordSource, RemoveCopy
 
 
 def deploy(
@@ -55,19 +55,24 @@ def _deploy_in(
     earlier = fleet.apps[project.name].machines if project.name in fleet.apps else []
     app = packed.pack(fleet, project, members, options, work, listener.note)
     desired = packed.desired(fleet, app)
-    with connected(addresses) as machines:
+    left = [name for name in earlier if name not in members]
+    with connected(addresses) as machines, session.opened(fleet) as others:
+        with contextlib.suppress(UserError):  # the owner may be leaving them because they are lost
+            others.ask(left)
         states = {machine.name: machine.state() for machine in machines if machine.name in members}
-        running = plan_apps.on_machines(desired, states)
-        step = plan_apps.deployment(
-            desired, running, may_overwrite=Risk.OUTDATED in options.allowed
-        )
+        running = {
+            name: state.apps.get(project.name, AppState())
+            for name, state in (states | others.states).items()
+        }
+        may_overwrite = Risk.OUTDATED in options.allowed
+        step = plan_apps.deployment(desired, running, may_overwrite=may_overwrite)
+        app = app.after(max(state.revision for state in running.values()))
         deployed = apply(fleet, step, app, machines, listener, progress)
     if options.dry_run or not tasks.are_good(deployed.results):
         return deployed
-    if left := ", ".join(name for name in earlier if name not in members):
-        progress.warn(
-            f"warning: {project.name} stays on {left}, but gets no more deployments there"
-        )
+    if left:
+        stays = f"{project.name} stays on {', '.join(left)}"
+        progress.warn(f"warning: {stays}, but gets no more deployments there")
     try:
         with session.first_machine(fleet) as first:
             copies.send(fleet, first, app, progress)
@@ -89,14 +94,14 @@ def apply(
     _check_and_remember(machines, upload, listener)
     if upload.options.dry_run:
         return Deployed(deployment.send(machines, upload, listener))
-    with packed.sending(fleet, app):
-        results = deployment.send(machines, upload, listener, step.replaces)
-        if tasks.are_good(results):
-            packed.record(fleet, app, max(result.outcome.revision for result in results))
-            for machine, result in zip(machines, results, strict=True):
-                if machine.is_earlier_release:
-                    revision = result.outcome.revision
-                    machine.run(RecordSource(step.app, revision, upload.task.source_hash))
+    packed.note_attempt(fleet, app)
+    results = deployment.send(machines, upload, listener, step.replaces)
+    if tasks.are_good(results):
+        packed.record(fleet, app, max(result.outcome.revision for result in results))
+        for machine, result in zip(machines, results, strict=True):
+            if machine.is_earlier_release:
+                revision = result.outcome.revision
+                machine.run(RecordSource(step.app, revision, upload.task.source_hash))
     return deployment.request_urls(machines, upload, results, progress)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
@@ -31,6 +31,7 @@ from proa.ssh.connection import work_directory
 from proa.ssh.errors import Unreachable
 from proa.wire.apps import Risk
 from proa.wire.errors import ErrorKind, UserError
+from proa.wire.tasks import State
 
 
 class Listener(Protocol):
@@ -72,27 +73,40 @@ def run(
             machines.ask(fleet.in_order())
         if first := machines.states.get(fleet.first):
             signing.catch_up(fleet, first)
+
+        def make_plan(warn: Report) -> tuple[Plan, Applier]:
+            apps = {name: _read_app(fleet, name, options, work, warn) for name in fleet.apps}
+            directories = desired.directories(fleet, collected)
+            wanted = replace(
+                desired.read(fleet, collected, directories),
+                cloud_config=document,
+                apps=tuple(wanted_app for wanted_app, _ in apps.values()),
+                may_overwrite=may_overwrite,
+            )
+            readable = {name: app for name, (_, app) in apps.items() if app}
+            applier = Applier(machines, work, progress, directories, readable)
+            return plan.make(wanted, machines.states, machines.unreachable), applier
+
         if new_signing:
-            if not may_overwrite:
-                plan.check_count(fleet.deployed, machines.states.values())
             signing.require_offline_keys(fleet)
+            make_plan(ignore)  # the keys must not change if the first machine will not get them
             if first is None:
                 raise Unreachable(machines.unreachable[fleet.first], kind=ErrorKind.UNREACHABLE)
             signing.choose(fleet, *new_signing, progress)
-        apps = {name: _read_app(fleet, name, options, work, progress.warn) for name in fleet.apps}
-        directories = desired.directories(fleet, collected)
-        wanted = replace(
-            desired.read(fleet, collected, directories),
-            cloud_config=document,
-            apps=tuple(wanted_app for wanted_app, _ in apps.values()),
-            may_overwrite=may_overwrite,
-        )
-        steps = plan.make(wanted, machines.states, machines.unreachable)
+        steps, applier = make_plan(progress.warn)
         for reason in steps.skipped:
             progress.warn(reason)
-        readable = {name: app for name, (_, app) in apps.items() if app}
-        applier = Applier(machines, work, progress, directories, readable)
-        return _apply(steps, applier, listener, dry_run=options.dry_run)
+        summary = _apply(steps, applier, listener, dry_run=options.dry_run)
+        if may_overwrite and not options.dry_run:
+            _catch_up_count(fleet, machines.states.values(), summary)
+        return summary
+
+
+def _catch_up_count(fleet: Fleet, states: Iterable[State], summary: Summary) -> None:
+    """Let a directory count as current once the machines match it, even if nothing was sent."""
+    if all(change.state is ChangeState.SENT for change in summary.changes):
+        with fleet.changing():
+            fleet.deployed = max(fleet.deployed, *(state.deployed for state in states))
 
 
 def _read_app(

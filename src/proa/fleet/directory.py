@@ -233,7 +233,7 @@ def _parse(file: Path) -> Fleet:
         signing=document["signing"],
         deployed=int(document.get("deployed", 0)),
         machines=dict(document["machines"]),
-        apps={check_name(name): FleetApp(**app) for name, app in document["apps"].items()},
+        apps={check_name(name): _parse_app(name, app) for name, app in document["apps"].items()},
         revisions={name: int(number) for name, number in document.get("revisions", {}).items()},
     )
     fleet.other_keys = {
@@ -249,3 +249,15 @@ def _parse(file: Path) -> Fleet:
     if unknown := used - fleet.machines.keys():
         raise ValueError(f"{min(unknown)!r} is not among the machines")
     return fleet
+
+
+def _parse_app(name: str, document: dict[str, Any]) -> FleetApp:
+    app = FleetApp(**document)
+    lists = (app.files, app.machines, app.profiles, app.env_files, app.variables)
+    has_texts = all(
+        isinstance(values, list) and all(isinstance(item, str) for item in values)
+        for values in lists
+    )
+    if not (has_texts and app.files and isinstance(app.settings, dict)):
+        raise ValueError(f"the entry of {name} lacks a file, or has a value of the wrong type")
+    return app

@@ -18,8 +18,10 @@ class DesiredApp:
     """It is "" if this computer cannot read the application's files."""
     known_revision: int = 0
     """The newest revision whose changes the directory has."""
-    unfinished_hash: str = ""
-    """The source of a deployment from this computer whose result it has not seen."""
+    attempted: tuple[str, ...] = ()
+    """The hashes that this computer has sent since its last good deployment."""
+    user: str = ""
+    """Who runs the command, as the history names them."""
     skip_reason: str = ""
     """Why this computer must not deploy it."""
     copy_mark: str = ""

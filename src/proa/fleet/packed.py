@@ -1,15 +1,14 @@
 """An application of a fleet, as its directory and this computer record it.
 
 Each person's private directory has two files for it. ``APP.sent`` shows that this computer has
-deployed it before, and so has its secrets. ``APP.unfinished`` has the hash of a deployment whose
-result this computer has not seen, so that the next one does not take it for a colleague's.
+deployed it before, and so has its secrets. ``APP.attempts`` has the hashes that it has sent
+since its last good deployment. A machine may have completed one of them after Ctrl-C.
 """
 
 from __future__ import annotations
 
-import contextlib
 import os
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
@@ -29,6 +28,11 @@ class PackedApp:
 
     entry: FleetApp
     upload: Upload
+
+    def after(self, revision: int) -> PackedApp:
+        """Return it with a higher number than a revision that other machines may have."""
+        task = replace(self.upload.task, revision=max(self.upload.task.revision, revision + 1))
+        return replace(self, upload=replace(self.upload, task=task))
 
 
 def load(fleet: Fleet, name: str) -> Project:
@@ -55,8 +59,6 @@ def pack(
     settings = deployment.lasting(earlier, app) | dict(options.settings)
     app_settings.read(settings)  # the owner may have edited the file
     upload = deployment.pack(app, replace(options, settings=settings), work, note)
-    # Also on a machine that is new to it, the application gets no number twice.
-    task = replace(upload.task, revision=fleet.revisions.get(app.name, 0) + 1)
     entry = FleetApp(
         files=[os.path.relpath(file, fleet.directory) for file in app.files],
         machines=list(machines),
@@ -65,20 +67,20 @@ def pack(
         variables=sorted(app.variables),
         settings={key: value for key, value in settings.items() if key != "backup"},
     )
-    return PackedApp(entry, replace(upload, task=task))
+    return PackedApp(entry, upload).after(fleet.revisions.get(app.name, 0))
 
 
 def desired(fleet: Fleet, app: PackedApp) -> DesiredApp:
     """Return what a plan must know about an application."""
     name = app.upload.task.name
-    unfinished = fleet.private / f"{name}.unfinished"
-    source_hash = app.upload.task.source_hash
+    attempts = fleet.private / f"{name}.attempts"
     return DesiredApp(
         name=name,
         machines=tuple(app.entry.machines),
-        source_hash=source_hash,
+        source_hash=app.upload.task.source_hash,
         known_revision=fleet.revisions.get(name, 0),
-        unfinished_hash=unfinished.read_text() if paths.exists(unfinished) else "",
+        attempted=tuple(attempts.read_text().split()) if paths.exists(attempts) else (),
+        user=app.upload.task.user,
     )
 
 
@@ -87,14 +89,11 @@ def is_from_here(fleet: Fleet, name: str) -> bool:
     return paths.exists(fleet.private / f"{name}.sent")
 
 
-@contextlib.contextmanager
-def sending(fleet: Fleet, app: PackedApp) -> Iterator[None]:
-    """Note a deployment as unfinished, unless the block ends without an exception."""
-    unfinished = fleet.private / f"{app.upload.task.name}.unfinished"
+def note_attempt(fleet: Fleet, app: PackedApp) -> None:
+    """Note that this computer is about to send an application."""
     fleet.private.mkdir(mode=0o700, parents=True, exist_ok=True)
-    unfinished.write_text(app.upload.task.source_hash)
-    yield
-    unfinished.unlink(missing_ok=True)
+    with (fleet.private / f"{app.upload.task.name}.attempts").open("a") as attempts:
+        print(app.upload.task.source_hash, file=attempts)
 
 
 def record(fleet: Fleet, app: PackedApp, revision: int) -> None:
@@ -104,6 +103,7 @@ def record(fleet: Fleet, app: PackedApp, revision: int) -> None:
         fleet.apps[name] = app.entry
     record_revision(fleet, name, revision)
     (fleet.private / f"{name}.sent").write_text("")
+    (fleet.private / f"{name}.attempts").unlink(missing_ok=True)
 
 
 def record_revision(fleet: Fleet, name: str, revision: int) -> None:

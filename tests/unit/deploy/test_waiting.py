@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from proa.deploy import rolling
+from proa.deploy import tasks
 from proa.ssh import machines
 from proa.wire.apps import Action, Outcome, Task
 from proa.wire.errors import UserError
@@ -68,6 +68,6 @@ def test_a_machine_that_cannot_cancel_gets_a_way_out(answering):
     listener = SimpleNamespace(
         working=lambda _: contextlib.nullcontext(print), note=print, done=print
     )
-    (result,) = rolling.cancel([answering([{"outcome": asdict(unknown)}])], "shop", listener)
+    (result,) = tasks.cancel([answering([{"outcome": asdict(unknown)}])], "shop", listener)
     assert not result.outcome.is_good and "too old to cancel" in result.outcome.reason
     assert "sudo docker kill" in result.outcome.hint and "project=shop " in result.outcome.hint

@@ -91,6 +91,14 @@ def test_a_changed_setting_is_named_and_older_checkouts_cannot_undo_it(deploy, f
     deploy(status=14)
 
 
+def test_a_directory_that_has_only_lost_its_count_can_catch_up(deploy, fleet):
+    deploy()
+    fleet.save()
+    deploy(status=14)
+    deploy("--allow", "outdated")
+    assert "Nothing has changed." in deploy()
+
+
 def test_of_two_commands_at_once_one_undoes_its_change_and_stays_behind(deploy, hosts):
     deploy()
     before = directory.load().deployed

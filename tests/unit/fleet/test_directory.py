@@ -139,14 +139,27 @@ def test_a_machine_that_is_new_to_an_application_gets_no_number_twice(fleet):
     assert packed_shop(fleet, ["web-2"]).upload.task.revision == 8
 
 
-def test_only_a_deployment_without_a_result_stays_unfinished(fleet):
-    app = packed_shop(fleet, ["web-1"])
-    with pytest.raises(KeyboardInterrupt), packed.sending(fleet, app):
-        raise KeyboardInterrupt
-    assert packed.desired(fleet, app).unfinished_hash == app.upload.task.source_hash
-    with packed.sending(fleet, app):
-        pass
-    assert not packed.desired(fleet, app).unfinished_hash
+def test_attempts_count_as_this_computers_until_one_succeeds(fleet):
+    attempts = [packed_shop(fleet, ["web-1"], f"{{image: {image}}}") for image in "ab"]
+    for app in attempts:
+        packed.note_attempt(fleet, app)
+    hashes = tuple(app.upload.task.source_hash for app in attempts)
+    assert packed.desired(fleet, app).attempted == hashes
+    packed.record(fleet, app, 1)
+    assert not packed.desired(fleet, app).attempted
+
+
+def test_neither_the_fleets_file_nor_the_umask_changes_a_build(fleet):
+    (fleet.directory / "Dockerfile").write_text("FROM scratch\nCOPY . .\n")
+    deployed = shop(fleet, ["web-1"], "{build: .}")
+    (fleet.directory / "Dockerfile").chmod(0o664)
+    assert now(fleet).source_hash == deployed
+
+
+def test_a_service_overrides_the_one_that_it_extends(fleet):
+    (fleet.directory / "base.yaml").write_text("services: {web: {privileged: false}}")
+    service = "{privileged: true, extends: {file: base.yaml, service: web}}"
+    assert "privileged" in copies.why_untested(fleet, packed_shop(fleet, ["web-1"], service))
 
 
 @pytest.mark.parametrize(
@@ -179,6 +192,7 @@ def test_updates_are_tested_with_a_copy_whatever_words_its_file_has(fleet, servi
         ("{image: a}", "volumes: {v: {driver_opts: {o: bind, device: /run}}}", "socket"),
         ("{image: a}", "networks: {lan: {driver: macvlan}}", "macvlan"),
         ("{image: a}", "networks: {own: {external: true, name: host}}", "machine's own"),
+        ("{image: a}", "networks: {host: {external: true}}", "machine's own"),
     ],
 )
 def test_the_autopilot_gets_no_copy_that_could_do_harm(fleet, service, more, reason):
@@ -196,7 +210,14 @@ def test_version_0_3_0_reads_the_file(fleet):
 
 
 @pytest.mark.parametrize(
-    "change", [{"machines": {"web-1": "-oProxyCommand=x"}}, {"machines": {}}, {"id": "../x"}]
+    "change",
+    [
+        {"machines": {"web-1": "-oProxyCommand=x"}},
+        {"machines": {}},
+        {"id": "../x"},
+        {"apps": {"a": {"files": [], "machines": []}}},
+        {"apps": {"a": {"files": ["a"], "machines": [], "settings": None}}},
+    ],
 )
 def test_a_damaged_file_gets_a_clear_error(fleet, change, capsys):
     file = paths.fleet_file()

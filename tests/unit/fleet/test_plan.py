@@ -5,7 +5,7 @@ from dataclasses import replace
 
 import pytest
 
-from proa.fleet import plan
+from proa.fleet import plan, plan_apps
 from proa.fleet.model import (
     DeployApp,
     Desired,
@@ -140,8 +140,19 @@ def test_unchanged_files_are_deployed_again_after_a_rollback_on_one_machine():
 
 
 def test_a_revision_of_unknown_source_is_never_called_unchanged():
-    states = machines(apps={"shop": AppState(revision=7)})
-    assert steps(directory(), states) == [DeployApp("shop", {"web-1": 7, "web-2": 7})]
+    states = machines(apps={"shop": AppState(revision=7, user="ann@laptop")})
+    own = with_shop(user="ann@laptop")
+    assert steps(own, states) == [DeployApp("shop", {"web-1": 7, "web-2": 7})]
+    made = plan.make(with_shop(user="bob@desk"), states, {})
+    assert "for somebody else" in made.skipped[0] and not made.is_complete
+
+
+def test_a_deployment_to_other_machines_does_not_hide_a_colleagues_revision():
+    moved = replace(SHOP, machines=("web-3",))
+    with pytest.raises(UserError, match="revision 3, on web-1"):
+        plan_apps.deployment(moved, {"web-3": AppState(), "web-1": COLLEAGUES}, may_overwrite=False)
+    step = plan_apps.deployment(moved, {"web-3": AppState(), "web-1": RUNNING}, may_overwrite=False)
+    assert step.replaces == {"web-3": 0}
 
 
 def test_an_automatic_update_is_neither_undone_nor_a_conflict():
@@ -168,7 +179,7 @@ def test_a_checkout_that_has_the_colleagues_revision_deploys():
 def test_an_interrupted_deployment_is_not_taken_for_a_colleagues():
     states = machines(apps={"shop": COLLEAGUES})
     assert steps(with_shop(source_hash="c"), states) == [RecordRevision("shop", 3)]
-    assert steps(with_shop(source_hash="d", unfinished_hash="c"), states)[0].app == "shop"
+    assert steps(with_shop(source_hash="d", attempted=("c", "failed")), states)[0].app == "shop"
 
 
 def test_an_outdated_checkout_does_not_undo_a_colleagues_cloud_config():

@@ -29,7 +29,7 @@ def read(system: System) -> dict[str, AppState]:
 def _state(app: App) -> AppState:
     if (current := app.current()) is None:
         return AppState(was_removed=bool(app.state().highest) and not app.revisions())
-    first = app.revision(current.source_revision)
+    first = app.revision(current.source_revision or current.number)
     return AppState(
         revision=current.number,
         source_hash=current.source_hash,
