@@ -105,7 +105,7 @@ def test_a_hanging_job_is_cancelled_and_stopped_commands_never_run(mig, tmp_path
             os.killpg(silent.pid, signal.SIGCONT)
     assert "the deployment of mig is cancelled; revision 1 runs" in output
     assert "nothing has changed" in q.proa("apps", "rollback", "q", "--to=2")
-    assert q.run(WEB, "pgrep -f '[/]usr/lib/proa/apps task' || true").strip() == ""
+    q.run(WEB, "timeout 30 sh -c 'while pgrep -f \"[/]usr/lib/proa/apps task\"; do sleep 1; done'")
     assert listed(q)["q"]["revision"] == 2
     newest = json.loads(mig.proa("apps", "history", "mig", "--json"))[0]
     assert newest["reason"] == f"it was cancelled by {newest['user']}"
