@@ -48,5 +48,6 @@ def test_the_reference_has_a_line_for_each_row():
     assert table(Keys).splitlines()[2:] == [
         "| `tries`, `retries` | number | `3` | attempts |",
         "| `locks` | list |  | locks (**strict**) |",
-        "| `cron` |  |  | ignored: use a timer |",
+        "",
+        "Ignored: `cron`.",
     ]
