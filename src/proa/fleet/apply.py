@@ -113,9 +113,8 @@ class Applier:
         try:
             if reason := machine.run(tasks.TryCloudConfig(step.replaces), document):
                 return printable(reason)
-        except (
-            Unreachable
-        ) as error:  # the document may have cut it off, so no other machine gets it
+        except Unreachable as error:
+            # The document may have cut it off, so no other machine gets it.
             return f"{error.message}; the machine undoes it by itself"
         try:
             again = self.session.connect(step.machine)

@@ -62,8 +62,7 @@ class Machine:
             try:
                 remote.connect()
             except Unreachable as error:
-                reason = error.message
-                failures.append(f"{reason} (at {host})" if self.address.hosts else reason)
+                failures.append(error.message + (f" (at {host})" if self.address.hosts else ""))
                 continue
             self.host = host
             self._remote = remote
