@@ -93,13 +93,13 @@ def test_a_hanging_job_is_cancelled_and_stopped_commands_never_run(mig, tmp_path
     output = q.run(WEB, "sudo timeout --signal=INT 8 proactl apps remove q 2>&1 || true")
     assert "waiting for the deployment of mig" in output and "is dropped" in output
 
-    with q.start("apps", "remove", "q") as silent, q.start("apps", "rollback", "q") as patient:
+    with q.start("apps", "remove", "q") as silent, q.start("apps", "rollback", "q") as queued:
         try:
             wait_for(silent, "waiting for")
             os.killpg(silent.pid, signal.SIGSTOP)  # like a connection that is lost unnoticed
-            wait_for(patient, "waiting for")
+            wait_for(queued, "waiting for")
             output = mig.proa("apps", "cancel", "mig")
-            wait_for(patient, "revision 2 is good")
+            wait_for(queued, "revision 2 is good")
         finally:
             os.killpg(silent.pid, signal.SIGTERM)
             os.killpg(silent.pid, signal.SIGCONT)
