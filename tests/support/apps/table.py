@@ -177,14 +177,16 @@ class Table:
     filesystem: str
 
     @pytest.fixture(scope="class")
-    def lab(self, site, release, tmp_path_factory):
+    @classmethod
+    def lab(cls, site, release, tmp_path_factory):
         with running(site, release, tmp_path_factory.mktemp("workstation")) as lab:
-            lab.add(WEB, self.filesystem)
+            lab.add(WEB, cls.filesystem)
             yield lab
 
     @pytest.fixture(scope="class", params=ledger.STORES)
-    def store(self, lab, request):
-        with row(lab, request.param, self.filesystem) as store:
+    @classmethod
+    def store(cls, lab, request):
+        with row(lab, request.param, cls.filesystem) as store:
             yield store
 
     def test_a_backup_under_writes_passes_the_drill_and_restores_to_an_empty_machine(self, store):

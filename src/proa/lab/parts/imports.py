@@ -48,7 +48,7 @@ def _of_test(checkout: Path, test: str) -> Iterator[str]:
     own = _functions(_tree(checkout / test))
     waiting = [
         *(function for function in fixtures.values() if _is_automatic(function)),
-        *(function for function in own.values() if _takes_fixtures(function)),
+        *filter(_takes_fixtures, (*own.values(), *_methods(checkout, test))),
     ]
     used = set(own)
     while waiting:
@@ -64,6 +64,15 @@ def _of_test(checkout: Path, test: str) -> Iterator[str]:
 
 def _functions(tree: ast.Module) -> dict[str, ast.FunctionDef]:
     return {node.name: node for node in tree.body if isinstance(node, ast.FunctionDef)}
+
+
+def _methods(checkout: Path, test: str) -> Iterator[ast.FunctionDef]:
+    """Yield the methods of a test file's classes, and of those that it may inherit from."""
+    helpers = (file for file in _imported_by(checkout, test) if file.startswith("tests/"))
+    for file in (test, *helpers):
+        for node in _tree(checkout / file).body:
+            if isinstance(node, ast.ClassDef):
+                yield from (method for method in node.body if isinstance(method, ast.FunctionDef))
 
 
 def _is_automatic(function: ast.FunctionDef) -> bool:
