@@ -131,7 +131,7 @@ def _judge(
         _finish(app, switch, reporter)
         return outcome
     lock.update(app.system, blocker="the revision is being rolled back already")
-    reporter.progress(f"returning to revision {previous}" if previous else "stopping it")
+    reporter.progress(f"rolling back to revision {previous}" if previous else "stopping it")
     app.change_state(is_serving=False)
     with contextlib.suppress(*FAILURES):  # a later revision gets its unnamed volumes
         revision = volumes.observed(app, revision)

@@ -133,7 +133,7 @@ def finish(app: App, reporter: Reporter) -> str:
             record.change(app, restoring=None)
             failure.hint = f"{app.name} returns to revision {plan.previous}, with its data"
         elif plan.saved and plan.previous and plan.snapshot != plan.saved:
-            reporter.progress("returning to the data from before")
+            reporter.progress("restoring the data from before")
             way_back = replace(plan, snapshot=plan.saved, revision=plan.previous)
             record.change(app, restoring=way_back)
             with contextlib.suppress(*FAILURES):

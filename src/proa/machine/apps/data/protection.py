@@ -301,7 +301,7 @@ def roll_back_data(app: App, reporter: Reporter) -> None:
         if (snapshot := snapshots.pending_restore(app)) is not None:
             app.change_state(is_replacing_data=True)
     if snapshot is not None:
-        reporter.progress("returning to its earlier data")
+        reporter.progress("rolling back its data")
         upgrade.stop_helpers(app)
         containers.stop(app, containers.find(app))
         if revision := app.revision(snapshot.revision):
