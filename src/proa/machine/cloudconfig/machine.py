@@ -14,11 +14,11 @@ from proa.machine.cloudconfig.document.values import is_url, shown_url
 from proa.machine.system import CommandFailed, FetchError, files
 from proa.machine.system.assignments import assignments
 from proa.machine.system.files import FileProblem
-from proa.machine.system.progress import Report
 from proa.wire.record import dataclass
 
 if TYPE_CHECKING:
     from proa.machine.system import http, programs
+    from proa.machine.system.progress import Report
 
 T = TypeVar("T")
 

@@ -617,7 +617,7 @@ print("loaded:", *(name for name in found if name.startswith(("proa.", "yaml")))
     assert "apply.run" in loaded
     assert loaded.isdisjoint(("yaml", "plan", "config", "document.reader", "keys", "sources.disk"))
     assert "document.parse" not in loaded
-    assert len(loaded) < 26
+    assert len(loaded) < 25
 
 
 def _add_an_address(lab: Lab) -> None:

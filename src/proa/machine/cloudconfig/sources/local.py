@@ -13,7 +13,6 @@ from proa.machine.cloudconfig.sources.detect import LOCAL, Candidate
 from proa.machine.cloudconfig.sources.disks import mounted, read_file
 from proa.machine.cloudconfig.sources.source import Source
 from proa.machine.system import CommandFailed
-from proa.machine.system.progress import ignore
 
 
 def read_local(candidate: Candidate, machine: Machine) -> Source | None:
@@ -39,7 +38,7 @@ def _read(name: str, candidate: Candidate, machine: Machine) -> Source | None:
             folder = at.removesuffix("user-data")
             return _nocloud(f"NoCloud directory {folder}", machine.root, folder, candidate)
         case "nocloud" if candidate.seed.keys() & {"local-hostname", "instance-id"}:
-            return nocloud.read(f"NoCloud, {candidate.why}", ignore, [], candidate.seed)
+            return nocloud.read(f"NoCloud, {candidate.why}", lambda _: None, [], candidate.seed)
         case "credentials":  # systemd.io/CREDENTIALS
             return _kernel_files(f'systemd credential "{at}"', facts.credentials(machine) / at)
         case "fw-cfg":  # docs/specs/fw_cfg in QEMU
