@@ -1,0 +1,39 @@
+"""Keep the fleet's map on this machine's disk."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from dataclasses import asdict
+
+from proa.machine.fleet import MAP
+from proa.machine.system import file_locks
+from proa.machine.system.assignments import assignments
+from proa.machine.system.machine import System
+from proa.wire import fleet_map, tasks
+from proa.wire.fleet_map import FleetMap
+
+WITHOUT_FLEET = "local"
+"""The name in the map of a machine that belongs to no fleet."""
+
+
+def own_name(system: System) -> str:
+    """Return this machine's name in the map."""
+    settings = assignments(system.text("/etc/proa/fleet/update.conf"))
+    return settings.get("MACHINE_ALIAS", WITHOUT_FLEET)
+
+
+def read(system: System) -> FleetMap:
+    """Return the map, which is empty on a new machine."""
+    return tasks.decode(FleetMap, json.loads(system.text(MAP) or "{}"))
+
+
+def change(system: System, newer: Callable[[FleetMap], FleetMap]) -> bool:
+    """Merge what ``newer`` makes of the map into it, and return whether that has changed it."""
+    with file_locks.acquire(system.run_dir / "fleet-map.lock"):
+        before = read(system)
+        after = fleet_map.merge(before, newer(before))
+        if after != before:
+            system.path(MAP).parent.mkdir(parents=True, exist_ok=True)
+            system.files.replace(system.path(MAP), json.dumps(asdict(after)))
+        return after != before
