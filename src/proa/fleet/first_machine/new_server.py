@@ -84,11 +84,16 @@ class NewServer:
         version = next_version(self.repository, self.inputs, [*running, *self._running_versions()])
         release = self._work / "release"
         builder.build(self.fleet, remote, self.inputs, version, needed, release, self.progress)
+        self.complete(release, version, variants)
+        shutil.rmtree(release)
+
+    def complete(self, release: Path, version: str, variants: Sequence[str]) -> None:
+        """Sign and ship a release that was built for these variants. Then the data is ready."""
+        self._data.mkdir(parents=True, exist_ok=True)
         sign(release, self.repository, self.keys, self.progress)
         self._ship(version)
-        shutil.rmtree(release)
         (self._work / "mark").write_text(secrets.token_hex())
-        atomic.write(prepared_for, self._fingerprint(variants).encode())
+        atomic.write(self._work / "inputs", self._fingerprint(variants).encode())
 
     def send(self, machine: Machine, name: str, state: State) -> None:
         """Give the data to a machine, unless it has got it from an earlier run."""

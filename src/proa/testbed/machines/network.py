@@ -79,9 +79,13 @@ class Network:
 
     def enter(self) -> list[str]:
         """Return the start of a command line that runs a program in the bridge's namespace."""
-        # Only the network's own processes see the file of the namespace.
-        root = f"/proc/{self._process.pid}/root"
-        return ["nsenter", f"--net={root}{self._directory}/{_NAMESPACE}", "--"]
+        return ["nsenter", f"--net={self.namespace}", "--"]
+
+    @property
+    def namespace(self) -> Path:
+        """The file of the bridge's namespace."""
+        # Only the network's own processes see it.
+        return Path(f"/proc/{self._process.pid}/root{self._directory}/{_NAMESPACE}")
 
     def new_address(self) -> str:
         """Return an address that no machine has yet."""
