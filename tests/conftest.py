@@ -99,6 +99,16 @@ def pytest_runtest_setup():
     random.seed(effort.SEED)
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_makereport(item):
+    """Add the journals of the lab's fleet to the output of a failed test."""
+    report = yield
+    lab = getattr(item, "funcargs", {}).get("lab")
+    if report.failed and report.when == "call" and hasattr(lab, "journals"):
+        report.sections.append(("journals", lab.journals()))
+    return report
+
+
 def pytest_runtest_logreport(report):
     """Show a worker's failure at once, because the summary may be an hour away."""
     if report.failed and hasattr(report, "node"):
