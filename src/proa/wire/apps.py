@@ -91,6 +91,7 @@ class Risk(StrEnum):
     EMPTY_SECRETS = "empty-secrets"
     SECOND_DATABASE = "second-database"
     OUTDATED = "outdated"
+    OLD_DATA = "old-data"
 
 
 @dataclass(frozen=True)

@@ -55,6 +55,8 @@ class Copy:
     serial: int = 1
     moved_to: str = ""
     """The machine that has taken over. Then this copy must not run."""
+    moved_at: int = 0
+    """When, in seconds since 1970, if this copy's machine did not answer and could not stop it."""
     is_removed: bool = False
     has_data: bool = False
     domains: tuple[str, ...] = ()

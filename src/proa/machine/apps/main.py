@@ -22,6 +22,7 @@ from proa.machine.apps import (
     data_rollback,
     declared,
     declared_state,
+    departure,
     engine,
     lock,
     restart,
@@ -57,6 +58,11 @@ _WITHOUT_LOCK = (
 """A slow repository or job must block nothing else. A backup locks only for its snapshot."""
 _MAY_BE_FIRST = (Action.PLAN, Action.DEPLOY, Action.RESTORE)
 """The actions that need Docker on a machine that has no containers yet."""
+_NEED_THE_COPY = (
+    *(Action.UNDO, Action.ROLLBACK, Action.ROLLBACK_WITH_DATA, Action.UPDATE, Action.RESTART),
+    *(Action.CERTIFY, Action.BACKUP, Action.DRILL, Action.RUN),
+)
+"""The actions that are rejected if the application has left this machine."""
 _TITLES = {
     Action.INSPECT: "inspection",
     Action.PLAN: "dry run",
@@ -95,6 +101,7 @@ def main() -> int:
             certificate_requests.tend(system, quiet)
             return 0
         boot.wait_for_mounts(system)
+        boot.wait_for_other_machines(system)
         with lock.exclusive(system, Holder(title=lock.RECOVERY), quiet):
             trial.complete(system, reporter)
             trial.recover(system, reporter)
@@ -134,6 +141,8 @@ def serve(system: System, client: Client) -> Outcome:
         with contextlib.ExitStack() as at_end:
             with _turn(app, task, client.while_waiting):
                 client.begin()
+                if task.action in _NEED_THE_COPY:
+                    departure.check(app)
                 if task.action not in apps.CHANGE_NOTHING:
                     at_end.callback(updates.schedule, system)
                     at_end.callback(summary.report_soon, system)

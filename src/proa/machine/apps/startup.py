@@ -10,7 +10,7 @@ import functools
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
-from proa.machine.apps import containers, lock, model, readiness, store
+from proa.machine.apps import containers, lock, model, readiness, standby, store
 from proa.machine.apps.containers import Container
 from proa.machine.apps.data import boot
 from proa.machine.apps.early_checks import EarlyChecks
@@ -102,6 +102,7 @@ class _Starter:
 
     def step(self) -> bool:
         """Start what can start now. Return whether anything was still due."""
+        is_brief_standby = standby.is_brief(self._system)
         present = containers.find(self._app)
         revision = self._app.current()
         services = revision.services if revision else {}
@@ -112,8 +113,9 @@ class _Starter:
         now = self._system.monotonic()
         holder = lock.current_holder(self._system)
         is_changing = self._app.state().trial or (holder and holder.app == self._app.name)
-        if is_changing or boot.lacks_data(self._app):
+        if is_changing or boot.lacks_data(self._app) or boot.must_not_run(self._app):
             self._began = now
+            self.is_waiting = is_brief_standby
             return True
         awaited = model.awaited(revision.model)
         present = [self._checks.checked(c) if c.service in awaited else c for c in present]

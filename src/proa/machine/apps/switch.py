@@ -18,6 +18,7 @@ from proa.machine.apps import (
     cancellation,
     compose,
     containers,
+    departure,
     early_checks,
     examination,
     initial_files,
@@ -27,6 +28,7 @@ from proa.machine.apps import (
     network,
     readiness,
     requests,
+    standby,
 )
 from proa.machine.apps.containers import Container
 from proa.machine.apps.data import data_paths, mounts, upgrade, volumes, workers
@@ -357,6 +359,9 @@ class Switch:
         return min(delay, self._revision.settings.timeout / 2 or math.inf)
 
     def _up(self, names: Sequence[str], fixed: dict[str, str], *options: str) -> None:
+        standby.check(self._app)
+        if departure.is_due(self._app):  # the map has changed during this switch
+            departure.check(self._app)
         detach = () if "--no-start" in options else ("--detach",)
         if detach and (
             bridged := [n for n in fixed if "network_mode" in self._revision.services[n]]

@@ -13,6 +13,7 @@ from proa import reserve
 from proa.machine import apps
 from proa.machine.apps import (
     compose,
+    departure,
     deploy_keys,
     engine,
     images,
@@ -148,6 +149,8 @@ def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
 
 
 def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
+    if task.declaration:  # only a command brings an application back
+        departure.check(app)
     volumes.adopt(app)
     with ThreadPoolExecutor(1) as pool:
         before = pool.submit(_condition_before, app)
@@ -186,6 +189,8 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
         return _confirm(app, current, image_info, reporter)
     for name, path in project.trees.items():
         trees.keep(path, app.trees / name)
+    if current is None:
+        departure.readmit(app)
     outcome = trial.attempt(
         app,
         revision,
@@ -340,6 +345,7 @@ def remove(app: App, reporter: Reporter) -> Outcome:
         snapshots.delete(app, snapshot)
     record.change(app, restoring=None, problem="")
     schedule.forget(app)
+    departure.forget(app)
     kept_logs.forget(app)
     trees.remove(app.trees)
     images.release(app, ())

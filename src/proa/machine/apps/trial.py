@@ -13,6 +13,7 @@ from dataclasses import replace
 from proa.machine.apps import (
     cancellation,
     containers,
+    departure,
     health_keys,
     images,
     incidents,
@@ -20,7 +21,9 @@ from proa.machine.apps import (
     model,
     network,
     requests,
+    retirement,
     routes,
+    standby,
     store,
     trees,
 )
@@ -85,7 +88,8 @@ def attempt(
 
 
 def check_data_is_complete(app: App) -> None:
-    """Raise :class:`Unavailable` if a revision would start with half of its data."""
+    """Raise :class:`Unavailable` if a revision would start with half of its data, or old data."""
+    standby.check(app)
     backups.check_not_restoring(app)
     if snapshots.pending_restore(app):
         hint = "free disk space or repair the disk, and run the command again"
@@ -191,8 +195,10 @@ def restore(app: App, reporter: Reporter) -> str:
     """End a trial, and run the current revision. Return why it does not work, or "".
 
     If a snapshot is to be restored, that comes first, and its revision becomes the current one.
+    A copy that has left this machine is retired instead.
     """
     try:
+        retirement.retire(app)
         if snapshots.pending_restore(app) and (served := app.current()):
             Switch(app, served, {}, reporter).hold()
         protection.roll_back_data(app, reporter)
@@ -226,10 +232,14 @@ def restore(app: App, reporter: Reporter) -> str:
 
 
 def recover(system: System, reporter: Reporter) -> None:
-    """End the trials that were interrupted."""
+    """End the trials that were interrupted, and retire the copies that have left."""
     for app in store.all_apps(system):
         state = app.state()
-        if not state.trial:
+        if departure.is_due(app):
+            problem = restore(app, reporter)
+            reporter.note(f"{app.name} has left this machine: {problem or 'it is stopped'}")
+            continue
+        if not state.trial or standby.reason(app):
             continue
         interrupted = app.revision(state.trial)
         has_writes = state.is_serving and not snapshots.pending_restore(app)
@@ -265,6 +275,7 @@ def complete(system: System, reporter: Reporter) -> None:
     for app in store.all_apps(system):
         state = app.state()
         is_due = state.is_incomplete and state.current and not state.trial
+        is_due = is_due and not standby.reason(app)
         if is_due and (problem := restore(app, reporter)):
             reporter.note(f"{app.name}: revision {state.current} does not work: {problem}")
 
@@ -351,6 +362,7 @@ def _commit(app: App, revision: Revision, switch: Switch) -> None:
         is_incomplete=False,
         origin=revision.origin,
     )
+    departure.forget(app)
 
 
 def _finish(app: App, switch: Switch, reporter: Reporter) -> None:

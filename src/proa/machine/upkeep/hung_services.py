@@ -15,6 +15,7 @@ from dataclasses import asdict, replace
 
 from proa.machine.apps import (
     containers,
+    departure,
     engine,
     hangs,
     health_keys,
@@ -51,7 +52,7 @@ def run(system: System) -> None:
     try:
         for app in store.all_apps(system):
             try:
-                if revision := app.current():
+                if (revision := app.current()) and not departure.is_due(app):
                     served += [app] if revision.routes else []
                     look.check(app, revision)
             except (*FAILURES, ValueError, KeyError) as error:  # one may have damaged files

@@ -10,6 +10,7 @@ from collections.abc import Callable
 from proa.machine.apps import lock, store, trial
 from proa.machine.apps.backup import access, catalog, changes, drill, record, restic, restore, save
 from proa.machine.apps.backup.restic import ResticError, Status
+from proa.machine.apps.data import boot
 from proa.machine.apps.errors import FAILURES, Reporter
 from proa.machine.apps.store import App
 from proa.machine.system.machine import System
@@ -27,6 +28,8 @@ def run(system: System, reporter: Reporter, *, only_snapshots: bool = False) -> 
         steps = [("restore", _finish_restore), *steps, ("backup", _back_up), ("drill", _drill)]
     for command, step in steps:
         for app in apps:
+            if boot.must_not_run(app):  # its backups would hide those with the present data
+                continue
             try:
                 step(app, reporter)
             except FAILURES as error:

@@ -19,11 +19,13 @@ from pathlib import Path
 from proa.machine.apps import (
     compose,
     containers,
+    departure,
     images,
     model,
     network,
     requests,
     secret_files,
+    standby,
     store,
     trees,
     trial,
@@ -61,6 +63,7 @@ _UNFINISHED = "the restore has not finished"
 def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     """Restore a backup. If that would replace data, first return a question."""
     compose.require(app.system)
+    standby.check(app)
     volumes.adopt(app)
     unfinished = record.unfinished_restore(app)
     if unfinished and not task.repository:
@@ -69,6 +72,8 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     stored = catalog.read(repository)
     if snapshot_id := task.snapshot or (unfinished.snapshot if unfinished else ""):
         backup = catalog.named(stored, snapshot_id)
+    elif departure.read(app) or departure.by_map(app):  # this machine's own backups are outdated
+        backup = catalog.newest(stored, "", "")
     else:
         backup = catalog.newest(stored, restic.machine_id(app.system), socket.gethostname())
     content = manifest.read(repository, backup.id)
@@ -94,6 +99,7 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     kept = ""
     if replaced or previous:
         saved, kept = _stop_and_save(repository, content.revision, existing, reporter)
+    departure.readmit(app)
     revision = _new_revision(app, task, repository.url, backup, content)
     plan = Restoring(
         repository=repository.url,
@@ -106,6 +112,7 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     is_own = backup.machine_id == restic.machine_id(app.system)
     record.change(app, restoring=plan, **({} if is_own else {"replaces": backup.machine_id}))
     app.change_state(current=0, trial=revision.number, highest=revision.number)
+    departure.forget(app)
     outcome = replace(outcome, revision=revision.number, snapshot=plan.saved[:8])
     if problem := finish(app, reporter):
         outcome = replace(outcome, verdict=Verdict.INCONCLUSIVE, reason=problem)

@@ -11,16 +11,21 @@ from collections.abc import Iterator, Mapping
 from pathlib import Path
 
 from proa import reserve
-from proa.machine.apps import model, store
-from proa.machine.apps.data import mounts, snapshots
+from proa.machine.apps import departure, model, standby, store
+from proa.machine.apps.data import data_paths, mounts, snapshots
+from proa.machine.apps.schedule import record as schedule
+from proa.machine.apps.standby import Standby
 from proa.machine.apps.store import App, LastStop, Model
+from proa.machine.fleet import store as map_store
 from proa.machine.system import disk, docker
 from proa.machine.system.machine import System
+from proa.wire import app_backups
 
 WAITING = "/run/proa/apps-waiting"
-"""Exists while an application waits for a mount."""
+"""Exists while an application waits for a mount or for other machines, or is to be retired."""
 
 _MOUNT_SECONDS = 240
+_STANDBY_SECONDS = 120
 
 
 def hold(system: System) -> None:
@@ -29,13 +34,51 @@ def hold(system: System) -> None:
         return
     root = system.path(system.output("/usr/lib/proa/docker-root").strip())
     described = dict(_containers(root))
-    for app in store.all_apps(system):
-        own = {
+    by_app = {
+        app.name: {
             file: container
             for file, container in described.items()
             if _labels(container).get("com.docker.compose.project") == app.name
         }
-        _hold(app, own)
+        for app in store.all_apps(system)
+    }
+    stopped = [
+        App(system, name)
+        for name, own in by_app.items()
+        if not any(_has_outlived_docker(system, container) for container in own.values())
+    ]
+    if not standby.has_begun(system) and (names := [a.name for a in stopped if _may_have_left(a)]):
+        standby.save(system, Standby(names))
+    for name, own in by_app.items():
+        _hold(App(system, name), own)
+    if standby.read(system).apps:  # it asks the other machines while Docker starts
+        system.run(["systemctl", "start", "--no-block", "proa-upkeep@takeover.service"], 60)
+
+
+def _may_have_left(app: App) -> bool:
+    """Return whether `proa machines empty` could have started an application on another machine.
+
+    One more copy of an application without data and without jobs does no harm.
+    """
+    known = map_store.read(app.system)
+    own = map_store.own_name(app.system)
+    others = {name for name, peer in known.machines.items() if not peer.is_removed} - {own}
+    if not others or (current := app.current()) is None or departure.is_due(app):
+        return False
+    if data_paths.is_stateful(app, current):
+        return bool(app_backups.in_keys(app.keys()))
+    runs_jobs = bool(current.settings.schedule) and schedule.read(app).is_here
+    return runs_jobs or not others & known.copies(app.name).keys()
+
+
+def _has_outlived_docker(system: System, container: Model) -> bool:
+    state = container["State"]
+    return state["Running"] and container["ID"] in system.text(f"/proc/{state['Pid']}/cgroup")
+
+
+def must_not_run(app: App) -> bool:
+    """Return whether an application has left this machine, or may have."""
+    return departure.read(app) is not None or bool(standby.reason(app))
 
 
 def lacks_data(app: App) -> bool:
@@ -48,7 +91,7 @@ def lacks_data(app: App) -> bool:
 def _hold(app: App, described: Mapping[Path, Model]) -> None:
     system = app.system
     current = app.current()
-    if is_blocked := lacks_data(app):
+    if is_blocked := lacks_data(app) or must_not_run(app):
         if current is not None and mounts.missing(system, current):
             app.change_state(is_incomplete=True)
         system.run_dir.mkdir(parents=True, exist_ok=True)
@@ -61,8 +104,8 @@ def _hold(app: App, described: Mapping[Path, Model]) -> None:
     changed = {}
     for file, container in described.items():
         state = container["State"]
-        if state["Running"] and container["ID"] in system.text(f"/proc/{state['Pid']}/cgroup"):
-            continue  # it has outlived Docker
+        if _has_outlived_docker(system, container):
+            continue
         name = _labels(container).get("com.docker.compose.service", "")
         flags = {"HasBeenStartedBefore": False}
         if _has_run(file, container, earlier):
@@ -121,6 +164,13 @@ def missing_mounts(system: System) -> list[str]:
     """Return the mounts that applications wait for."""
     revisions = filter(None, (app.current() for app in store.all_apps(system)))
     return [point for revision in revisions for point in mounts.missing(system, revision)]
+
+
+def wait_for_other_machines(system: System) -> None:
+    """Wait while applications are on standby, unless that will take long."""
+    deadline = system.monotonic() + _STANDBY_SECONDS
+    while standby.is_brief(system) and system.monotonic() < deadline:
+        system.sleep(0.1)
 
 
 def wait_for_mounts(system: System) -> None:

@@ -2,14 +2,15 @@
 
 * ``hold`` runs before Docker starts.
 * ``start`` runs after that, and starts the containers that Docker has not.
-* ``tend`` runs every minute while there are snapshots, or while an application waits for a mount.
+* ``tend`` runs every minute while there are snapshots, while an application waits, or when one
+  has left this machine.
 """
 
 from __future__ import annotations
 
 import sys
 
-from proa.machine.apps import store
+from proa.machine.apps import departure, standby, store
 from proa.machine.apps.data import boot, mounts, snapshots
 from proa.machine.apps.errors import FAILURES, Reporter
 from proa.machine.system.machine import System, system_from_environment
@@ -41,11 +42,12 @@ def _start_waiting(system: System) -> None:
     from proa.machine.apps import lock, summary, trial  # most runs only look at the free space
 
     def waiting() -> list[bool]:
-        """Return for each application that has not started whether it could."""
+        """Return for each application that has to start or to stop whether it could."""
         return [
-            not mounts.missing(system, current)
+            departure.is_due(app) or not (mounts.missing(system, current) or standby.reason(app))
             for app in store.all_apps(system)
-            if (app.state().is_incomplete or app.state().trial) and (current := app.current())
+            if app.state().is_incomplete or app.state().trial or departure.is_due(app)
+            if (current := app.current())
         ]
 
     if any(waiting()):
@@ -54,7 +56,7 @@ def _start_waiting(system: System) -> None:
             trial.recover(system, reporter)
             trial.complete(system, reporter)
         summary.report_soon(system)
-    if all(waiting()):
+    if all(waiting()) and not any(map(departure.is_due, store.all_apps(system))):
         system.path(boot.WAITING).unlink(missing_ok=True)
 
 

@@ -7,7 +7,7 @@ from collections.abc import Collection, Iterator, Mapping
 from dataclasses import replace
 from pathlib import Path
 
-from proa.machine.apps import engine, images
+from proa.machine.apps import departure, engine, images
 from proa.machine.apps.data import data_paths, mounts, risks, upgrade, volumes
 from proa.machine.apps.data.risks import Finding, Storage
 from proa.machine.apps.databases import servers, sqlite, versions
@@ -53,7 +53,11 @@ def _findings(
     if old is None:
         origin = app.state().origin
         has_leftovers = any(data_path.has_data() for data_path in data_paths.find(app, new, ())[0])
-        if origin and new.origin and origin != new.origin and has_leftovers:
+        if has_leftovers and (left := departure.read(app) or departure.by_map(app)):
+            sentence = f"{app.name} would start with old data, because {left.describe()}"
+            advice = f"`proa apps move {app.name} MACHINE` brings it back with its present data"
+            yield Finding(sentence, Risk.OLD_DATA, advice)
+        elif origin and new.origin and origin != new.origin and has_leftovers:
             yield Finding(f"it gets the data that the removed {app.name} from {origin} has left")
         return
     if project is not None:

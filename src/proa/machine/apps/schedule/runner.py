@@ -112,6 +112,8 @@ def _blocker(app: App) -> str:
         return "an interrupted change has not been undone yet"
     if boot.lacks_data(app) or backup_record.unfinished_restore(app):
         return "its data is missing, or is being restored"
+    if boot.must_not_run(app):
+        return "it has moved to another machine, or may have"
     return ""
 
 
