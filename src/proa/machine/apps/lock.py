@@ -40,6 +40,8 @@ class Holder:
     user: str = ""
     is_change: bool = True
     """False if it only reads the application."""
+    is_move: bool = False
+    """If so, not even a reboot that an operator has requested begins."""
     since: float = 0
     pid: int = 0
     job: str = ""
