@@ -41,7 +41,7 @@ run = programs.run
 
 
 def record(command, *stdin, **options):
-    if command[0] in ("tar", "curl"):
+    if command[0] in ("tar", "curl", "openssl"):
         return run(command, *stdin, **options)
     with machine.system_from_environment().path("/commands").open("a") as log:
         print(*command, file=log)

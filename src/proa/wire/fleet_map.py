@@ -7,9 +7,10 @@ and machines exchange their maps and :func:`merge` them, in any order and with t
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
-from ipaddress import IPv4Network
+from ipaddress import IPv4Network, ip_address
 from typing import TypeVar
 
 NETWORK = IPv4Network("198.19.0.0/16")
@@ -23,6 +24,10 @@ MAP_PORT = 871
 """Here, a machine sends its map to the others. Only root can listen on such a port."""
 PROXY_PORT = 872
 """Here, a machine's proxy answers the proxies of the others."""
+
+_NAME = re.compile(r"[\w:][\w.:%-]{0,252}", re.ASCII)
+_KEY = re.compile(r"[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=")
+_DOMAIN = re.compile(r"[\w*][\w.*:/~%-]{0,1000}", re.ASCII)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,6 +80,11 @@ class FleetMap:
     apps: Mapping[str, Mapping[str, Copy]] = field(default_factory=dict)
     """The copies of each application, by the machine's name."""
 
+    def others(self, machine: str) -> dict[str, Peer]:
+        """Return the machines in the private network, except for one."""
+        peers = self.machines.items()
+        return {name: peer for name, peer in peers if name != machine and not peer.is_removed}
+
     def copies(self, app: str) -> dict[str, Copy]:
         """Return the copies that should run, without those on removed machines."""
         removed = {name for name, peer in self.machines.items() if peer.is_removed}
@@ -105,3 +115,51 @@ def _rank(entry: Peer | Copy) -> tuple[int, int, str]:
     """The content decides between equal serials, so that all machines choose the same entry."""
     epoch = entry.epoch if isinstance(entry, Copy) else 0
     return epoch, entry.serial, json.dumps(asdict(entry))
+
+
+def endpoint(own: Peer, other: Peer) -> str:
+    """Return where one machine reaches another, or "" if they have no version of IP in common."""
+    own_addresses = [ip_address(text) for text in own.endpoints]
+    versions = {address.version for address in own_addresses}
+    usable = [
+        address for address in map(ip_address, other.endpoints) if address.version in versions
+    ]
+    # If the owner reaches both at private addresses, they are most likely in one network.
+    if usable and own_addresses[0].is_global:
+        usable.sort(key=lambda address: not address.is_global)
+    return str(usable[0]) if usable else ""
+
+
+def valid_part(received: FleetMap) -> FleetMap:
+    """Return a map without the entries whose values must not reach a file of settings."""
+    machines = received.machines.items()
+    apps = {
+        app: {name: copy for name, copy in copies.items() if _is_valid_copy(name, copy)}
+        for app, copies in received.apps.items()
+        if _NAME.fullmatch(app)
+    }
+    return FleetMap(
+        machines={name: peer for name, peer in machines if _is_valid_peer(name, peer)},
+        apps={app: copies for app, copies in apps.items() if copies},
+    )
+
+
+def _is_valid_peer(name: str, peer: Peer) -> bool:
+    try:
+        address = ip_address(peer.address)
+        # The scope of an IPv6 address may be any text.
+        has_scope = any("%" in str(ip_address(text)) for text in peer.endpoints)
+    except ValueError:
+        return False
+    is_named = bool(_NAME.fullmatch(name) and _KEY.fullmatch(peer.public_key))
+    return is_named and address in MACHINE_ADDRESSES and not has_scope
+
+
+def _is_valid_copy(machine: str, copy: Copy) -> bool:
+    names = [machine, copy.moved_to or machine]
+    names += [name for share in copy.shares for name in (share.service, *share.apps)]
+    return (
+        all(map(_NAME.fullmatch, names))
+        and all(map(_DOMAIN.fullmatch, copy.domains))
+        and all(0 < share.port < 1 << 16 for share in copy.shares)
+    )

@@ -16,9 +16,10 @@ from enum import Enum, StrEnum
 from typing import Any, TypeVar
 
 from proa.wire.errors import ErrorKind, UserError
+from proa.wire.fleet_map import FleetMap
 from proa.wire.text import printable
 
-VERSION = 3
+VERSION = 4
 """Raise it when a record here changes. A machine whose release has a lower number runs the
 workstation's copy of :mod:`proa.machine.tasks`, so a new setting needs no new release."""
 
@@ -128,6 +129,17 @@ class ClusterState:
 
 
 @dataclass(frozen=True, kw_only=True)
+class NetworkState:
+    """A machine's part in the fleet's private network."""
+
+    fleet_map: FleetMap = field(default_factory=FleetMap)
+    public_key: str = ""
+    """It has none until the fleet gets a second machine."""
+    addresses: tuple[str, ...] = ()
+    """Those with which it reaches other networks."""
+
+
+@dataclass(frozen=True, kw_only=True)
 class ServerState:
     """What a first machine has."""
 
@@ -168,6 +180,7 @@ class State:
     """The sha256 of its :data:`WATCH_FILE`, or ""."""
     apps: Mapping[str, AppState] = field(default_factory=dict)
     cluster: ClusterState = ClusterState()
+    network: NetworkState = NetworkState()
     server: ServerState = ServerState()
 
 
@@ -232,6 +245,28 @@ class CheckForUpdates(Task):
 @dataclass(frozen=True)
 class FinishEnrolment(Task):
     """Delete that token, and begin the regular checks."""
+
+
+@dataclass(frozen=True)
+class CreateKey(Task):
+    """Return the public key for the private network. A machine creates its key only once."""
+
+
+@dataclass(frozen=True)
+class MergeMap(Task):
+    """Merge a map into the machine's own, and apply it. Return the result as JSON."""
+
+    fleet_map: FleetMap
+    repairs: bool = False
+    """Whether to apply it even if it has not changed."""
+
+
+@dataclass(frozen=True)
+class CheckPeers(Task):
+    """Return those of some machines that do not answer in the private network, as words."""
+
+    names: tuple[str, ...]
+    seconds: int
 
 
 @dataclass(frozen=True)

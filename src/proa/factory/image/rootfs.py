@@ -47,6 +47,7 @@ _PROGRAMS = {
     "usr/lib/proa/containers": "proa.machine.containers.deploy",
     "usr/lib/proa/deploy-key": "proa.machine.apps.deploy_keys",
     "usr/lib/proa/disks": "proa.machine.disks.main",
+    "usr/lib/proa/fleet": "proa.machine.fleet.effects",
     "usr/lib/proa/leaving": "proa.machine.update.leaving",
     "usr/lib/proa/own-config": "proa.machine.commands.own_config",
     "usr/lib/proa/proxy": "proa.machine.commands.proxy",

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 from collections.abc import Callable
 from dataclasses import asdict
 
-from proa.machine.fleet import MAP
+from proa.machine.fleet import APPLIED, MAP
 from proa.machine.system import file_locks
 from proa.machine.system.assignments import assignments
 from proa.machine.system.machine import System
@@ -37,3 +38,13 @@ def change(system: System, newer: Callable[[FleetMap], FleetMap]) -> bool:
             system.path(MAP).parent.mkdir(parents=True, exist_ok=True)
             system.files.replace(system.path(MAP), json.dumps(asdict(after)))
         return after != before
+
+
+def digest(system: System) -> str:
+    """Return what identifies the present map."""
+    return hashlib.sha256(system.text(MAP).encode()).hexdigest()
+
+
+def is_applied(system: System) -> bool:
+    """Return whether all effects have succeeded with the present map."""
+    return system.text(APPLIED) == digest(system)

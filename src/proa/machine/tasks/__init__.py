@@ -5,6 +5,7 @@
     settings       the fleet's settings, and the files that they become
     cloud_config   the trial of a new cloud-config
     enrolment      the first contact with the update server
+    network        join the fleet's private network, and merge its map
     cluster        join the fleet's cluster, and add control planes
     apps           what a fleet's deployments need besides ``machine.apps``
     first_machine  the files and units of the update server and the autopilot

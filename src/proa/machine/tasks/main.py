@@ -15,6 +15,7 @@ from proa.machine.tasks import (
     cluster,
     enrolment,
     first_machine,
+    network,
     settings,
     state,
     webhooks,
@@ -74,6 +75,12 @@ def perform(system: System, task: tasks.Task, upload: Upload) -> object:
             return enrolment.check(system, task)
         case tasks.FinishEnrolment():
             enrolment.finish(system)
+        case tasks.CreateKey():
+            return network.create_key(system)
+        case tasks.MergeMap():
+            return network.merge(system, task)
+        case tasks.CheckPeers():
+            return network.check_peers(system, task)
         case tasks.JoinCluster():
             cluster.join(system, task)
         case tasks.ResizeCluster():

@@ -6,7 +6,15 @@ import os
 import re
 
 from proa.machine.system.machine import System, running
-from proa.machine.tasks import apps, cloud_config, cluster, first_machine, settings, webhooks
+from proa.machine.tasks import (
+    apps,
+    cloud_config,
+    cluster,
+    first_machine,
+    network,
+    settings,
+    webhooks,
+)
 from proa.wire import variant
 from proa.wire.tasks import GetState, State
 
@@ -35,6 +43,7 @@ def read(system: System, task: GetState) -> State:
         watch=webhooks.watch_digest(system),
         apps=apps.read(system),
         cluster=cluster.read(system, is_first=bool(server.roots)),
+        network=network.read(system),
         server=server,
     )
 

@@ -8,6 +8,7 @@
     reserve        keep space for a full disk
     disk           measure the disks; ``disk_rules`` and ``disk_forecast`` decide, ``disk_state``
                    remembers, and ``disk_scan`` finds out what takes the space
+    fleet          fetch the fleet's map from other machines
     jobs           start the scheduled jobs that are due
     applications   start the work on snapshots and certificates, and ``hung_services``
     first_machine  tell the webhook if the first machine is down

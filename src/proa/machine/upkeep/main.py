@@ -23,6 +23,7 @@ STEPS = {
     "figures": 15,
     "reserve": 15,
     "disk": 20,
+    "fleet": 45,
     "jobs": 20,
     "applications": 25,
     "first_machine": 50,

@@ -1,0 +1,55 @@
+"""Make this machine match the fleet's map: the program ``/usr/lib/proa/fleet``.
+
+It can run at any time, and as often as needed. Other code starts it with ``trigger``.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+
+from proa.machine.fleet import APPLIED, exchange, store, wireguard
+from proa.machine.system import file_locks
+from proa.machine.system.errors import Code, MachineError
+from proa.machine.system.machine import System, system_from_environment
+from proa.wire.errors import UserError
+
+_EFFECTS: tuple[Callable[[System], None], ...] = (
+    wireguard.apply,
+    exchange.listen,
+)
+"""Each reads the map by itself. If one fails, the others still run."""
+
+_BOOT_SECONDS = 20
+
+
+def main() -> int:
+    """Apply the map. With the argument ``boot``, also get the changes that were missed."""
+    system = system_from_environment()
+    try:
+        try:
+            apply(system)
+        finally:
+            if sys.argv[1:] == ["boot"] and exchange.fetch(system, _BOOT_SECONDS).has_changed:
+                apply(system)
+    except (UserError, OSError) as error:
+        print(error, file=sys.stderr)
+        return 1
+    return 0
+
+
+def apply(system: System) -> None:
+    """Run all effects, and raise :class:`MachineError` if one has failed."""
+    with file_locks.acquire(system.run_dir / "fleet-effects.lock"):
+        digest = store.digest(system)
+        system.files.remove(system.path(APPLIED))
+        failures = []
+        for effect in _EFFECTS:
+            try:
+                effect(system)
+            except (UserError, OSError) as error:
+                failures.append(str(error))
+        if failures:
+            message = f"cannot apply the fleet's map: {'; '.join(failures)}"
+            raise MachineError(Code.UNEXPECTED, message)
+        system.files.replace(system.path(APPLIED), digest)

@@ -1,0 +1,82 @@
+"""Join the fleet's private network, and merge the map that a workstation sends."""
+
+from __future__ import annotations
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import asdict
+from ipaddress import ip_address
+from typing import Any
+
+from proa.machine.fleet import keys, store, trigger, wireguard
+from proa.machine.system.machine import System
+from proa.wire import fleet_map
+from proa.wire.tasks import CheckPeers, MergeMap, NetworkState
+
+_AT_ONCE = 32
+
+
+def read(system: System) -> NetworkState:
+    """Return the machine's part in the private network."""
+    return NetworkState(
+        fleet_map=store.read(system),
+        public_key=keys.public_key(system),
+        addresses=tuple(_addresses(system)),
+    )
+
+
+def _addresses(system: System) -> list[str]:
+    """Return the lasting addresses of the interfaces that have a default route."""
+    routes = [
+        route for family in "46" for route in _ip(system, f"-{family}", "route", "list", "default")
+    ]
+    cards = {hop.get("dev") for route in routes for hop in route.get("nexthops", [route])}
+    return [
+        address["local"]
+        for link in _ip(system, "address", "show")
+        if link["ifname"] in cards
+        for address in link["addr_info"]
+        if address["scope"] == "global"
+        and not (address.get("temporary") or address.get("deprecated"))
+        and ip_address(address["local"]) not in fleet_map.NETWORK
+    ]
+
+
+def _ip(system: System, *arguments: str) -> list[dict[str, Any]]:
+    result = system.run(["ip", "-json", *arguments], 60)  # it fails if IPv6 is turned off
+    return list(json.loads(result.output or "[]")) if result.code == 0 else []
+
+
+def create_key(system: System) -> str:
+    """Return the public key."""
+    keys.create(system)
+    return keys.public_key(system)
+
+
+def merge(system: System, task: MergeMap) -> str:
+    """Make the machine match the merged map, and return that as JSON."""
+    has_changed = store.change(system, lambda _: fleet_map.valid_part(task.fleet_map))
+    if has_changed or task.repairs:
+        wireguard.apply(system)  # this also works in a release that has no other effects
+        trigger.apply(system)
+    return json.dumps(asdict(store.read(system)))
+
+
+def check_peers(system: System, task: CheckPeers) -> str:
+    """Return the names of the machines that do not answer. Every firewall of Proa admits ping."""
+    peers = store.read(system).others(store.own_name(system))
+
+    def answers(name: str) -> bool:
+        if name not in peers:
+            return False
+        ping = ["ping", "-nq", "-c1", f"-w{task.seconds}", f"-I{fleet_map.INTERFACE}"]
+        end = system.monotonic() + task.seconds
+        while system.run([*ping, peers[name].address], task.seconds + 30).code != 0:
+            if system.monotonic() > end:
+                return False
+            system.sleep(0.5)  # it ends at once while WireGuard knows no endpoint
+        return True
+
+    with ThreadPoolExecutor(_AT_ONCE) as pool:
+        results = zip(task.names, pool.map(answers, task.names), strict=True)
+        return " ".join(name for name, has_answered in results if not has_answered)
