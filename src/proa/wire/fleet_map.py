@@ -24,10 +24,12 @@ MAP_PORT = 871
 """Here, a machine sends its map to the others. Only root can listen on such a port."""
 PROXY_PORT = 872
 """Here, a machine's proxy answers the proxies of the others."""
+OWN_PORTS = range(871, 875)
+"""Proa's ports on the interface. Every machine's firewall admits the others, but no container."""
 
 _NAME = re.compile(r"[\w:][\w.:%-]{0,252}", re.ASCII)
 _KEY = re.compile(r"[A-Za-z0-9+/]{42}[AEIMQUYcgkosw048]=")
-_DOMAIN = re.compile(r"[\w*][\w.*:/~%-]{0,1000}", re.ASCII)
+_DOMAIN = re.compile(r"[\w*][\w.*:/~%@+-]{0,1000}", re.ASCII)
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -12,10 +12,12 @@ from collections.abc import Iterator, Sequence
 from ipaddress import ip_address
 
 from proa.machine.firewall.policy import ETCD, Login, names
+from proa.machine.fleet import NETDEV
 from proa.machine.system import FIREWALL_LISTS, kubernetes
 from proa.machine.system.disk import listing
 from proa.machine.system.firewall import CLUSTER_PEERS, Address, Rule, parse
 from proa.machine.system.machine import System
+from proa.wire.fleet_map import INTERFACE, OWN_PORTS
 
 _CLUSTER_CONF = "/etc/proa/cluster.conf"
 _NETWORK_DIRECTORIES = ("/etc/systemd/network", "/run/systemd/network", "/usr/lib/systemd/network")
@@ -48,6 +50,8 @@ def always_open(system: System, rules: Sequence[Rule]) -> Iterator[Rule]:
     """Yield what is open besides the listed ``rules``, and rejects everyone without a key."""
     if system.path(_CLUSTER_CONF).exists():
         yield ETCD
+    if system.path(NETDEV).exists():
+        yield Rule(OWN_PORTS[0], OWN_PORTS[-1], interface=INTERFACE)
     if kubernetes.is_enabled(system) and not any(
         names(rule, kubernetes.API_PORT) for rule in rules
     ):

@@ -8,6 +8,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable
 
+from proa.machine.apps import retirement
 from proa.machine.fleet import APPLIED, exchange, store, wireguard
 from proa.machine.system import file_locks
 from proa.machine.system.errors import Code, MachineError
@@ -17,6 +18,7 @@ from proa.wire.errors import UserError
 _EFFECTS: tuple[Callable[[System], None], ...] = (
     wireguard.apply,
     exchange.listen,
+    retirement.follow_map,
 )
 """Each reads the map by itself. If one fails, the others still run."""
 

@@ -16,7 +16,7 @@ from ipaddress import ip_address
 from proa.wire.fleet_map import INTERFACE, WIREGUARD_PORT
 
 KEEPALIVE_SECONDS = 25
-"""Keeps the way through NAT and providers' firewalls open. It is enough if one side gets through."""
+"""Keeps NAT and providers' firewalls open, so it is enough if one side reaches the other."""
 _SESSION_SECONDS = 180
 
 _NETLINK_GENERIC = 16

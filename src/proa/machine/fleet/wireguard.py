@@ -16,8 +16,7 @@ from proa.wire import fleet_map
 from proa.wire.fleet_map import (
     INTERFACE,
     MACHINE_ADDRESSES,
-    MAP_PORT,
-    PROXY_PORT,
+    OWN_PORTS,
     WIREGUARD_PORT,
     Peer,
 )
@@ -29,7 +28,7 @@ _HEADER = "# Proa writes this file from the fleet's map.\n"
 _WAIT = ("/usr/lib/systemd/systemd-networkd-wait-online", "--timeout=30", f"-i{INTERFACE}")
 _RULES_FILE = "/run/proa/private-network.nft"
 _TABLE = "inet proa-private"
-_OWN_PORTS = f"ip daddr {MACHINE_ADDRESSES} tcp dport {{ {MAP_PORT}, {PROXY_PORT} }}"
+_OWN_PORTS = f"ip daddr {MACHINE_ADDRESSES} tcp dport {OWN_PORTS[0]}-{OWN_PORTS[-1]}"
 # Docker gives a container's packets the machine's address, so only the sender can tell them apart.
 _RULES = f"""\
 table {_TABLE}
