@@ -50,6 +50,7 @@ class _Tunnel:
                 f"{self._first}, the first machine, does not answer",
                 hint=f"{error.message}\n"
                 "  check your own network, and then the machine in your provider's console\n"
+                f"  to restore its applications elsewhere: proa machines empty {self._first}\n"
                 "  if it is lost, replace it: proa install root@ADDRESS --restore proa.backup",
             ) from None
         return self._connection.socket_to(PORT)

@@ -93,7 +93,7 @@ def _watch(fleet: Fleet, webhook: str, name: str, earlier: list[str]) -> Watch:
         machine_down=message(
             f"Proa: {first}, the first machine, does not answer.{runs} {result}",
             Level.BAD,
-            "proa status",
+            f"proa machines empty {first} --to {name}" if apps else "proa status",
         ),
         server_down=message(
             f"Proa: {first} is up, but its update server does not answer. {result}",

@@ -29,6 +29,7 @@ class AppHealth(StrEnum):
     CHANGING = "changing"
     STARTING = "starting"
     HEALTHY = "healthy"
+    MOVED = "moved"  # it has left the machine, which keeps its old data
 
 
 class WarningKind(StrEnum):
@@ -43,6 +44,7 @@ class WarningKind(StrEnum):
     HUNG = "hung"  # the machine has restarted a service whose check kept failing
     OUT_OF_MEMORY = "out-of-memory"
     JOB_FAILED = "job-failed"
+    RAN_TWICE = "ran-twice"  # it has moved, and its old data has changed afterwards
 
 
 @dataclass(frozen=True)
@@ -112,7 +114,7 @@ class ReportedApp:
 
     @property
     def is_calm(self) -> bool:
-        return self.health is AppHealth.HEALTHY and not self.warnings
+        return self.health in (AppHealth.HEALTHY, AppHealth.MOVED) and not self.warnings
 
 
 def is_down(health: str, warnings: Collection[str]) -> bool:

@@ -39,6 +39,12 @@ class Departure:
             return f"it has moved to {self.to}"
         return "this machine was removed from its fleet, or replaced"
 
+    def warning(self) -> str:
+        """Return a sentence if this copy may have accepted writes that the other one lacks."""
+        if not self.has_later_writes:
+            return ""
+        return f"its data here has changed after {self.to} took over, and {self.to} lacks that"
+
 
 def by_map(app: App) -> Departure | None:
     """Return why the map forbids an application on this machine, or None if it does not."""

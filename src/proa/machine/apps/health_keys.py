@@ -9,7 +9,7 @@ from collections.abc import Collection
 from proa.machine import apps
 from proa.machine.system import disk
 from proa.machine.system.machine import System
-from proa.wire.findings import Condition, Finding
+from proa.wire.findings import Cause, Condition, Finding, State
 
 
 def last_changes(system: System) -> dict[str, int]:
@@ -64,6 +64,20 @@ def without(condition: Condition, names: Collection[str]) -> Condition:
         for part, finding in condition.items()
         if part not in guards and not _is_container_of(finding, names)
     }
+
+
+def departed(system: System, before: Condition) -> Condition:
+    """Return findings for the parts of applications that have left, so that none is missed."""
+    names = {app_of(part, finding) for part, finding in before.items()} & last_changes(
+        system
+    ).keys()
+    if not names:
+        return {}
+    from proa.machine.apps import departure, store  # most machines have no applications
+
+    left = {name for name in names if departure.read(store.App(system, name))}
+    stopped = Finding(State.STOPPED, cause=Cause.STOPPED, stopped_by_owner=True)
+    return {part: stopped for part, finding in before.items() if app_of(part, finding) in left}
 
 
 def _is_container_of(finding: Finding, names: Collection[str]) -> bool:

@@ -7,7 +7,7 @@ import os
 from dataclasses import replace
 from pathlib import Path
 
-from proa.machine.apps import containers, departure, deploy_keys, store
+from proa.machine.apps import containers, departure, deploy_keys, requests, store
 from proa.machine.apps.data import boot, data_paths, snapshots
 from proa.machine.apps.errors import FAILURES
 from proa.machine.apps.schedule import record as schedule
@@ -67,6 +67,7 @@ def _finish_requests(app: App, revision: Revision) -> None:
 
 def _halt(app: App) -> None:
     """Stop the containers. With the policy "always", Docker would start them again at boot."""
+    requests.write_guard(app, None)
     if present := containers.find(app):
         docker.run(app.system, "update", "--restart=no", *(container.id for container in present))
         containers.stop(app, present)

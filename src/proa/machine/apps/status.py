@@ -7,11 +7,13 @@ from dataclasses import dataclass
 from proa.machine.apps import (
     containers,
     declared_state,
+    departure,
     incidents,
     lock,
     model,
     readiness,
     requests,
+    standby,
     store,
     updates,
 )
@@ -97,7 +99,12 @@ def _view(app: App, change: lock.Holder | None) -> AppView:
     current = app.current()
     declaration_problem = declared_state.problem(app)
     update_problem = updates.problem(app)
-    if app.state().trial or (change and current is None):
+    if (left := departure.read(app)) and not change:
+        health = AppHealth.MOVED
+        problem = f"{left.describe()}; {left.warning() or 'its old data stays here'}"
+    elif problem := standby.reason(app):
+        health = AppHealth.STARTING if standby.is_brief(app.system) else AppHealth.UNHEALTHY
+    elif app.state().trial or (change and current is None):
         health = AppHealth.CHANGING
         problem = ""
     elif current is None:

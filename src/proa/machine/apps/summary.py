@@ -9,7 +9,17 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable, Collection
 
-from proa.machine.apps import causes, declared_state, health_keys, incidents, model, store, updates
+from proa.machine.apps import (
+    causes,
+    declared_state,
+    departure,
+    health_keys,
+    incidents,
+    model,
+    standby,
+    store,
+    updates,
+)
 from proa.machine.apps.backup import record
 from proa.machine.apps.data import data_paths, mounts
 from proa.machine.apps.schedule import record as schedule
@@ -56,10 +66,16 @@ def _summarize(
     app: App, now: Condition, problems: Collection[str], is_proxy_silent: Callable[[], bool]
 ) -> ReportedApp | None:
     """Return None for an application that was removed."""
+    if left := departure.read(app):
+        warnings = (AppWarning(WarningKind.RAN_TWICE, left.warning()),) * left.has_later_writes
+        return ReportedApp(
+            name=app.name, health=AppHealth.MOVED, problem=left.describe(), warnings=warnings
+        )
     current = app.current()
     backup = record.status(app)
-    problem = ""
-    if app.state().trial and (current is None or app.name in health_keys.busy(app.system)):
+    if problem := standby.reason(app):
+        health = AppHealth.STARTING if standby.is_brief(app.system) else AppHealth.UNHEALTHY
+    elif app.state().trial and (current is None or app.name in health_keys.busy(app.system)):
         health = AppHealth.CHANGING
     elif current is not None and (problem := mounts.problem(app.system, current)):
         health = AppHealth.UNHEALTHY

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
+from proa.machine.apps import health_keys
 from proa.machine.health import checks
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
@@ -76,6 +77,7 @@ def settle(
 
     def poll() -> Condition:
         observed = watch.follow(states(system, with_workload=full))
+        observed = {**observed, **health_keys.departed(system, before or {})}
         return {part: finding for part, finding in observed.items() if part in only or not only}
 
     while True:

@@ -16,6 +16,7 @@ import sys
 from dataclasses import asdict, dataclass, replace
 from functools import partial
 
+from proa.machine.apps import health_keys
 from proa.machine.apps.schedule import locks as job_locks
 from proa.machine.cluster import access, joining, services
 from proa.machine.cluster.etcd import Etcd, EtcdError
@@ -464,5 +465,5 @@ def _problem(system: System, saved: Permission) -> str:
     if saved.next in state.inconclusive:
         return ""  # the next machine shows whether the version is to blame
     before = findings.load(saved.before)
-    now = observe.condition(system)
+    now = {**observe.condition(system), **health_keys.departed(system, before or {})}
     return health.listed(health.judge(before, now, change=health.Change.TIME).worse)

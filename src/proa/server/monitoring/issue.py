@@ -40,6 +40,7 @@ class IssueKind(StrEnum):
     MEMORY_SHORT = "memory-short"
     NO_MACHINE_RUNNING = "no-machine-running"
     MACHINES_MISSING = "machines-missing"
+    APP_RAN_TWICE = "app-ran-twice"
     APP_OUT_OF_MEMORY = "app-out-of-memory"
     APP_HUNG = "app-hung"
     APP_JOB_FAILED = "app-job-failed"

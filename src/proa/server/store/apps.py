@@ -95,7 +95,10 @@ _IN_TROUBLE = app_count.select().where(
 
 
 def replace(db: Connection, reported: Mapping[str, Sequence[ReportedApp]]) -> None:
-    """Replace the applications of up to 1,000 machines, which are given by ID."""
+    """Replace the applications of up to 1,000 machines, which are given by ID.
+
+    One that has moved counts only while it has a warning, with a health that 0.3.0 knows.
+    """
     instances = [
         _Instance(
             app=app.name,
@@ -104,12 +107,13 @@ def replace(db: Connection, reported: Mapping[str, Sequence[ReportedApp]]) -> No
             warnings=_kinds(app, counted=True),
             machine_id=machine_id,
             sort_name="",
-            reported_health=app.health,
+            reported_health=AppHealth.UNKNOWN if app.health is AppHealth.MOVED else app.health,
             marks=_kinds(app, counted=False),
             lacks_backup=int(app.lacks_backup),
         )
         for machine_id, apps in reported.items()
         for app in apps
+        if app.health is not AppHealth.MOVED or app.warnings
     ]
     _save(db, _stored(db, reported.keys()), instances)
 
@@ -170,6 +174,8 @@ def without_backup(db: Connection) -> dict[str, int]:
 
 def present_health(reported: str, *, missing: int, health_digest: str) -> AppHealth:
     """Return the health of an application, given the state of its machine."""
+    if reported == AppHealth.MOVED:
+        return AppHealth.MOVED
     if missing:
         return AppHealth.MISSING
     # Without a digest, the report is outdated, for example after a reboot.

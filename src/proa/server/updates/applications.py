@@ -72,7 +72,8 @@ def save(
 def _after_shutdown(db: Connection, app: ReportedApp) -> ReportedApp:
     """Return an application on a machine that is on again. It was down unless it ran elsewhere."""
     buckets = stored_apps.buckets(db, app.name)
-    if sum(number for bucket, number in buckets.items() if not bucket.is_off) > 1:
+    running = sum(number for bucket, number in buckets.items() if not bucket.is_off)
+    if running > 1 or app.health is AppHealth.MOVED:
         return app
     return replace(app, health=AppHealth.UNHEALTHY, problem=SHUT_DOWN)
 
@@ -114,7 +115,12 @@ def _carried(before: ReportedApp | None, app: ReportedApp) -> ReportedApp:
 
 
 def _silenced(apps: Sequence[ReportedApp]) -> tuple[ReportedApp, ...]:
-    return tuple(replace(app, health=AppHealth.UNHEALTHY, problem=SILENT) for app in apps)
+    return tuple(
+        app
+        if app.health is AppHealth.MOVED
+        else replace(app, health=AppHealth.UNHEALTHY, problem=SILENT)
+        for app in apps
+    )
 
 
 def changes(
@@ -132,7 +138,10 @@ def changes(
         if app.revision not in (old.revision, 0) and is_comparable:
             verb = "was deployed as" if app.revision > old.revision else "has returned to"
             yield f"{app.name} {verb} revision {app.revision}"
-        if app.is_down and not (old.is_down and old.problem == app.problem):
+        if app.health is AppHealth.MOVED:
+            if old.problem != app.problem:
+                yield f"{app.name} has left: {app.problem}"
+        elif app.is_down and not (old.is_down and old.problem == app.problem):
             yield f"{app.name} is down: {app.problem}".removesuffix(": ")
         elif old.is_down and not app.is_down:
             yield f"{app.name} works again"

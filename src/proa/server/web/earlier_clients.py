@@ -16,10 +16,11 @@ from typing import Any
 from proa.server.model import Stage
 from proa.server.monitoring.issue import IssueKind
 from proa.server.updates.conditions import Concern
-from proa.wire.app_report import WarningKind
+from proa.wire.app_report import AppHealth, WarningKind
 
 SUBSTITUTES: Mapping[type[Enum], Mapping[str, Enum]] = {
     Stage: {Stage.ABSENT: Stage.HEALTHY},
+    AppHealth: {AppHealth.MOVED: AppHealth.UNKNOWN},
 }
 """What earlier clients get instead of a new value."""
 

@@ -20,6 +20,7 @@ from proa.server.store import apps as stored_apps
 from proa.server.store import machines
 from proa.server.store.apps import AppBucket
 from proa.server.updates import applications
+from proa.server.updates.rollouts import SERVER_LABEL
 from proa.wire import app_report
 from proa.wire.app_report import AppHealth, WarningKind
 from proa.wire.words import count
@@ -35,6 +36,11 @@ _MAY_WORK = (AppHealth.HEALTHY, AppHealth.STARTING, AppHealth.CHANGING, AppHealt
 # For an outage (None) and each warning: the kind of its problem, its verb, and what to run next.
 _PROBLEMS: dict[WarningKind | None, tuple[IssueKind, str, str]] = {
     None: (IssueKind.APP_DOWN, "is down", _LOGS),
+    WarningKind.RAN_TWICE: (
+        IssueKind.APP_RAN_TWICE,
+        "may have accepted writes",
+        "proa apps --on {machine}",
+    ),
     WarningKind.OUT_OF_MEMORY: (IssueKind.APP_OUT_OF_MEMORY, "has run out of memory", _HISTORY),
     WarningKind.HUNG: (IssueKind.APP_HUNG, "has hung", _LOGS),
     WarningKind.JOB_FAILED: (
@@ -134,12 +140,18 @@ def _issue(
     first = affected.examples[0]
     kind, predicate, command = _PROBLEMS[warning]
     name = argument(first.alias, first.machine_id)
+    if not first.missing:
+        command = command.format(app=app, machine=name)
+    elif first.off or not machines.labelled(snapshot.db, SERVER_LABEL):
+        command = affected.why()
+    else:  # the command needs a fleet's directory, and only such a fleet has this label
+        command = f"proa machines empty {name}"
     return Issue(
         id=f"{kind}/{app}",
         kind=kind,
         level=level,
         text=f"{app} {predicate} {_places(causes, affected.number)}.",
-        command=affected.why() if first.missing else command.format(app=app, machine=name),
+        command=command,
         topic="app",
         filters={"app": app},
         machines=affected.number,
