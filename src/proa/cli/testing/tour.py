@@ -18,6 +18,7 @@ from proa.lab.tours import (
     containers,
     data,
     deploy,
+    fleet,
     health,
     install,
     kubernetes,
@@ -43,6 +44,7 @@ examples:
   proa tour
   proa tour production        three commands to a shop that stays patched; then two disasters
   proa tour year              a full disk, a leak, a hang and a dead server: the owner hears of each
+  proa tour fleet             a shop answers while machines reboot, its database moves, and one dies
   proa tour cluster           three machines form a cluster, and a new one replaces a lost one
   proa tour reboots           five machines update one after another while their service goes on
   proa tour health            updates stop when they break something, and only then
@@ -78,6 +80,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "containers": containers.STEPS,
     "deploy": deploy.STEPS,
     "data": data.STEPS,
+    "fleet": fleet.STEPS,
     "kubernetes": kubernetes.STEPS,
     "install": install.STEPS,
     "takeover": takeover.STEPS,
@@ -86,6 +89,7 @@ TOPICS: Mapping[str, Sequence[tour.Step]] = {
     "year": year.STEPS,
 }
 EMULATED = ("install", "takeover", "metal")
+_WITH_OWN_RELEASES = ("kubernetes", "data", "fleet")
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -114,7 +118,7 @@ def run(args: argparse.Namespace) -> int:
         hint = 'run it with sudo, such as: sudo "$(command -v proa)" tour'
         raise UserError("this tour needs root", hint=hint, kind=ErrorKind.USAGE)
     with tour.stage(paths.cache_dir(), keep=args.keep, emulated=args.qemu) as new_tour:
-        if not args.qemu and args.topic not in ("kubernetes", "data"):  # they need none of these
+        if not args.qemu and args.topic not in _WITH_OWN_RELEASES:
             new_tour.later_releases = tuple(actions.RELEASES)
         for step in steps:
             with progress.announced(step.title) as current:

@@ -32,6 +32,7 @@ from proa.testbed import up
 from proa.testbed.machines import machine, node, root_disk, shell
 from proa.testbed.site import Site
 from proa.wire import manifest
+from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 from proa.wire.tasks import AUTOPILOT_UNIT
 
@@ -39,7 +40,8 @@ LAPTOP = "laptop"
 """Its name in a partition. The certificate authority and the visitors have the same address."""
 
 _RECIPE = '[os]\nextends = "proa"\nupdate_server = true\ngroup = "stable"\n'
-_OTHER_KERNEL = '[kernel]\nflavour = "cloud"\ncmdline_extra = ["proa.lab=1"]\n'
+_KERNEL = f'["linux-image-cloud-{HOST.name}"]'
+_NEWER_KERNEL = f"[packages]\ninclude = {_KERNEL}\nbackports = {_KERNEL}\n"
 _SERVER_ENV = "PROA_TRACKER=\nPROA_SERVE_OPTIONS=--check-interval 20s\n"
 _ETC = ".etc/upper"
 # Without the lines about logins, which would be most of them.
@@ -173,15 +175,20 @@ class LabFleet:
         self._cuts.clear()
         wiring.cut(self.machines.network, self._cuts)
 
-    def capturing(self) -> contextlib.AbstractContextManager[list[bytes]]:
+    @contextlib.contextmanager
+    def capturing(self) -> Iterator[list[bytes]]:
         """Collect the Ethernet frames that the machines send each other."""
-        return wiring.capturing(self.machines.network, self.addresses.values())
+        frames: list[bytes] = []
+        with wiring.tapping(self.machines.network, self.addresses.values(), frames.append) as wait:
+            yield frames
+            wait()
 
-    def publish(self, version: str, *, new_kernel: bool = False) -> None:
-        """Build and publish a release. No channel offers it yet."""
-        recipe = _RECIPE + _OTHER_KERNEL * new_kernel
+    def publish(self, version: str, *, new_kernel: bool = False) -> Path:
+        """Build and publish a release, and return its directory. No channel offers it yet."""
+        recipe = _RECIPE + (_NEWER_KERNEL if new_kernel else "")
         release = releases.provide(self.machines.site, version, self.report, recipe)
         self.type(f"proa publish {release}/ --no-payloads")
+        return release
 
     def journals(self, lines: int = 150) -> str:
         """Return the failed units and the end of the journal of each machine that runs."""
@@ -227,6 +234,11 @@ def running(
             report(lab.journals())
             raise
         yield lab
+
+
+def kernel_of(release: Path) -> str:
+    """Return the version of a release's kernel."""
+    return manifest.load((release / manifest.MANIFEST).read_bytes()).kernel
 
 
 def _write_directory(services: Hosting, release: Path) -> str:

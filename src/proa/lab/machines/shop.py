@@ -23,16 +23,19 @@ from proa.lab.services import images, ledger
 PASSWORD = "correct-horse"  # noqa: S105 (only for the lab)
 
 _CONNECT_SECONDS = 1
-_ANSWER_SECONDS = 120
+_ANSWER_SECONDS = 60
 
 
 class Browser:
-    """Connects to the shop on each machine in turn, and tries the next one if it cannot."""
+    """Connects to the shop on one of some machines, and tries the next one if it cannot.
 
-    def __init__(self, lab: LabFleet, names: Sequence[str]) -> None:
+    It begins with each machine ``in_turn``, or else always with the first one.
+    """
+
+    def __init__(self, lab: LabFleet, names: Sequence[str], *, in_turn: bool = True) -> None:
         self._network = lab.machines.network
         self._addresses = [lab.addresses[name] for name in names]
-        self._turns = itertools.count()
+        self._turns = itertools.count(step=int(in_turn))
         self._tls = ssl.create_default_context(cafile=lab.hosting.authority.root)
 
     def connect(self) -> http.client.HTTPConnection:
@@ -64,6 +67,8 @@ def write(lab: LabFleet) -> None:
     registry = lab.hosting.registry
     database = {
         "image": registry.push(images.POSTGRES, "postgres:17"),
+        # Otherwise, a transaction of a dead machine would keep its locks for hours.
+        "command": "postgres -c idle_in_transaction_session_timeout=10s",
         "environment": {"POSTGRES_USER": "ledger", "POSTGRES_PASSWORD": PASSWORD},
         "volumes": ["data:/var/lib/postgresql/data"],
     }
@@ -85,7 +90,7 @@ def write(lab: LabFleet) -> None:
         "shop": {"services": {"web": web}, "x-proa": {"acme_directory": lab.hosting.authority.url}},
     }
     for name, document in documents.items():
-        lab.laptop.write(f"{FLEET}/{name}/compose.yaml", yaml.safe_dump(document))
+        lab.laptop.write(f"{FLEET}/{name}/compose.yaml", yaml.safe_dump(document, sort_keys=False))
 
 
 def deploy(lab: LabFleet, *, db: str, web: Sequence[str]) -> None:

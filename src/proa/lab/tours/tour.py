@@ -30,6 +30,8 @@ from proa.wire.errors import UserError
 if TYPE_CHECKING:
     from proa.lab.hosting import Hosting
     from proa.lab.kubernetes import Lab
+    from proa.lab.machines.fleet import LabFleet
+    from proa.lab.machines.wiring import Search
     from proa.lab.provider import Provider
     from proa.lab.services.inbox import Inbox
     from proa.lab.services.mirror import Mirror
@@ -74,6 +76,8 @@ class Tour:
     builder: Builder | None = None
     hosting: Hosting | None = None
     provider: Provider | None = None
+    fleet: LabFleet | None = None
+    capture: Search | None = None
     inbox: Inbox | None = None
     kubernetes: Lab | None = None
     services: contextlib.ExitStack = field(default_factory=contextlib.ExitStack)
@@ -180,7 +184,9 @@ def stage(cache: Path, *, keep: bool, emulated: bool = False) -> Iterator[Tour]:
 
 
 def serial_tail(tour: Tour, lines: int = 40) -> list[str]:
-    """Return the last lines of the machine's console."""
+    """Return the last lines of the machine's console, or of the journals of a fleet."""
+    if tour.fleet is not None:
+        return tour.fleet.journals(lines).splitlines()
     if tour.machine is None:
         return []
     return tour.machine.serial_since().splitlines()[-lines:]

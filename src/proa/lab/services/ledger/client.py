@@ -90,6 +90,15 @@ class Client:
         raise ConnectionError(f"{method} {path}: {response.status} {body.decode(errors='replace')}")
 
 
+@dataclass(frozen=True)
+class Failure:
+    """A request that has failed. The times are those of the monotonic clock."""
+
+    start: float
+    end: float
+    text: str
+
+
 class Writer:
     """Adds entries from several threads, at least once before and once after the ``with`` block.
 
@@ -99,7 +108,7 @@ class Writer:
     def __init__(self, server: Reachable, *, threads: int = 3, pause: float = 0.05) -> None:
         self.acknowledged: dict[int, float] = {}
         """When each ID arrived, on the monotonic clock."""
-        self.failures: list[str] = []
+        self.failed: list[Failure] = []
         self.slowest = 0.0
         """The seconds of the slowest request, including those that failed."""
         self._client = Client(server)
@@ -126,6 +135,10 @@ class Writer:
             f"the slowest took {self.slowest:.1f} s"
         )
 
+    @property
+    def failures(self) -> list[str]:
+        return [failure.text for failure in self.failed]
+
     def ids(self, before: float = float("inf")) -> set[int]:
         """Return the IDs that were acknowledged ``before`` a time of the monotonic clock."""
         with self._lock:
@@ -140,7 +153,7 @@ class Writer:
         try:
             entry = self._client.add()
         except OSError as error:
-            self.failures.append(f"{time.strftime('%X')} {error}")
+            self.failed.append(Failure(started, time.monotonic(), f"{time.strftime('%X')} {error}"))
         else:
             with self._lock:
                 self.acknowledged[entry] = time.monotonic()
