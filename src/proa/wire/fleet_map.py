@@ -6,6 +6,7 @@ and machines exchange their maps and :func:`merge` them, in any order and with t
 
 from __future__ import annotations
 
+import hashlib
 import json
 import re
 from collections.abc import Mapping
@@ -15,7 +16,9 @@ from typing import TypeVar
 
 NETWORK = IPv4Network("198.19.0.0/16")
 """It is reserved for tests (RFC 2544), so providers, Docker and other VPNs rarely use it."""
-MACHINE_ADDRESSES, SERVICE_ADDRESSES = NETWORK.subnets()
+MACHINE_ADDRESSES = IPv4Network("198.19.0.0/18")
+SHARING_ADDRESSES = IPv4Network("198.19.64.0/18")
+SERVICE_ADDRESSES = IPv4Network("198.19.128.0/17")
 
 INTERFACE = "proa0"
 WIREGUARD_PORT = 51871
@@ -24,7 +27,9 @@ MAP_PORT = 871
 """Here, a machine sends its map to the others. Only root can listen on such a port."""
 PROXY_PORT = 872
 """Here, a machine's proxy answers the proxies of the others."""
-OWN_PORTS = range(871, 875)
+NEWS_PORT = 875
+"""A connection to it lets a machine fetch the caller's map, and ends when that is applied."""
+OWN_PORTS = range(871, 876)
 """Proa's ports on the interface. Every machine's firewall admits the others, but no container."""
 
 _NAME = re.compile(r"[\w:][\w.:%-]{0,252}", re.ASCII)
@@ -92,6 +97,33 @@ class FleetMap:
         removed = {name for name, peer in self.machines.items() if peer.is_removed}
         copies = self.apps.get(app, {})
         return {name: copy for name, copy in copies.items() if copy.runs and name not in removed}
+
+
+def sharing_address(address: str) -> str:
+    """Return a machine's second address, between which shared ports are used.
+
+    No interface has it, so neither a program nor Docker's masquerading can send from it.
+    """
+    return str(ip_address(address) + MACHINE_ADDRESSES.num_addresses)
+
+
+def service_name(app: str) -> str:
+    """Return the name at which other applications reach the shared ports of this one."""
+    return f"{app}.service.internal"
+
+
+def service_address(app: str) -> str:
+    """Return the address of that name. It is the same wherever the application runs."""
+    return str(SERVICE_ADDRESSES[1 + _hash(app) % (SERVICE_ADDRESSES.num_addresses - 2)])
+
+
+def transit_port(app: str, port: int) -> int:
+    """Return the port that stands for a shared one between machines, where the name is unknown."""
+    return 1 + (_hash(app) + port) % 65535
+
+
+def _hash(app: str) -> int:
+    return int.from_bytes(hashlib.sha256(app.encode()).digest()[:8])
 
 
 Entry = TypeVar("Entry", Peer, Copy)

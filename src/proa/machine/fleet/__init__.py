@@ -3,7 +3,8 @@
 All of it follows from the fleet's map (:mod:`proa.wire.fleet_map`).
 
     store      keep the map on the disk
-    exchange   send it to other machines (proa-fleet-map.socket), and fetch theirs
+    exchange   send it to other machines (proa-fleet-map.socket), fetch theirs, and announce
+               changes (proa-fleet-news.socket)
     effects    make the machine match the map (proa-fleet.service); ``trigger`` starts that
     wireguard  the private network's interface, with its ``keys``; ``netlink`` changes its peers
 """
@@ -11,6 +12,7 @@ All of it follows from the fleet's map (:mod:`proa.wire.fleet_map`).
 MAP = "/var/lib/proa/fleet-map.json"
 APPLIED = "/run/proa/fleet-applied"
 """Identifies the last map with which all effects have succeeded."""
+SOCKETS = ("proa-fleet-map.socket", "proa-fleet-news.socket")
 KEY = "/var/lib/proa/wireguard/private.key"
 NETDEV = "/etc/systemd/network/50-proa-private.netdev"
 """Exists while this machine is in the private network."""

@@ -5,6 +5,7 @@ It can run at any time, and as often as needed. Other code starts it with ``trig
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import Callable
 
@@ -23,12 +24,19 @@ _EFFECTS: tuple[Callable[[System], None], ...] = (
 """Each reads the map by itself. If one fails, the others still run."""
 
 _BOOT_SECONDS = 20
+_NEWS_SECONDS = 5
 
 
 def main() -> int:
-    """Apply the map. With the argument ``boot``, also get the changes that were missed."""
+    """Apply the map. With the argument ``boot``, also get the changes that were missed.
+
+    With ``news``, get the map of the machine that has connected to proa-fleet-news.socket.
+    """
     system = system_from_environment()
     try:
+        if sys.argv[1:] == ["news"]:
+            _follow(system, os.environ["REMOTE_ADDR"])
+            return 0
         try:
             apply(system)
         finally:
@@ -38,6 +46,15 @@ def main() -> int:
         print(error, file=sys.stderr)
         return 1
     return 0
+
+
+def _follow(system: System, address: str) -> None:
+    callers = [
+        name for name, peer in store.read(system).machines.items() if peer.address == address
+    ]
+    exchange.fetch(system, _NEWS_SECONDS, callers)
+    if not store.is_applied(system):
+        apply(system)
 
 
 def apply(system: System) -> None:

@@ -5,6 +5,7 @@ WireGuard proves which machine has an address, so the exchange needs no further 
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import json
 import socket
@@ -14,18 +15,18 @@ from collections.abc import Collection
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 
-from proa.machine.fleet import NETDEV, store
+from proa.machine.fleet import NETDEV, SOCKETS, store
 from proa.machine.system.machine import System
 from proa.wire import fleet_map, tasks
-from proa.wire.fleet_map import MAP_PORT, FleetMap
+from proa.wire.fleet_map import MAP_PORT, NEWS_PORT, FleetMap
 
 MAX_BYTES = 4 << 20
 
-_SOCKET = "proa-fleet-map.socket"
 _AT_ONCE = 32
 _CONNECT_SECONDS = 2.0
 _PAUSE_SECONDS = 0.25
 _GRACE_SECONDS = 2.0
+_APPLY_SECONDS = 20.0
 
 
 @dataclass(frozen=True)
@@ -40,9 +41,9 @@ class Fetched:
 
 def listen(system: System) -> None:
     """Offer the map while this machine is in the private network."""
-    # The socket is bound to the interface, so systemd cannot open it earlier in the boot.
+    # The sockets are bound to the interface, so systemd cannot open them earlier in the boot.
     if system.path(NETDEV).exists():
-        system.output("systemctl", "start", _SOCKET)
+        system.output("systemctl", "start", *SOCKETS)
 
 
 def fetch(system: System, seconds: float, names: Collection[str] | None = None) -> Fetched:
@@ -59,6 +60,25 @@ def fetch(system: System, seconds: float, names: Collection[str] | None = None) 
     )
     asked = frozenset(addresses if names is None else names)
     return Fetched(frozenset(maps), asked - maps.keys(), has_changed)
+
+
+def announce(system: System, names: Collection[str]) -> None:
+    """Let these machines fetch and apply this one's map, and wait until they have.
+
+    One that does not answer gets the map later.
+    """
+    peers = store.read(system).others(store.own_name(system))
+    with ThreadPoolExecutor(_AT_ONCE) as pool:
+        pool.map(_call, (peers[name].address for name in names if name in peers))
+
+
+def _call(address: str) -> None:
+    with (
+        contextlib.suppress(OSError),
+        socket.create_connection((address, NEWS_PORT), _CONNECT_SECONDS) as stream,
+    ):
+        stream.settimeout(_APPLY_SECONDS)
+        stream.recv(1)
 
 
 def _download_all(

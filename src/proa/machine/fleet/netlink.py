@@ -13,7 +13,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from ipaddress import ip_address
 
-from proa.wire.fleet_map import INTERFACE, WIREGUARD_PORT
+from proa.wire.fleet_map import INTERFACE, WIREGUARD_PORT, sharing_address
 
 KEEPALIVE_SECONDS = 25
 """Keeps NAT and providers' firewalls open, so it is enough if one side reaches the other."""
@@ -41,6 +41,11 @@ class Tunnel:
     endpoint: str
     """An IP address, or ""."""
 
+    @property
+    def allowed(self) -> tuple[str, str]:
+        """The addresses that the other machine has in the private network."""
+        return self.address, sharing_address(self.address)
+
 
 def set_tunnels(private_key: bytes, tunnels: Sequence[Tunnel], now: float) -> None:
     """Give the interface exactly these peers, or raise OSError. Existing sessions continue."""
@@ -60,7 +65,7 @@ def set_tunnels(private_key: bytes, tunnels: Sequence[Tunnel], now: float) -> No
             peers.append(_attribute(_PEER_KEY, key) + _settings(tunnel, has_session=has_session))
         _ask(link, family, _SET_DEVICE, device + _attribute(_DEVICE_PRIVATE_KEY, private_key))
         for peer in peers:
-            _ask(link, family, _SET_DEVICE, device + _list_of_one(_DEVICE_PEERS, peer))
+            _ask(link, family, _SET_DEVICE, device + _list(_DEVICE_PEERS, peer))
 
 
 def _handshakes(answers: Sequence[bytes]) -> Iterator[tuple[bytes, int]]:
@@ -76,10 +81,11 @@ def _settings(tunnel: Tunnel, *, has_session: bool) -> bytes:
     # The kernel takes the address from any other peer that has it.
     allowed = (
         _attribute(_ALLOWED_FAMILY, struct.pack("H", socket.AF_INET))
-        + _attribute(_ALLOWED_ADDRESS, ip_address(tunnel.address).packed)
+        + _attribute(_ALLOWED_ADDRESS, ip_address(address).packed)
         + _attribute(_ALLOWED_PREFIX, bytes([32]))
+        for address in tunnel.allowed
     )
-    settings = _list_of_one(_PEER_ALLOWED, allowed)
+    settings = _list(_PEER_ALLOWED, *allowed)
     settings += _attribute(_PEER_KEEPALIVE, struct.pack("H", KEEPALIVE_SECONDS))
     # A session has the endpoint that works, which differs from the map's behind NAT.
     if tunnel.endpoint and not has_session:
@@ -118,8 +124,8 @@ def _attribute(kind: int, value: bytes) -> bytes:
     return struct.pack("HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)
 
 
-def _list_of_one(kind: int, item: bytes) -> bytes:
-    return _attribute(kind | _NESTED, _attribute(_NESTED, item))
+def _list(kind: int, *items: bytes) -> bytes:
+    return _attribute(kind | _NESTED, b"".join(_attribute(_NESTED, item) for item in items))
 
 
 def _attributes(data: bytes) -> Iterator[tuple[int, bytes]]:

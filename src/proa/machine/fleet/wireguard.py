@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from proa.machine.fleet import KEY, NETDEV, NETWORK, keys, netlink, store
+from proa.machine.fleet import KEY, NETDEV, NETWORK, SOCKETS, keys, netlink, store
 from proa.machine.fleet.netlink import KEEPALIVE_SECONDS, Tunnel
 from proa.machine.system import file_locks
 from proa.machine.system.machine import System
@@ -71,7 +71,8 @@ def netdev_file(tunnels: Sequence[Tunnel]) -> str:
     ]
     for tunnel in tunnels:
         lines += ["", "[WireGuardPeer]", f"PublicKey={tunnel.public_key}"]
-        lines += [f"AllowedIPs={tunnel.address}/32", f"PersistentKeepalive={KEEPALIVE_SECONDS}"]
+        lines += [f"AllowedIPs={address}/32" for address in tunnel.allowed]
+        lines.append(f"PersistentKeepalive={KEEPALIVE_SECONDS}")
         if host := tunnel.endpoint:
             lines.append(f"Endpoint={f'[{host}]' if ':' in host else host}:{WIREGUARD_PORT}")
     return _HEADER + "\n".join(lines) + "\n"
@@ -83,7 +84,7 @@ def network_file(address: str) -> str:
         f"{_HEADER}[Match]\nName={INTERFACE}\n\n"
         # Otherwise, a machine without any other network would count as online and healthy.
         "[Link]\nRequiredForOnline=no\n\n"
-        f"[Network]\nAddress={address}/{MACHINE_ADDRESSES.prefixlen}\nLinkLocalAddressing=no\n"
+        f"[Network]\nAddress={address}/{fleet_map.NETWORK.prefixlen}\nLinkLocalAddressing=no\n"
         "IPv6AcceptRA=no\n"
     )
 
@@ -106,7 +107,7 @@ def _join(system: System, own: Peer, tunnels: Sequence[Tunnel]) -> None:
 def _leave(system: System) -> None:
     if system.path(NETWORK).exists():
         system.files.remove(system.path(NETDEV))
-        system.run(["systemctl", "stop", "proa-fleet-map.socket"], 60)
+        system.run(["systemctl", "stop", *SOCKETS], 60)
         if _device(system):
             system.output("ip", "link", "delete", INTERFACE)
         system.files.remove(system.path(NETWORK))
