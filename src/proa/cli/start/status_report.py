@@ -58,6 +58,8 @@ def _machines(fleet: FleetStatus) -> Iterator[tuple[str, str]]:
             text = ", ".join(f"{name} on {number:,}" for name, number in counts.items())
             left_out = f" (without {fleet.missing:,} off or missing)" if fleet.missing else ""
             yield label, text + left_out
+    for name, reason in fleet.waiting.items():
+        yield "waiting", printable(f"{name}: {reason}")
 
 
 def _autopilot(pilot: Autopilot) -> Iterator[tuple[str, str]]:

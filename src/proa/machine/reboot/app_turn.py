@@ -12,16 +12,18 @@ import secrets
 from dataclasses import asdict, dataclass, replace
 
 from proa.machine import apps
-from proa.machine.cluster import access, joining, services
+from proa.machine.cluster import access, joining
 from proa.machine.cluster.etcd import Etcd
 from proa.machine.reboot import gates, manager
-from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock
+from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock, protect_workload
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System, running
 from proa.machine.update.settings import Config
 from proa.wire.apps import known_fields
 
 _RETRY_SECONDS = 10.0
+_LAST_COPY_SECONDS = 180.0
+"""Enough for a copy that has just started. After that, other applications get their updates."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,11 +59,12 @@ async def _wait(
     version = str(running(system).version)
     request = gates.Reboot(running=version, next=version, since=system.now(), app=app)
     while True:
-        if isinstance(lock, EtcdLock) and (joined := joining.joined(system)):
-            lock.protect(await services.keys(system, joined.name, joined.address))
+        await protect_workload(lock, system)
         wait = await lock.take(request, ticket)
         if wait is None:
             return ""
+        if wait.kind is gates.RebootWaitKind.LAST_COPY:
+            until = min(until, system.now() + _LAST_COPY_SECONDS)
         if system.now() >= until or gates.find(system, config) is not None:
             return wait.reason
         await lock.wait(min(wait.seconds, _RETRY_SECONDS))

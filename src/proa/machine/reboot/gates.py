@@ -66,6 +66,7 @@ class RebootWaitKind(enum.StrEnum):
 
     COUNTDOWN = "countdown"  # users and programs were warned, and have time left
     CONFIGURATION_ON_TRIAL = "configuration on trial"
+    LAST_COPY = "last copy"  # no other machine has a healthy copy of an application
     OTHER = "other"
 
 

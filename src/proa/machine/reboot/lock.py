@@ -16,11 +16,11 @@ from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
 
-from proa.machine.cluster import members, services
+from proa.machine.cluster import app_health, joining, members, services
 from proa.machine.cluster.access import Access
 from proa.machine.cluster.etcd import Etcd, EtcdError, KeyValue, Range
 from proa.machine.reboot import turns
-from proa.machine.reboot.gates import Reboot, Wait
+from proa.machine.reboot.gates import Reboot, RebootWaitKind, Wait
 from proa.machine.reboot.turns import BLOCKED, QUEUE, REBOOTS, STARTED, Blocker, Place, Situation
 from proa.machine.system import FetchError, http
 from proa.machine.system.machine import System
@@ -80,10 +80,12 @@ class EtcdLock:
         # How many machines may reboot at a time, as far as this one knows.
         self._most = 1
         self._services: dict[str, KeyValue] = {}
+        self._other_copies: app_health.OtherCopies = {}
 
-    def protect(self, keys: Mapping[str, str]) -> None:
-        """Consider these services of this machine, which etcd may lack after an outage."""
+    def protect(self, keys: Mapping[str, str], other_copies: app_health.OtherCopies) -> None:
+        """Consider this machine's services, which etcd may lack after an outage, and its copies."""
         self._services = {key: KeyValue(value, 0, 0) for key, value in keys.items()}
+        self._other_copies = other_copies
 
     def update(self, access: Access, group: str) -> None:
         """Use the present members and certificate."""
@@ -187,15 +189,16 @@ class EtcdLock:
         own = {key: entry for key, entry in started.items() if key == f"{STARTED}{name}"}
         mine = turns.places(own or waiting | blocked, REBOOTS)
         self._mine = mine[0] if mine else None
-        # The number of machines only matters for a percentage.
+        # A large cluster has many machines, so they are read only if they matter.
         limit = settings.get(f"{turns.scope(group)}max")
-        counted = limit is not None and "%" in limit.value
+        do_matter = bool(self._other_copies) or (limit is not None and "%" in limit.value)
         self._now = Situation(
             settings=settings | stopped,
             started=turns.places(started, STARTED),
             first=[place.name for place in turns.places(first, QUEUE)],
             services=instances | self._services,
-            machines=(await self._etcd.entries(members.MACHINES))[0] if counted else {},
+            machines=(await self._etcd.entries(members.MACHINES))[0] if do_matter else {},
+            other_copies=self._other_copies,
         )
         self._most = max(1, turns.limit(self._now.settings, group, self._now.machines))
         return self._now
@@ -284,7 +287,16 @@ class EtcdLock:
 
 
 def _wait_for(blocker: Blocker) -> Wait:
-    return Wait(blocker.reason, _OWN_SECONDS if blocker.own else _TURN_SECONDS, blocker.since)
+    seconds = _OWN_SECONDS if blocker.own else _TURN_SECONDS
+    kind = RebootWaitKind.LAST_COPY if blocker.is_last_copy else RebootWaitKind.OTHER
+    return Wait(blocker.reason, seconds, blocker.since, kind=kind)
+
+
+async def protect_workload(lock: Lock, system: System) -> None:
+    """Let the next request for a turn consider what this machine runs now."""
+    if isinstance(lock, EtcdLock) and (joined := joining.joined(system)):
+        keys = await services.keys(system, joined.name, joined.address)
+        lock.protect(keys, app_health.other_copies(system))
 
 
 # --- FleetLock ----------------------------------------------------------------------------------

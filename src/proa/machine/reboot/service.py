@@ -18,12 +18,12 @@ from functools import partial
 
 from proa.machine.apps import health_keys
 from proa.machine.apps.schedule import locks as job_locks
-from proa.machine.cluster import access, joining, services
+from proa.machine.cluster import access, joining
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.health import observe
 from proa.machine.reboot import blocks, gates, hooks, manager, quiet
 from proa.machine.reboot.gates import Reboot, Wait
-from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock
+from proa.machine.reboot.lock import EtcdLock, FleetLock, Lock, protect_workload
 from proa.machine.system import CONFIG_TRIAL, FetchError, etcd_settings
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System, running, system_from_environment
@@ -338,8 +338,7 @@ class Service:
             permission = replace(permission, before=findings.dump(before))
         if permission != saved:
             self._save(permission)
-        if isinstance(self._lock, EtcdLock) and (joined := joining.joined(system)):
-            self._lock.protect(await services.keys(system, joined.name, joined.address))
+        await protect_workload(self._lock, system)
         # After a reboot, an unhealthy machine keeps its permission.
         earlier = permission.boot != system.boot_id
         return await self._lock.take(pending, permission.ticket, keep=earlier)

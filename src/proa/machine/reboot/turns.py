@@ -13,7 +13,7 @@ import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
-from proa.machine.cluster import services
+from proa.machine.cluster import app_health, services
 from proa.machine.cluster.etcd import KeyValue
 from proa.wire import health
 from proa.wire.text import printable
@@ -195,7 +195,7 @@ class Situation:
     """What a machine sees before its reboot.
 
     ``settings`` are those of the cluster and of its group. ``first`` are the first machines in the
-    queue of its group.
+    queue of its group. ``other_copies`` are those of the applications that it would take down.
     """
 
     settings: Mapping[str, KeyValue]
@@ -203,6 +203,7 @@ class Situation:
     first: Sequence[str] = ()
     services: Mapping[str, KeyValue] = field(default_factory=dict)
     machines: Mapping[str, KeyValue] = field(default_factory=dict)
+    other_copies: app_health.OtherCopies = field(default_factory=dict)
 
 
 @dataclass(frozen=True)
@@ -215,6 +216,7 @@ class Blocker:
     reason: str
     own: bool = False
     since: int = 0
+    is_last_copy: bool = False
 
 
 def blocker(now: Situation, me: Place) -> Blocker | None:
@@ -234,8 +236,12 @@ def blocker(now: Situation, me: Place) -> Blocker | None:
         return _occupied(same_group)
     if me.member and (members := [place for place in others if place.member]):
         return replace(_occupied(members), own=True)
-    for missed in missed_services(now.services, me.name, {place.name for place in others}):
+    down = {place.name for place in others}
+    for missed in missed_services(now.services, me.name, down):
         return Blocker(missed, own=True)
+    for app in app_health.last_copies(now.other_copies, now.machines, down):
+        if me.app in ("", app):
+            return Blocker(f"no other copy of {app} is healthy", own=True, is_last_copy=True)
     if not me.ticket and me.name not in now.first[: most - len(same_group)]:
         return Blocker(f"{now.first[0]} goes first" if now.first else "it enters the queue")
     return None

@@ -58,6 +58,8 @@ class ListedCluster:
     size: int
     machines: list[ClusterMachine]
     tokens: list[ListedJoinToken]
+    authority: str = ""
+    """The certificate of its authority, in PEM format. An earlier cluster had another one."""
 
 
 def create_cluster(
@@ -159,6 +161,7 @@ def list_clusters(context: RequestContext) -> list[ListedCluster]:
                 size=cluster.size,
                 machines=clusters.machines(db, cluster.name),
                 tokens=[token for token in tokens if token.cluster == cluster.name],
+                authority=cluster.authority.certificate,
             )
             for cluster in clusters.clusters(db)
         ]

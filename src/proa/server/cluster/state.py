@@ -189,7 +189,8 @@ def _is_updating(machine: Machine, now: datetime) -> bool:
 
 def _judge(summary: Summary, rebooting: Collection[str]) -> tuple[bool, str]:
     """Return whether a cluster is healthy apart from planned reboots, and a sentence."""
-    members = [machine for machine in summary.machines if machine.role != "client"]
+    # A learner does not answer until it has started, and the quorum does not depend on it.
+    members = [machine for machine in summary.machines if machine.role in ("leader", "member")]
     down = [member.name for member in members if not member.healthy]
     unhealthy = [name for name in down if name not in rebooting]
     if not summary.quorum:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 
 from proa.server.context import RequestContext
-from proa.server.model import Trust, stamp
+from proa.server.model import Bucket, Status, Trust, stamp
 from proa.server.monitoring import advice, problems
 from proa.server.monitoring.advice import Advice
 from proa.server.monitoring.issue import Issue, Level
@@ -16,6 +16,7 @@ from proa.server.updates import waves
 from proa.wire.errors import ErrorKind, UserError
 
 _MAX_POINTS = 120
+_MAX_WAITING = 5
 
 
 @dataclass(frozen=True)
@@ -40,6 +41,8 @@ class FleetStatus:
     """The number of machines that are off, or have stopped reporting."""
     advice: list[Advice] = field(default_factory=list)
     """The precautions that are missing. They do not change the level."""
+    waiting: dict[str, str] = field(default_factory=dict)
+    """Why the first few machines with a staged update do not reboot yet, by name."""
 
 
 @dataclass(frozen=True)
@@ -59,6 +62,7 @@ def fleet_status(context: RequestContext) -> FleetStatus:
         versions = history.versions(db)
         url = settings.get(db, settings.URL)
         precautions = advice.find(db)
+        staged = machines.examples(db, sorted(filter(_is_staged, buckets)), _MAX_WAITING)
     behind = 0
     variants = Counter[str]()
     for bucket, number in buckets.items():
@@ -78,7 +82,13 @@ def fleet_status(context: RequestContext) -> FleetStatus:
         variants=dict(sorted(variants.items())),
         missing=sum(number for bucket, number in buckets.items() if bucket.missing),
         advice=precautions,
+        waiting={machine.name: machine.waits_for for machine in staged if machine.waits_for},
     )
+
+
+def _is_staged(bucket: Bucket) -> bool:
+    is_trusted = bucket.trust is not Trust.PENDING
+    return bucket.status is Status.STAGED and is_trusted and not bucket.missing
 
 
 def version_history(context: RequestContext, hours: int = 24) -> list[VersionCounts]:

@@ -263,7 +263,7 @@ def test_all_machines_reboot_in_turn(limit: int) -> None:
 
 def test_a_service_counts_before_it_is_announced_again_after_an_outage() -> None:
     lock = EtcdLock(cast(Etcd, Model()), Access("web-1", []), "web")
-    lock.protect({f"{services.SERVICES}shop/web-1:80": '{"keep": 2}'})
+    lock.protect({f"{services.SERVICES}shop/web-1:80": '{"keep": 2}'}, {})
     work = lock.take(UPDATE, "ticket")
     with pytest.raises(StopIteration) as ended:
         while True:

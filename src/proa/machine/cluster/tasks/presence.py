@@ -7,7 +7,7 @@ import json
 from dataclasses import asdict
 
 from proa.machine.boot import Loaders
-from proa.machine.cluster import encryption, group, group_reboot, members
+from proa.machine.cluster import app_health, encryption, group, group_reboot, members
 from proa.machine.cluster.etcd import EtcdError, Lease
 from proa.machine.cluster.node import Node, report
 from proa.machine.cluster.tasks import certificate
@@ -62,4 +62,5 @@ def _description(node: Node) -> dict[str, object]:
         "free_gib": system.free(system.path("/var")) >> 30,
         "configuration": group.last_applied(system, name)[0],
         "reboot_request": group_reboot.last(system),
+        **app_health.description(system),
     }

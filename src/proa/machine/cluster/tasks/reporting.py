@@ -17,6 +17,9 @@ _CHECK_SECONDS = 10.0
 _INTERVAL_SECONDS = 120.0  # as in wire.cluster_state, which the agent does not import
 _RETRY_SECONDS = 50.0
 _PROGRAM_SECONDS = 120
+_START_SECONDS = 120.0
+"""After a boot, etcd needs some time to start, and to get a new certificate."""
+_NO_ANSWER, _NO_LEADER = "no answer", "no leader"
 
 
 async def run(node: Node) -> None:
@@ -24,9 +27,13 @@ async def run(node: Node) -> None:
     reported = ""
     due = 0.0
     problem = ""
+    started = node.system.monotonic()
     while True:
         await asyncio.sleep(_CHECK_SECONDS)
         current = await _fingerprint(node)
+        is_starting = not reported and node.system.monotonic() < started + _START_SECONDS
+        if is_starting and current in (_NO_ANSWER, _NO_LEADER):
+            continue
         if current == reported and not (current and node.system.monotonic() >= due):
             continue
         result = await asyncio.to_thread(node.system.run, _PROGRAM, _PROGRAM_SECONDS)
@@ -51,5 +58,5 @@ async def _fingerprint(node: Node) -> str:
         if leader == status["header"]["member_id"]:
             return f"{status.get('raftTerm')} {await node.etcd.fingerprint('/proa/')}"
     except EtcdError:
-        return "no answer"
-    return "no leader" if leader == "0" else ""
+        return _NO_ANSWER
+    return _NO_LEADER if leader == "0" else ""

@@ -11,7 +11,8 @@ from proa.server.model import stamp
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems.machines import LONG_REBOOT
 from proa.server.monitoring.problems.snapshot import FleetSnapshot, argument
-from proa.server.store import clusters
+from proa.server.store import clusters, settings
+from proa.server.updates import pace
 from proa.wire import words
 
 # Machines renew their certificates every day.
@@ -21,15 +22,25 @@ _STATUS = "proactl cluster status"
 
 def find(snapshot: FleetSnapshot) -> Iterator[Issue]:
     """Yield the problems of all clusters."""
+    is_back = _was_down(snapshot)
     for cluster in state.listed(snapshot.db, snapshot.now):
-        if cluster.healthy is False or cluster.stale:
+        if cluster.healthy is False or (cluster.stale and not is_back):
             text = f"Cluster {cluster.name}: {cluster.summary}"
             yield _issue(cluster, IssueKind.CLUSTER_UNHEALTHY, "health", text, _STATUS)
         if cluster.reported_at and not cluster.stale:
             yield from _services(cluster)
             yield from _configurations(cluster)
             yield from _locks(cluster, snapshot.now)
-            yield from _certificates(snapshot, cluster)
+            if not is_back:
+                yield from _certificates(snapshot, cluster)
+
+
+def _was_down(snapshot: FleetSnapshot) -> bool:
+    """Return whether machines still have time to report, after an outage of this server."""
+    clock = settings.clock(snapshot.db)
+    # The supervisor may not have noticed the outage yet.
+    clock = pace.advanced(clock, clock.seconds, int(snapshot.now.timestamp()))
+    return clock.seconds < clock.lenient_until
 
 
 def _issue(cluster: ClusterState, kind: IssueKind, subject: str, text: str, command: str) -> Issue:

@@ -14,7 +14,7 @@ from proa.factory.signing import repository
 from proa.server.accounts import tokens
 from proa.server.accounts.tokens import Scope
 from proa.server.cluster import admin, joining, state
-from proa.server.model import Stage, stamp
+from proa.server.model import ServerClock, Stage, stamp
 from proa.server.monitoring import problems, status, why
 from proa.server.monitoring.issue import IssueKind
 from proa.server.repository.catalogue import CatalogueReader
@@ -491,6 +491,44 @@ def test_a_member_may_be_down_for_a_planned_reboot_but_not_for_long(server):
     assert shop.summary == "The cluster works while web-3 reboots as planned."
     assert kinds(31, started) == [IssueKind.CLUSTER_UNHEALTHY]
     assert kinds(121, started) == [IssueKind.LOCK_HELD, IssueKind.CLUSTER_UNHEALTHY]
+
+
+def test_a_cluster_gets_time_to_report_and_to_renew_after_an_outage_of_the_server(server):
+    def run_until(seconds, lenient_until):
+        clock = ServerClock(seconds, wall_time=int(server.context.now.timestamp()))
+        with server.context.store.write() as db:
+            settings.save_clock(db, replace(clock, lenient_until=lenient_until))
+
+    cluster = fleet.reported_cluster(server.context)
+    run_until(100, 0)
+    server.skew = timedelta(days=8)
+    assert listed(server) == []
+    cluster.report(server.context, HEALTHY_CLUSTER)
+    run_until(130, 3000)
+    assert listed(server) == []
+    run_until(3000, 3000)
+    assert [issue.kind for issue in listed(server)] == [IssueKind.CERTIFICATE_EXPIRING]
+
+
+def test_a_member_that_is_being_added_is_no_problem(server):
+    *members, last = WEB_3_DOWN.machines[:3]
+    growing = replace(WEB_3_DOWN, machines=(*members, replace(last, role="learner")))
+    fleet.reported_cluster(server.context).report(server.context, growing)
+    assert listed(server) == []
+
+
+def test_the_status_says_why_a_machine_waits_and_a_day_later_that_is_a_problem(server):
+    waits = {"next_version": "1.1.0", "waits_for": "no other copy of shop is healthy"}
+    add(server, "a", "b")
+    server.point("alpha", "1.1.0")
+    check(server, "a", **waits)
+    check(server, "b", "1.1.0")
+    assert status.fleet_status(server.context).waiting == {"a": waits["waits_for"]}
+    assert listed(server) == []
+    server.skew = timedelta(hours=25)
+    check(server, "a", **waits)
+    (text,) = texts(server)
+    assert text.endswith("a (1.1.0 staged; no other copy of shop is healthy).")
 
 
 def test_the_update_checks_of_released_machines_show_that_a_reboot_is_planned(server):
