@@ -59,6 +59,11 @@ def add(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
     logs.add_argument("--until", type=_time, metavar="TIME", help="like --since")
 
     actions["restart"].add_argument("services", nargs="*", metavar="SERVICE", help="default: all")
+    actions["restart"].add_argument(
+        "--force",
+        action="store_true",
+        help="start it although it may have moved to another machine",
+    )
     actions["run"].add_argument("services", nargs=1, metavar="JOB")
     actions["schedule"].add_argument(
         "--off", action="store_true", help="run no jobs there, until the next deployment"

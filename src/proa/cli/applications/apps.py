@@ -181,7 +181,9 @@ def _logs(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
 
 def _restart(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
-    task = Task(action=Action.RESTART, name=args.app, services=tuple(args.services))
+    task = Task(
+        action=Action.RESTART, name=args.app, services=tuple(args.services), confirmed=args.force
+    )
     with connected(addresses) as machines:
         return printer.finish(rolling.restart(machines, task, printer))
 

@@ -21,6 +21,8 @@ once it has its files, and an automatic update begins at the switch.
     readiness       when a new container is ready
     early_checks    when Proa runs a health check before Docker does
     startup         start the services after a boot, in order (proa-apps-start.service)
+    standby         which applications wait after a boot, because they may have moved
+    departure       whether a copy has left this machine; ``retirement`` then stops it for good
     restart         restart services for the owner
     diagnosis       why a container is not ready, from what ``examination`` sees
     trial           commit a revision, or roll it back
@@ -42,6 +44,8 @@ DIRECTORY = "/var/lib/proa/apps"
 """Has a directory for each application, which only root can enter."""
 BUSY = "/run/proa/apps-busy"
 """Exists while an application is being changed, and describes the change."""
+STANDBY = "/run/proa/apps-standby.json"
+"""Names the applications that wait for other machines after a boot. It is empty afterwards."""
 
 DECLARED = "/etc/proa/apps"
 """Has a file for each cloud-config that declares applications."""

@@ -1,8 +1,8 @@
 """Decide whether an application has left this machine, and record that. It only uses files.
 
-A copy has left if the fleet's map names a machine that has taken over, or if this machine is no
-longer the one that the map has under its name. ``retirement`` then takes its current revision away,
-so that nothing starts it, not even a release that knows no map.
+A copy has left if the fleet's map names a machine that has taken over, or says that this machine
+was removed. ``retirement`` then takes its current revision away, so that nothing starts it, not
+even a release that knows no map. A machine that cannot get the map has only ``standby``.
 """
 
 from __future__ import annotations
@@ -12,10 +12,9 @@ from dataclasses import asdict, dataclass
 
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App
-from proa.machine.fleet import store as map_store
+from proa.machine.fleet import MAP
 from proa.machine.system import disk
 from proa.wire.apps import known_fields
-from proa.wire.fleet_map import Copy, FleetMap
 
 _FILE = "departure.json"
 
@@ -37,7 +36,7 @@ class Departure:
         """Return a sentence about the application."""
         if self.to:
             return f"it has moved to {self.to}"
-        return "this machine was removed from its fleet, or replaced"
+        return "this machine was removed from its fleet"
 
     def warning(self) -> str:
         """Return a sentence if this copy may have accepted writes that the other one lacks."""
@@ -48,10 +47,14 @@ class Departure:
 
 def by_map(app: App) -> Departure | None:
     """Return why the map forbids an application on this machine, or None if it does not."""
+    if not app.system.path(MAP).exists():
+        return None
+    from proa.machine.fleet import store as map_store  # most machines are alone
+
     known = map_store.read(app.system)
     name = map_store.own_name(app.system)
-    copy = known.apps.get(app.name, {}).get(name, Copy())
-    if copy.moved_to:
+    copy = known.apps.get(app.name, {}).get(name)
+    if copy and copy.moved_to:
         return Departure(to=copy.moved_to, taken_over=copy.moved_at)
     peer = known.machines.get(name)
     return Departure() if peer and peer.is_removed else None
@@ -87,6 +90,11 @@ def forget(app: App) -> None:
 
 def readmit(app: App) -> None:
     """Let an application run here again, because the owner has asked for that."""
+    if by_map(app) is None:
+        return
+    from proa.machine.fleet import store as map_store
+    from proa.wire.fleet_map import Copy, FleetMap
+
     name = map_store.own_name(app.system)
 
     def returned(known: FleetMap) -> FleetMap:
@@ -94,7 +102,6 @@ def readmit(app: App) -> None:
         # The entry stays removed until a revision runs.
         return FleetMap(apps={app.name: {name: Copy(epoch=copy.epoch + 1, is_removed=True)}})
 
-    if (left := by_map(app)) is not None and left.to:
-        map_store.change(app.system, returned)
-    if (left := by_map(app)) is not None:
-        raise AppError(left.describe(), hint="install it again with `proa install`")
+    if (peer := map_store.read(app.system).machines.get(name)) and peer.is_removed:
+        raise AppError(Departure().describe(), hint="install it again with `proa install`")
+    map_store.change(app.system, returned)

@@ -27,6 +27,7 @@ from proa.machine.apps import (
     lock,
     restart,
     secret_files,
+    standby,
     store,
     summary,
     tasks,
@@ -184,6 +185,8 @@ def _holder(task: Task) -> Holder:
 def _perform_with_lock(app: App, task: Task, client: Client) -> Outcome:
     if task.action in _MAY_BE_FIRST:
         engine.start_docker(app.system, client.reporter)
+    if task.action is Action.RESTART and task.confirmed:
+        standby.end(app.system, [app.name])
     trial.recover(app.system, client.reporter)
     with contextlib.ExitStack() as stack:
         if task.action in apps.CANCELLABLE:

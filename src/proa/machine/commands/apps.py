@@ -148,6 +148,7 @@ def _operate(app: App, options: argparse.Namespace) -> int:
 
     services = tuple(getattr(options, "services", ()))
     task = apps.Task(action=apps.Action(options.action), name=app.name, services=services)
+    task = replace(task, confirmed=getattr(options, "force", False))
     if task.action is apps.Action.SCHEDULE:
         machine = "" if options.off else os.uname().nodename
         task = replace(task, assignment=apps.Assignment(is_here=not options.off, machine=machine))

@@ -14,6 +14,10 @@
     first_machine  tell the webhook if the first machine is down
     report         let the update server know what has changed
 
+After a boot:
+
+    takeover       ask the other machines whether applications have moved, before these start
+
 When space is short:
 
     disk_cleanup   give up caches, images and snapshots

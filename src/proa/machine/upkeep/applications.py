@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from proa.machine.apps import health_keys
+from proa.machine.apps import STANDBY, health_keys
 from proa.machine.system import docker
 from proa.machine.system.machine import System
 from proa.machine.upkeep import background
@@ -15,4 +15,6 @@ def run(system: System) -> None:
     """Look for hangs, delete old snapshots, and request certificates."""
     if docker.has_process(system) and health_keys.last_changes(system):
         background.start(system, "hung_services")
+        if system.text(STANDBY):  # the run that the boot has started may have failed
+            background.start(system, "takeover")
         system.run(["systemctl", "start", "--no-block", *_UNITS], 10)

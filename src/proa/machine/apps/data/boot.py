@@ -12,14 +12,11 @@ from pathlib import Path
 
 from proa import reserve
 from proa.machine.apps import departure, model, standby, store
-from proa.machine.apps.data import data_paths, mounts, snapshots
-from proa.machine.apps.schedule import record as schedule
-from proa.machine.apps.standby import Standby
+from proa.machine.apps.data import mounts, snapshots
 from proa.machine.apps.store import App, LastStop, Model
-from proa.machine.fleet import store as map_store
+from proa.machine.fleet import NETDEV
 from proa.machine.system import disk, docker
 from proa.machine.system.machine import System
-from proa.wire import app_backups
 
 WAITING = "/run/proa/apps-waiting"
 """Exists while an application waits for a mount or for other machines, or is to be retired."""
@@ -48,7 +45,7 @@ def hold(system: System) -> None:
         if not any(_has_outlived_docker(system, container) for container in own.values())
     ]
     if not standby.has_begun(system) and (names := [a.name for a in stopped if _may_have_left(a)]):
-        standby.save(system, Standby(names))
+        standby.begin(system, names)
     for name, own in by_app.items():
         _hold(App(system, name), own)
     if standby.read(system).apps:  # it asks the other machines while Docker starts
@@ -60,9 +57,15 @@ def _may_have_left(app: App) -> bool:
 
     One more copy of an application without data and without jobs does no harm.
     """
+    if not app.system.path(NETDEV).exists():
+        return False
+    from proa.machine.apps.data import data_paths  # Docker waits, and most machines are alone
+    from proa.machine.apps.schedule import record as schedule
+    from proa.machine.fleet import store as map_store
+    from proa.wire import app_backups
+
     known = map_store.read(app.system)
-    own = map_store.own_name(app.system)
-    others = {name for name, peer in known.machines.items() if not peer.is_removed} - {own}
+    others = known.others(map_store.own_name(app.system)).keys()
     if not others or (current := app.current()) is None or departure.is_due(app):
         return False
     if data_paths.is_stateful(app, current):
