@@ -32,7 +32,6 @@ from proa.testbed import up
 from proa.testbed.machines import machine, node, root_disk, shell
 from proa.testbed.site import Site
 from proa.wire import manifest
-from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 from proa.wire.tasks import AUTOPILOT_UNIT
 
@@ -40,15 +39,16 @@ LAPTOP = "laptop"
 """Its name in a partition. The certificate authority and the visitors have the same address."""
 
 _RECIPE = '[os]\nextends = "proa"\nupdate_server = true\ngroup = "stable"\n'
-_KERNEL = f'["linux-image-cloud-{HOST.name}"]'
-_NEWER_KERNEL = f"[packages]\ninclude = {_KERNEL}\nbackports = {_KERNEL}\n"
+# For an update, other arguments make another kernel. None of them would run in systemd-nspawn.
+_OTHER_KERNEL = '[kernel]\ncmdline_extra = ["lab.kernel=new"]\n'
 _SERVER_ENV = "PROA_TRACKER=\nPROA_SERVE_OPTIONS=--check-interval 20s\n"
 _ETC = ".etc/upper"
-# Without the lines about logins, which would be most of them.
+# Without logins and other routine, which would be most of the lines.
 _JOURNAL = r"""
 systemctl --failed --no-legend
 journalctl --no-hostname -n 5000 |
     grep -vE ' (sudo|sshd-session|systemd-logind|\(systemd\))\[|session-c?[0-9]|user[-@].*1000' |
+    grep -vE 'skipped, (unmet|no trigger)|Duplicate line|local stage|no update' |
     tail -n {lines}
 """
 
@@ -185,7 +185,7 @@ class LabFleet:
 
     def publish(self, version: str, *, new_kernel: bool = False) -> Path:
         """Build and publish a release, and return its directory. No channel offers it yet."""
-        recipe = _RECIPE + (_NEWER_KERNEL if new_kernel else "")
+        recipe = _RECIPE + (_OTHER_KERNEL if new_kernel else "")
         release = releases.provide(self.machines.site, version, self.report, recipe)
         self.type(f"proa publish {release}/ --no-payloads")
         return release
@@ -234,11 +234,6 @@ def running(
             report(lab.journals())
             raise
         yield lab
-
-
-def kernel_of(release: Path) -> str:
-    """Return the version of a release's kernel."""
-    return manifest.load((release / manifest.MANIFEST).read_bytes()).kernel
 
 
 def _write_directory(services: Hosting, release: Path) -> str:

@@ -22,6 +22,7 @@ from proa.lab.services.ledger.client import Failure
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, StepFailed, Tour, expect, transcript
 from proa.testbed import up
+from proa.wire import manifest, pe
 from proa.wire.fleet_map import WIREGUARD_PORT
 
 NAMES = ("web-1", "web-2", "web-3")
@@ -88,10 +89,13 @@ def deploy(tour: Tour) -> list[str]:
 
 def update(tour: Tour) -> list[str]:
     lab = _lab(tour)
-    before = fleet.kernel_of(lab.machines.release)
-    after = fleet.kernel_of(lab.publish(NEXT_VERSION, new_kernel=True))
-    expect(before != after, f"both releases have the kernel {before}")
-    evidence = [f"{NEXT_VERSION} replaces Linux {before} with {after}; all machines get it at once"]
+    releases = (lab.machines.release, lab.publish(NEXT_VERSION, new_kernel=True))
+    before, after = (pe.kernel(release / manifest.UKI) for release in releases)
+    expect(before != after, "both releases have the same kernel")
+    evidence = [
+        f"{NEXT_VERSION} has another kernel argument; like a new kernel, that needs a full reboot",
+        "the server offers it to all machines at once",
+    ]
     with _visiting(tour) as visitors:
         evidence += _type(tour, f"proa channel set stable {NEXT_VERSION}")
         for name in NAMES:
