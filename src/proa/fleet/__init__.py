@@ -6,8 +6,11 @@
     session        the connections of one command, and the machines' states
     desired        what the directory asks for, including each machine's settings
     model          that as records, and the steps of a plan
-    plan           compare them with the states; also ``plan_apps`` and ``plan_cluster``. All pure
+    plan           compare them with the states; also ``plan_apps``, ``plan_cluster`` and
+                   ``plan_network``. All pure
     apply          give the machines the tasks for each step
+    network        connect the machines privately, and check that; ``removal`` takes one out
+    maps           merge the machines' maps, and relay the result
     watchers       the machines that report it if the first one is down
     deployment     the command as a whole
 

@@ -11,7 +11,7 @@ from proa.deploy import backups, deployment, rolling, schedules, tasks
 from proa.deploy.deployment import Deployed, DeployOptions
 from proa.deploy.project import Project
 from proa.deploy.tasks import Dialog, Result
-from proa.fleet import copies, directory, inventory, packed, plan_apps, session
+from proa.fleet import copies, directory, inventory, maps, packed, plan_apps, session
 from proa.fleet.directory import MANUAL, Fleet
 from proa.fleet.model import DeployApp
 from proa.fleet.packed import PackedApp
@@ -124,7 +124,8 @@ def apply(
         return Deployed(deployment.send(machines, upload, listener))
     packed.note_attempt(fleet, app)
     others = inventory.others(step.app, [machine.address for machine in machines], ())
-    results = deployment.send(machines, upload, listener, step.replaces)
+    with maps.around(fleet, step.app, [machine.name for machine in machines], progress.warn):
+        results = deployment.send(machines, upload, listener, step.replaces)
     if tasks.are_good(results):
         packed.record(fleet, app, max(result.outcome.revision for result in results))
         for machine, result in zip(machines, results, strict=True):
@@ -179,7 +180,8 @@ def restore(
     listener: Dialog,
 ) -> tuple[Result, bool]:
     """Restore a backup. Return the result, and whether the application has moved to the machine."""
-    with connected([address]) as (machine,):
+    relaying = maps.around(directory.find(), app, [address.name], listener.note)
+    with connected([address]) as (machine,), relaying:
         result, is_new = backups.restore(machine, app, options, listener)
         if is_new:
             schedules.after_restore(machine, inventory.holders(app, [address]), app, listener)
@@ -211,7 +213,9 @@ def _runs(app: str, address: Address, listener: Dialog) -> bool:
 
 def remove(app: str, addresses: Sequence[Address], listener: Dialog) -> list[Result]:
     """Remove an application from machines. With its last one, a fleet forgets it."""
-    with connected(addresses) as machines:
+    names = [address.name for address in addresses]
+    relaying = maps.around(directory.find(), app, names, listener.note)
+    with connected(addresses) as machines, relaying:
         schedules.before_removal(machines, inventory.holders(app, addresses), app, listener)
         results = rolling.remove(machines, app, listener)
     gone = [

@@ -8,8 +8,9 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from proa.fleet import copies, kubernetes
+from proa.fleet import copies, kubernetes, network
 from proa.fleet.model import (
+    ConnectMachines,
     JoinKubernetes,
     MachineStep,
     RunTask,
@@ -37,6 +38,7 @@ class ChangeState(StrEnum):
     SENT = "sent"
     UNDONE = "undone"
     UNREACHABLE = "unreachable"
+    ISOLATED = "isolated"
 
 
 @dataclass(frozen=True)
@@ -104,6 +106,22 @@ class Applier:
                     machine.run(task, archive, running.report)
         state = ChangeState.UNDONE if reason else ChangeState.SENT
         return replace(preview(step), state=state, reason=reason)
+
+    def connect(self, step: ConnectMachines, *, dry_run: bool) -> list[SentChange]:
+        """Connect the machines, and return the result for each that has news or is isolated."""
+        if dry_run:
+            return [SentChange(name, step.what, ChangeState.PLANNED) for name in step.outdated]
+        with self.progress.announce("Connecting the machines"):
+            network.connect(self.session, self.progress.warn)
+        isolated = self.session.isolated
+        sent = (name for name in step.outdated if name not in isolated)
+        return [
+            *(SentChange(name, step.what, ChangeState.SENT) for name in sent),
+            *(
+                SentChange(name, step.what, ChangeState.ISOLATED, isolated[name])
+                for name in isolated
+            ),
+        ]
 
     def _try_cloud_config(self, step: SendCloudConfig) -> str:
         """Return why the machine has not kept the document, or ""."""

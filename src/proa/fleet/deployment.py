@@ -14,6 +14,7 @@ from proa.fleet.apply import Applier, ChangeState, SentChange
 from proa.fleet.directory import Fleet
 from proa.fleet.first_machine import environment, inputs, signing
 from proa.fleet.model import (
+    ConnectMachines,
     DeployApp,
     DesiredApp,
     MachineStep,
@@ -144,7 +145,7 @@ def _has_missed(name: str, summary: Summary) -> bool:
 
 def _catch_up_count(fleet: Fleet, states: Iterable[State], summary: Summary) -> None:
     """Let a directory count as current once the machines match it, even if nothing was sent."""
-    if all(change.state is ChangeState.SENT for change in summary.changes):
+    if all(change.state in (ChangeState.SENT, ChangeState.ISOLATED) for change in summary.changes):
         with fleet.changing():
             fleet.deployed = max(fleet.deployed, *(state.deployed for state in states))
 
@@ -185,6 +186,10 @@ def _apply(steps: Plan, applier: Applier, listener: Listener, *, dry_run: bool) 
     for step in steps.steps:
         if isinstance(step, DeployApp):
             summary.apps[step.app] = _deploy(step, applier, listener)
+        elif isinstance(step, ConnectMachines):
+            for change in applier.connect(step, dry_run=dry_run):
+                listener.changed(change)
+                summary.changes.append(change)
         elif isinstance(step, RecordRevision):
             if not dry_run:
                 packed.record_revision(fleet, step.app, step.revision)

@@ -124,6 +124,15 @@ class SkipMachine:
 
 
 @dataclass(frozen=True)
+class ConnectMachines:
+    """Give all machines the fleet's map, and check that they reach each other."""
+
+    outdated: tuple[str, ...]
+    """The machines whose peers change."""
+    what = "the private network"
+
+
+@dataclass(frozen=True)
 class DeployApp:
     """Deploy an application to one machine after another."""
 
@@ -149,7 +158,7 @@ MachineStep = (
     | SendCopy
     | SkipMachine
 )
-Step = MachineStep | DeployApp | RecordRevision
+Step = MachineStep | ConnectMachines | DeployApp | RecordRevision
 
 
 @dataclass(frozen=True)

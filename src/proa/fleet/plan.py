@@ -6,7 +6,7 @@ import hashlib
 import re
 from collections.abc import Iterable, Iterator, Mapping
 
-from proa.fleet import plan_apps, plan_cluster
+from proa.fleet import plan_apps, plan_cluster, plan_network
 from proa.fleet.model import (
     Desired,
     MachineStep,
@@ -48,6 +48,7 @@ def make(desired: Desired, states: Mapping[str, State], unreachable: Mapping[str
         else:
             steps += configure(desired, name, states[name])
             steps += _cloud_config(desired, name, states[name])
+    steps += plan_network.steps(desired, states)
     steps += plan_cluster.steps(desired, states, states)
     apps = plan_apps.make(desired, states)
     steps += apps.steps

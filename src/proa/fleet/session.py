@@ -23,6 +23,8 @@ class Session:
         self.states: dict[str, State] = {}
         self.unreachable: dict[str, str] = {}
         """Why a machine has no state."""
+        self.isolated: dict[str, str] = {}
+        """Why a machine does not reach others in the private network, after its name."""
         self._stack = stack
 
     def connect(self, name: str, *, anew: bool = False) -> Machine:

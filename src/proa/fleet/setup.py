@@ -7,18 +7,28 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from proa.fleet import access, desired, enrolment, kubernetes, plan, plan_cluster, session, watchers
+from proa.fleet import (
+    access,
+    desired,
+    enrolment,
+    kubernetes,
+    network,
+    plan,
+    plan_cluster,
+    session,
+    watchers,
+)
 from proa.fleet.apply import Applier
 from proa.fleet.candidate import Candidate
 from proa.fleet.directory import AUTOMATIC, LOOPBACK_PORT, Fleet
-from proa.fleet.first_machine import environment, signing
+from proa.fleet.first_machine import addresses, environment, signing
 from proa.fleet.model import Desired, MachineStep, RunTask, SendDirectory
 from proa.fleet.session import Session
 from proa.progress import Report, ignore, within
 from proa.server.accounts import tokens
 from proa.server.updates import autopilot
 from proa.wire import tasks
-from proa.wire.errors import UserError
+from proa.wire.errors import ErrorKind, UserError
 from proa.wire.tasks import Directory
 
 
@@ -27,6 +37,9 @@ def further_machine(candidate: Candidate, name: str) -> None:
     with session.opened(candidate.fleet) as machines:
         _enrol(candidate, machines, name)
         watchers.refresh(machines, candidate.progress.warn)
+        if reason := machines.isolated.get(name):
+            problem, _, hint = reason.partition("\n  ")
+            raise UserError(f"{name} {problem}", hint=hint or None, kind=ErrorKind.UNREACHABLE)
 
 
 def first_machine(candidate: Candidate) -> set[str]:
@@ -59,7 +72,10 @@ def first_machine(candidate: Candidate) -> set[str]:
         if others:  # before they follow it, so that their next message has its name
             machines.ask([fleet.first])
             watchers.refresh(machines, candidate.progress.warn)
-        return {fleet.first, *(name for name in others if _follows(candidate, machines, name))}
+        present = {fleet.first, *(name for name in others if _follows(candidate, machines, name))}
+        for name, reason in machines.isolated.items():
+            candidate.progress.warn(f"warning: {name} {reason}")
+        return present
 
 
 def choose_signing(candidate: Candidate, mode: str) -> None:
@@ -87,8 +103,16 @@ def _enrol(candidate: Candidate, machines: Session, name: str) -> None:
         state = machines.states[name]
         _apply(candidate, machines, plan.configure(wanted, name, state), step.report)
         enrolment.enrol(fleet, machine, state.machine_id)
-        if wanted.kubernetes:
+        _join_network(candidate, machines, name)
+        if wanted.kubernetes and name not in machines.isolated:
             _join_kubernetes(candidate, machines, wanted, name, step.report)
+
+
+def _join_network(candidate: Candidate, machines: Session, name: str) -> None:
+    chosen = candidate.options.address
+    is_candidate = candidate.fleet.machines[name] == candidate.options.host
+    address = addresses.given(chosen) if chosen and is_candidate else ""
+    network.add(machines, name, address, candidate.progress.warn)
 
 
 def _join_kubernetes(

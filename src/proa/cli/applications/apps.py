@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 from proa.cli.applications import app_backups
 from proa.cli.common import app_output, machine_options, options, progress
 from proa.deploy import queries, reachability, rolling, schedules, tasks
-from proa.fleet import applications, inventory
+from proa.fleet import applications, directory, inventory, maps
 from proa.ssh.address import Address
 from proa.ssh.machines import connected
 from proa.wire import app_actions
@@ -209,7 +209,9 @@ def _exec(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
 
 def _rollback(args: argparse.Namespace, addresses: Sequence[Address]) -> int:
     printer = app_output.Printer([address.name for address in addresses], as_json=args.json)
-    with connected(addresses) as machines:
+    names = [address.name for address in addresses]
+    relaying = maps.around(directory.find(), args.app, names, printer.note)
+    with connected(addresses) as machines, relaying:
         if args.with_data:
             asks = not args.yes
             results = rolling.rollback_with_data(machines, args.app, args.to, printer, asks=asks)

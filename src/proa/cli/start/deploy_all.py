@@ -27,6 +27,7 @@ _LINES = {
     ChangeState.SENT: "✓ {machine}  has {what}",
     ChangeState.UNDONE: "✗ {machine}  has not kept {what}: {reason}",
     ChangeState.UNREACHABLE: "✗ {machine}  was skipped: {reason}",
+    ChangeState.ISOLATED: "✗ {machine}  {reason}",
 }
 
 
@@ -106,6 +107,5 @@ def _exit_status(summary: Summary, of_apps: int) -> int:
     states = {change.state for change in summary.changes}
     if ChangeState.UNDONE in states:
         return app_output.UNDONE
-    return of_apps or (
-        ErrorKind.UNREACHABLE.exit_status if ChangeState.UNREACHABLE in states else 0
-    )
+    is_incomplete = states & {ChangeState.UNREACHABLE, ChangeState.ISOLATED}
+    return of_apps or (ErrorKind.UNREACHABLE.exit_status if is_incomplete else 0)

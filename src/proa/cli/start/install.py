@@ -99,7 +99,7 @@ def arguments(parser: argparse.ArgumentParser) -> None:
     )
     fleet.add_argument(
         "--address",
-        help="the IP address at which other machines reach the first one (default: its own)",
+        help="the IP address at which other machines reach this one (default: its own)",
     )
     workstation.add(fleet, "--signing", "--passphrase-file")
 

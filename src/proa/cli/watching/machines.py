@@ -9,7 +9,7 @@ import textwrap
 from collections.abc import Iterator, Sequence
 
 from proa import paths
-from proa.cli.common import exits, options, target
+from proa.cli.common import exits, options, progress, target
 from proa.server.model import Health, Stage, Status, Trust, UpdateFailure, WaitKind
 from proa.server.updates import inventory, machines
 from proa.server.updates.inventory import ListedMachine, MachinePage, Sort
@@ -179,14 +179,7 @@ def _change(server: target.Target, args: argparse.Namespace) -> None:
     if args.action == "remove" and args.all_missing:
         _remove_missing(server, args)
     elif args.action == "remove":
-        removed = server.call(machines.remove_machines, args.machines)
-        if paths.fleet_file() and not (args.server or args.db):
-            from proa.fleet import directory
-
-            directory.forget_machines([machine.alias for machine in removed])
-        server.changed(
-            removed, f"Removed {', '.join(machine.alias or machine.id for machine in removed)}."
-        )
+        _remove(server, args)
     elif args.action == "approve" and not args.machines:
         approved = server.call(machines.approve_all, args.group)
         server.changed(approved, f"Approved {count(approved.approved)}.")
@@ -216,6 +209,30 @@ def _change(server: target.Target, args: argparse.Namespace) -> None:
         )
         labels = " ".join(f"{name}={value}" for name, value in machine.labels.items())
         server.changed(machine, f"Labels of {names}: {labels or 'none'}")
+
+
+def _remove(server: target.Target, args: argparse.Namespace) -> None:
+    is_in_fleet = bool(paths.fleet_file()) and not (args.server or args.db)
+    try:
+        removed = server.call(machines.remove_machines, args.machines)
+    except UserError as error:
+        # An interrupted command may have removed it only from the server.
+        is_rest = is_in_fleet and error.kind is ErrorKind.NOT_FOUND and len(args.machines) == 1
+        if not (is_rest and _remove_from_fleet(args.machines)):
+            raise
+        server.changed([], f"Removed {args.machines[0]}.")
+        return
+    if is_in_fleet:
+        _remove_from_fleet([machine.alias for machine in removed])
+    server.changed(
+        removed, f"Removed {', '.join(machine.alias or machine.id for machine in removed)}."
+    )
+
+
+def _remove_from_fleet(names: list[str]) -> set[str]:
+    from proa.fleet import directory, removal
+
+    return removal.remove_machines(directory.load(), names, progress.TERMINAL)
 
 
 def _remove_missing(server: target.Target, args: argparse.Namespace) -> None:

@@ -1,4 +1,4 @@
-"""Find the IP address at which the other machines reach the first one."""
+"""Find the IP address at which the other machines reach a server."""
 
 from __future__ import annotations
 
@@ -28,23 +28,34 @@ def given(name: str) -> str:
 
 
 def of(server: Connection) -> str:
-    """Return the address of a server, before the connection has become root.
+    """Return the address of a server, before the connection has become root."""
+    if addresses := [*seen(server), *_usable(server.run(_OWN_ADDRESSES).split())]:
+        return addresses[0]
+    host = ssh_settings(server.target, server.options)["hostname"]
+    hint = "give the IP address at which other machines reach it with --address"
+    raise UserError(f"cannot find the address of {host}", hint=hint, kind=ErrorKind.USAGE)
+
+
+def seen(server: Connection) -> list[str]:
+    """Return the addresses at which this computer reaches a server.
 
     In most clouds, only this computer knows the public one. Behind a proxy or a forwarded port,
     this computer's view of a name is of no use.
     """
     settings = ssh_settings(server.target, server.options)
-    host = settings["hostname"]
     has_proxy = any(settings.get(key, "none") != "none" for key in ("proxyjump", "proxycommand"))
     flags = socket.AI_NUMERICHOST if has_proxy else 0
-    seen = _resolve(host, flags) if settings["port"] == "22" else []
-    for text in (*seen, *server.run(_OWN_ADDRESSES).split()):
+    return _usable(_resolve(settings["hostname"], flags)) if settings["port"] == "22" else []
+
+
+def _usable(texts: list[str]) -> list[str]:
+    usable = []
+    for text in texts:
         with contextlib.suppress(ValueError):
             address = ipaddress.ip_address(text)
             if not (address.is_loopback or address.is_link_local):
-                return str(address)
-    hint = "give the IP address at which other machines reach it with --address"
-    raise UserError(f"cannot find the address of {host}", hint=hint, kind=ErrorKind.USAGE)
+                usable.append(str(address))
+    return usable
 
 
 def _resolve(name: str, flags: int = 0) -> list[str]:

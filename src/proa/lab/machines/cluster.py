@@ -7,7 +7,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from proa.factory.debian import sdk
-from proa.testbed.machines import nspawn, root_disk, shell
+from proa.lab.machines import wireguard
+from proa.testbed.machines import node, nspawn, root_disk, shell
 from proa.testbed.machines.emulator import Emulator
 from proa.testbed.machines.network import Network
 from proa.testbed.machines.nspawn import Machine
@@ -48,6 +49,7 @@ class Cluster:
             root_filesystem=root_filesystem,
             root_size=root_size,
         )
+        wireguard.add(guest.directory / node.ROOT, self.site.cache)
         self.machines[name] = guest
         self.shells[name] = guest.shell(self.site.ssh_key)
 
