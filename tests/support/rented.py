@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 from proa.factory.image import assemble
-from proa.lab.machines import rented
+from proa.lab.machines import rented, wireguard
 from proa.lab.provider import FLEET, Provider
 from proa.testbed import process, up
 from proa.testbed.machines import nspawn
@@ -42,6 +42,7 @@ class FastProvider(Provider):
         nspawn._write_files(guest.directory, self.addresses[name])
         nspawn._connect(guest, self.machines.network, self.addresses[name])
         root = guest.directory / "root"
+        wireguard.add(root, self.site.cache)
         old = rented.container_directory(self.machines, name)
         shutil.copytree(order / "seed", root / "var/lib/proa/seed")
         (root / rented.BUILDER_CACHE).parent.mkdir(mode=0o700)

@@ -33,7 +33,7 @@ def connect(machines: Session, warn: Report) -> Relayed:
 
 
 def add(machines: Session, name: str, address: str, warn: Report) -> None:
-    """Connect a machine that `proa install` has set up. ``address`` is the owner's choice, or ""."""
+    """Connect a machine that `proa install` has set up, if possible at a chosen ``address``."""
     # Of two installations that run at once, at least one sees the other here.
     machines.fleet.machines = directory.load().machines
     if len(machines.fleet.machines) == 1 and not machines.states[name].network.fleet_map.machines:
@@ -125,6 +125,7 @@ def explain(known: FleetMap, name: str, silent: Sequence[str]) -> str:
     tried = ", ".join(f"{other} (at {address})" for other, address in endpoints.items())
     return (
         f"does not reach {tried} in the private network\n"
-        f"  Open UDP port {WIREGUARD_PORT} of these machines in your provider's firewall, and repeat"
-        " this command.\n  To correct a machine's address, run: proa install core@HOST --address IP"
+        f"  Open UDP port {WIREGUARD_PORT} of these machines in your provider's firewall,"
+        " and repeat this command.\n"
+        "  To correct a machine's address, run: proa install core@HOST --address IP"
     )

@@ -247,7 +247,7 @@ def test_a_second_command_waits_for_a_reservation_and_says_for_whom(deploy, flee
 def test_the_program_for_earlier_releases_needs_only_python(hosts, tmp_path):
     (tmp_path / "task.zip").write_bytes(earlier_releases.task_program())
     command = [sys.executable, "-IS", tmp_path / "task.zip", str(tasks.VERSION)]
-    environment = {"PROA_ROOT": hosts.add(FIRST, "0123")}
+    environment = {"PROA_ROOT": hosts.add(FIRST, "0123"), "PATH": str(tmp_path)}
     answer = subprocess.check_output(command, input=tasks.dump(tasks.GetState()), env=environment)
     assert tasks.decode(tasks.State, json.loads(answer)["result"]).fleet_id == "0123"
     newer = subprocess.run([*command[:-1], str(tasks.VERSION + 1)], check=False)

@@ -7,6 +7,7 @@ import pytest
 
 from proa.fleet import plan, plan_apps
 from proa.fleet.model import (
+    ConnectMachines,
     DeployApp,
     Desired,
     DesiredApp,
@@ -73,10 +74,11 @@ def machines(count=2, **changes):
 
 
 def steps(desired, states):
-    """Return the steps, except for the one that always makes sure that the server runs."""
+    """Return the steps, except for those that always check the server and the private network."""
     unreachable = dict.fromkeys(desired.settings.keys() - states.keys(), "no route")
     always = RunTask("web-1", "", tasks.StartServer())
-    return [step for step in plan.make(desired, states, unreachable).steps if step != always]
+    made = plan.make(desired, states, unreachable).steps
+    return [step for step in made if step != always and not isinstance(step, ConnectMachines)]
 
 
 def rejection(desired, states):

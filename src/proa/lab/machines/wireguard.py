@@ -70,7 +70,7 @@ def add(root: Path, caches: Path) -> None:
     directory = root / DIRECTORY.removeprefix("/")
     directory.mkdir(parents=True)
     shutil.copy(programs / "wg", directory)
-    shutil.copy(max(programs.glob("wireguard*")), directory / "wireguard-go")
+    shutil.copy(programs / "wireguard-go", directory)
     for name, text in {"start": _START, "set-peers": _SET_PEERS}.items():
         (directory / name).write_text(text)
         (directory / name).chmod(0o755)
