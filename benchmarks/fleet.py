@@ -1,0 +1,191 @@
+"""A fleet's private network compared with plain WireGuard, and the memory that its cluster needs.
+
+    PYTHONPATH=src python -m benchmarks.fleet [MEASUREMENT...] > benchmarks/results/fleet.txt
+
+The machines run in systemd-nspawn, at the speed of the host. It needs root.
+
+* network: iperf3 sends from a container to a port that a container on another machine shares. For
+  plain WireGuard, it sends between two empty network namespaces on a bridge, with WireGuard's
+  default MTU. Both use the kernel's WireGuard if the host has it, and otherwise wireguard-go.
+* memory: the proportional set size of a machine's processes, while its fleet grows from one machine
+  to three. Each runs a small application. wireguard-go does not count: real machines lack it.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import json
+import os
+import shlex
+import statistics
+import subprocess
+import sys
+import time
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping, Sequence
+
+import yaml
+
+from benchmarks.deploy import row, say
+from proa import paths
+from proa.lab.machines import fleet, wireguard
+from proa.lab.machines.fleet import LabFleet
+from proa.lab.provider import FLEET
+from proa.lab.services import images, software
+from proa.lab.tours import tour
+from proa.lab.tours.cluster import wait_for
+from proa.testbed.machines.shell import ShellError
+from proa.wire.architecture import HOST
+from proa.wire.errors import UserError
+from proa.wire.fleet_map import INTERFACE
+
+ROUNDS = 9
+ROUND_SECONDS = 4
+SETTLE_SECONDS = 60
+CLUSTER_UNITS = ("etcd.service", "proa-cluster.service", "proa-names.service")
+
+IPERF = software.Software(
+    packages=("iperf3",), paths=("usr/bin/iperf3", f"usr/lib/{HOST.triplet}/libgcc_s.so.1")
+)
+_SEND = f"--json --omit 1 --time {ROUND_SECONDS} --client"
+# Runs in new namespaces, which end with it.
+_PLAIN = """
+mount -t tmpfs tmpfs /run; cd /run; umask 077
+ip link add br0 up type bridge
+for n in 1 2; do
+    ip netns add n$n
+    ip link add port$n up master br0 type veth peer name eth0 netns n$n
+    ip -n n$n address add 192.0.2.$n/24 dev eth0
+    ip -n n$n link set eth0 up
+    ip -n n$n link add wg$n type wireguard || ip netns exec n$n {wireguard_go} wg$n
+    {wg} genkey > key$n
+done >/dev/null 2>&1
+for n in 1 2; do
+    other=$((3 - n))
+    ip netns exec n$n {wg} set wg$n private-key key$n listen-port 51820 \\
+        peer "$({wg} pubkey < key$other)" allowed-ips 10.0.0.$other endpoint 192.0.2.$other:51820
+    ip -n n$n address add 10.0.0.$n/24 dev wg$n
+    ip -n n$n link set wg$n up
+done
+ip netns exec n2 {iperf} --server >/dev/null &
+sleep 0.5
+ip netns exec n1 {iperf} {send} 10.0.0.2
+"""
+# Prints each process's unit and kilobytes.
+_MEMORY = r"""
+for process in /proc/[0-9]*; do
+    unit=$(grep -oE '[^/]+\.(service|scope)' $process/cgroup | head -n 1)
+    sed -n "s/^Pss: *\([0-9]*\) kB/$unit \1/p" $process/smaps_rollup
+done 2>/dev/null; true
+"""
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
+    parser.add_argument("measurement", nargs="*", help=f"{', '.join(MEASUREMENTS)} (default: all)")
+    chosen = parser.parse_args().measurement or list(MEASUREMENTS)
+    if unknown := set(chosen) - MEASUREMENTS.keys():
+        parser.error(f"there is no measurement {min(unknown)!r}")
+    print(f"{os.cpu_count()} processors")
+    for name in chosen:
+        MEASUREMENTS[name]()
+        print(f"load average of the host at the end: {os.getloadavg()[0]:.1f}", flush=True)
+    return 0
+
+
+@contextlib.contextmanager
+def started(*names: str) -> Iterator[LabFleet]:
+    """Yield a new fleet with these machines."""
+    with (
+        tour.stage(paths.cache_dir(), keep=False) as stage,
+        fleet.running(stage.site, names, say) as lab,
+    ):
+        yield lab
+
+
+def deploy(lab: LabFleet, app: str, document: Mapping[str, object], *names: str) -> None:
+    lab.laptop.write(f"{FLEET}/{app}/compose.yaml", yaml.safe_dump(document))
+    lab.type(f"proa deploy {app}/compose.yaml {' '.join(names)}")
+
+
+def network() -> None:
+    with started("web-1", "web-2") as lab:
+        program = images.Image(IPERF, ("iperf3", "--server"), stop_signal="SIGKILL")
+        services = {"iperf": {"image": lab.hosting.registry.push(program, "iperf:3")}}
+        share = {"share": {5201: "sender"}}
+        deploy(lab, "receiver", {"services": services, "x-proa": share}, "web-2")
+        deploy(lab, "sender", {"services": services}, "web-1")
+        send = f"proactl apps exec sender iperf iperf3 {_SEND} receiver.service.internal"
+        plain, private = [], []
+        for _ in range(ROUNDS):
+            plain.append(megabits(send_through_plain_wireguard()))
+            private.append(megabits(lab.on("web-1", send)))
+        is_kernel = "DEVTYPE=wireguard" in lab.on("web-1", f"cat /sys/class/net/{INTERFACE}/uevent")
+        version = lab.on("web-1", f"{wireguard.DIRECTORY}/wireguard-go --version").splitlines()[0]
+    print(f"\nMbit/s in each round, with {'the WireGuard of the kernel' if is_kernel else version}")
+    print(f"{'plain WireGuard':<28}{row(plain, decimals=0)}")
+    print(f"{'container to shared port':<28}{row(private, decimals=0)}")
+    ratio = statistics.median(private) / statistics.median(plain)
+    print(f"throughput, Proa / plain WireGuard (medians): {ratio:.2f}")
+
+
+def send_through_plain_wireguard() -> str:
+    tools = software.ensure(paths.cache_dir(), wireguard.SOFTWARE, say)
+    script = _PLAIN.format(
+        wireguard_go=tools.path / "usr/bin/wireguard-go",
+        wg=shlex.join(tools.command("wg")),
+        iperf=shlex.join(software.ensure(paths.cache_dir(), IPERF, say).command("iperf3")),
+        send=_SEND,
+    )
+    namespaces = ("--net", "--pid", "--mount-proc", "--fork", "--kill-child")
+    return subprocess.check_output(["unshare", *namespaces, "sh", "-ec", script], text=True)
+
+
+def megabits(report: str) -> float:
+    """Return the rate at which the receiver has got the data."""
+    return float(json.loads(report)["end"]["sum_received"]["bits_per_second"]) / 1e6
+
+
+def memory() -> None:
+    with started("web-1") as lab:
+        web = {"image": lab.hosting.registry.push(images.HELLO, "hello:1"), "ports": ["8080"]}
+        print("\nMB of memory (PSS), with one small application")
+        titles = ("etcd", "agent", "names", "all")
+        print(f"{'':<28}{''.join(f'{title:>7}' for title in titles)}")
+        names: list[str] = []
+        for name in ("web-1", "web-2", "web-3"):
+            if names:
+                lab.add(name)
+            names.append(name)
+            deploy(lab, "hello", {"services": {"web": web}}, *names)
+            if len(names) == 3:
+                wait_for(lab.machines, "web-1", "3 members, healthy")
+            time.sleep(SETTLE_SECONDS)
+            print_memory(lab, names)
+
+
+def print_memory(lab: LabFleet, names: Sequence[str]) -> None:
+    for name in names:
+        # The run of each minute comes and goes, so the smallest sample counts.
+        units = min((megabytes_by_unit(lab, name) for _ in range(5)), key=Counter.total)
+        figures = [*(units[unit] for unit in CLUSTER_UNITS), units.total()]
+        print(f"{f'{name} in a fleet of {len(names)}':<28}{row(figures, decimals=0)}")
+
+
+def megabytes_by_unit(lab: LabFleet, name: str) -> Counter[str]:
+    """Return the memory of a machine's units, without the lab's own and the login that asks."""
+    units = Counter[str]()
+    for unit, kilobytes in map(str.split, lab.on(name, _MEMORY).splitlines()):
+        if not unit.startswith(("lab-", "session-", "user@")):
+            units[unit] += int(kilobytes) * 1024 / 1e6
+    return units
+
+
+MEASUREMENTS: Mapping[str, Callable[[], None]] = {"network": network, "memory": memory}
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except (UserError, ShellError) as error:
+        sys.exit(f"fleet: {error}")
