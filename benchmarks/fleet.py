@@ -26,8 +26,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import yaml
-
 from benchmarks.deploy import row, say
+
 from proa import paths
 from proa.lab.machines import fleet, wireguard
 from proa.lab.machines.fleet import LabFleet
