@@ -10,7 +10,7 @@ from pathlib import Path
 
 from proa import paths
 from proa.deploy import tasks
-from proa.deploy.tasks import Dialog, Result, perform
+from proa.deploy.tasks import Dialog, Listener, Result, perform
 from proa.deploy.vault import Vault
 from proa.ssh.machines import Machine
 from proa.wire import app_backups
@@ -58,6 +58,16 @@ def list_backups(
         perform(machine, _reading(Action.LIST_BACKUPS, repository, answer), listener)
         for machine, answer in pairs
     ]
+
+
+def find(machine: Machine, app: str, listener: Listener) -> Outcome | None:
+    """Return the backups that a machine could restore, or None if no repository is known."""
+    (answer,) = tasks.inspect([machine], app, listener)
+    task = _reading(Action.LIST_BACKUPS, _vault(app).last_repository(), answer)
+    if not task.repository:
+        return None
+    with listener.working(machine.name) as progress:
+        return machine.perform(task, progress, listener.note)
 
 
 def drill(machines: Sequence[Machine], app: str, listener: Dialog) -> list[Result]:

@@ -71,6 +71,17 @@ def after_restore(
             _warn_of_lost(lost, app, listener)
 
 
+def after_loss(machines: Sequence[Machine], app: str, listener: Listener) -> None:
+    """Let the first of these machines run the jobs, unless one does, or they are turned off."""
+    known = _ask(machines, app, listener)
+    are_off = all(assignment and not assignment.machine for assignment in known.values())
+    if _runners(known) or are_off:
+        return
+    chosen = next(iter(known))
+    if chosen.perform(Task(action=Action.SCHEDULE, name=app), ignore, listener.note).jobs:
+        _assign(chosen, known, app, listener)
+
+
 def move(
     addresses: Sequence[Address], others: Sequence[Address], app: str, listener: Listener
 ) -> Result:

@@ -24,7 +24,7 @@ from proa.wire.errors import ErrorKind, UserError
 _START_SECONDS = 180
 _LOGIN_NAME = "login-name"
 # ssh has the same exit status if a machine rejects the login.
-_NO_ANSWER = re.compile(r"connect to host|timed out|connect failed")
+NO_ANSWER = re.compile(r"connect to host|timed out|connect failed")
 
 
 class _Tunnel:
@@ -44,7 +44,7 @@ class _Tunnel:
         try:
             self._connection.connect()
         except Unreachable as error:
-            if not _NO_ANSWER.search(error.message):
+            if not NO_ANSWER.search(error.message):
                 raise
             raise Unreachable(
                 f"{self._first}, the first machine, does not answer",

@@ -199,6 +199,10 @@ def restore(
     if earlier:
         listener.note(f"deployments of {app} now go to {address.name}")
     if (fleet := directory.find()) and address.name in fleet.machines:
+        for name in fleet.machines.keys() & {other.name for other in earlier}:
+            listener.note(
+                f"{name} starts {app} if it returns, until you run `proa machines empty {name}`"
+            )
         with fleet.changing():
             if app in fleet.apps and address.name not in fleet.apps[app].machines:
                 fleet.apps[app].machines.append(address.name)
