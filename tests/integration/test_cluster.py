@@ -13,8 +13,7 @@ from proa.lab.machines.cluster import Cluster
 from proa.lab.tours import cluster
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour
-from proa.machine.cluster import names
-from proa.machine.system import etcd_settings
+from proa.machine.system import etcd_settings, zone
 from proa.server.cluster import authority
 from proa.server.cluster.state import ClusterState, list_states
 from proa.server.store import clusters
@@ -63,8 +62,8 @@ import itertools, socket
 from proa.machine.reboot import names, quiet
 
 SERVER = ("169.254.53.1", 53)
-QUERY = b"\1\0\0\1\0\0\0\0\0\0\2ns\10internal\0\0\1\0\1"  # without its ID
-ADDRESS = socket.inet_aton("127.0.0.1")
+QUERY = b"\1\0\0\1\0\0\0\0\0\0\4kept\7service\10internal\0\0\1\0\1"  # without its ID
+ADDRESS = socket.inet_aton("192.0.2.7")
 ids = itertools.count()
 
 def udp_socket():
@@ -185,7 +184,7 @@ def test_a_service_that_appears_while_the_name_server_starts_is_found(machines: 
 
     key = "/proa/services/late/web-1:80"
     machines.run("web-1", f"""etcdctl put {key} '{{"address": "192.0.2.7", "port": 80}}'""")
-    wait_for(machines, "web-1", "late.service", f"cat {names.ZONE}")
+    wait_for(machines, "web-1", "late.service", f"cat {zone.FILE}")
     machines.run("web-1", f"sleep 1; sudo rm {hold}; sudo touch /run/go-on")
     wait_for(machines, "web-1", "192.0.2.7", "getent hosts late.service.internal", 20)
     machines.run("web-1", f"etcdctl del {key}; sudo systemctl daemon-reload")
@@ -196,7 +195,7 @@ def test_containers_resolve_names_while_a_quiet_update_stops_the_services(
 ) -> None:
     key = "/proa/services/kept/web-1:80"
     machines.run("web-1", f"""etcdctl put {key} '{{"address": "192.0.2.7", "port": 80}}'""")
-    wait_for(machines, "web-1", "kept.service", f"cat {names.ZONE}")
+    wait_for(machines, "web-1", "kept.service", f"cat {zone.FILE}")
     answers = machines.shells["web-1"].run("sudo sh -e", stdin=_WITHOUT_RESOLVED.encode())
     assert answers.split() == ["192.0.2.7", "kept.service.internal", "192.0.2.8", "example.org"]
     assert "quiet" not in machines.run("web-1", "sudo nft list tables")
@@ -206,7 +205,11 @@ def test_containers_resolve_names_while_a_quiet_update_stops_the_services(
 def test_clients_that_keep_their_socket_resolve_names_throughout_a_quiet_update(
     machines: Cluster,
 ) -> None:
+    key = "/proa/services/kept/web-1:80"
+    machines.run("web-1", f"""etcdctl put {key} '{{"address": "192.0.2.7", "port": 80}}'""")
+    wait_for(machines, "web-1", "192.0.2.7", "getent hosts kept.service.internal")
     answers = machines.shells["web-1"].run("sudo python3 -", stdin=_WITH_KEPT_SOCKETS.encode())
+    machines.run("web-1", f"etcdctl del {key}")
     assert answers.splitlines() == [
         "before: TCP True UDP True",
         "during: TCP True UDP True True",
@@ -217,7 +220,7 @@ def test_clients_that_keep_their_socket_resolve_names_throughout_a_quiet_update(
 def test_the_owners_rules_for_dns_apply_to_all_names_but_the_clusters(machines: Cluster) -> None:
     key = "/proa/services/strict/web-1:80"
     machines.run("web-1", f"""etcdctl put {key} '{{"address": "192.0.2.7", "port": 80}}'""")
-    wait_for(machines, "web-1", "strict.service", f"cat {names.ZONE}")
+    wait_for(machines, "web-1", "strict.service", f"cat {zone.FILE}")
     answers = machines.shells["web-1"].run("sudo sh -e", stdin=_WITH_RULES.encode())
     assert answers.splitlines() == [
         "domain eth0 corp: True",

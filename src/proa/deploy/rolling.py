@@ -24,7 +24,14 @@ def plan(
     """Return what a deployment would change on each machine."""
     task = sync_revision(task, tasks.inspect(machines, task.name, listener))
     task = replace(task, action=Action.PLAN, architectures=images.mixed_architectures(machines))
-    return [perform(machine, task, listener, bundle) for machine in machines]
+    return [
+        perform(machine, replace(task, other_machines=_others(machines, machine)), listener, bundle)
+        for machine in machines
+    ]
+
+
+def _others(machines: Sequence[Machine], machine: Machine) -> tuple[str, ...]:
+    return tuple(other.name for other in machines if other is not machine)
 
 
 def deploy(
@@ -55,6 +62,7 @@ def deploy(
         def deploy_to(machine: Machine, earlier: Sequence[Result]) -> Result:
             delay = certificates.delay(len(earlier))
             own = replace(task, replaces=running[machine.name], certificate_delay=delay)
+            own = replace(own, other_machines=_others(machines, machine))
             if earlier:
                 own = replace(
                     own, revision=earlier[0].outcome.revision, keys=earlier[0].outcome.keys

@@ -10,14 +10,15 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
-from proa.wire import app_backups, cron, proxy_ranges
+from proa.wire import app_backups, apps, cron, proxy_ranges
 from proa.wire.errors import ErrorKind, UserError
+from proa.wire.fleet_map import Share
 
 NO_AUTHORITY = "https://127.0.0.1:1/directory"
 """The ``acme_directory`` of a test copy, which gets no certificate and is checked over HTTP."""
 HEALTH_PATH = "/.proa/health"
 """Here, the proxy itself answers a load balancer's health check, whatever host that names."""
-ONLY_IN_FILE = ("schedule", "deploy_keys")
+ONLY_IN_FILE = ("schedule", "deploy_keys", "share")
 """The settings that are no options, so that deleting their lines ends them."""
 
 _LABEL = "[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?"
@@ -26,6 +27,9 @@ _DOMAIN = re.compile(
     r"(=(?P<service>[\w.-]*)(:(?P<port>[0-9]{1,5}))?)?"
 )
 _SERVICE = re.compile(r"[A-Za-z0-9][\w.-]{0,99}", re.ASCII)
+_SHARED_PORT = re.compile(
+    rf"((?P<service>{_SERVICE.pattern}):)?(?P<port>[0-9]{{1,5}})(/tcp)?", re.ASCII
+)
 _PUBLIC_KEY = re.compile(
     r"(?P<type>ssh-ed25519|ssh-rsa|ecdsa-sha2-nistp(256|384|521))"
     r" +(?P<data>([A-Za-z0-9+/]{4}){16,700}([A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)( .*)?"
@@ -94,6 +98,8 @@ class Settings:
     """The services that run only at certain times."""
     deploy_keys: tuple[str, ...] = ()
     """The public SSH keys that may deploy new images, without their comments."""
+    share: tuple[Share, ...] = ()
+    """The ports that other applications may use. In a revision, each has its service."""
 
 
 def read(values: Mapping[str, Any]) -> Settings:
@@ -222,6 +228,26 @@ def _schedule(value: object) -> dict[str, cron.Cron]:
     return schedule
 
 
+def _shares(value: object) -> tuple[Share, ...]:
+    if not isinstance(value, Mapping):
+        raise ValueError('write a port and its applications on each line, like `"5432": shop`')
+    shares: dict[int, Share] = {}
+    for key, names in value.items():
+        match = _SHARED_PORT.fullmatch(str(key))
+        if match is None or not 0 < (port := int(match["port"])) < 65536:
+            raise ValueError(f"{key!r} is not a TCP port like 5432 or postgres:5432")
+        if port in shares:
+            raise ValueError(f"port {port} is listed twice")
+        entries = names if isinstance(names, list | tuple) else [names or ""]
+        words = sorted({word for entry in entries for word in re.findall(r"[^\s,]+", str(entry))})
+        if not words:
+            raise ValueError(f"{key} names no application")
+        if invalid := [word for word in words if not apps.NAME.fullmatch(word)]:
+            raise ValueError(f"{invalid[0]!r} is not the name of an application")
+        shares[port] = Share(service=match["service"] or "", port=port, apps=tuple(words))
+    return tuple(shares[port] for port in sorted(shares))
+
+
 def _public_keys(value: object) -> tuple[str, ...]:
     entries = value if isinstance(value, list | tuple) else [value]
     return tuple(dict.fromkeys(_public_key(str(entry).strip()) for entry in entries))
@@ -258,5 +284,6 @@ _READERS: Mapping[str, Callable[[object], Any]] = {
     "drill": _flag,
     "schedule": _schedule,
     "deploy_keys": _public_keys,
+    "share": _shares,
     "backup": lambda value: app_backups.split(value)[0],
 }

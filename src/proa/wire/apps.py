@@ -182,6 +182,8 @@ class Task:
     """The computer and the directory of the files, as ``HOST:PATH``."""
     architectures: tuple[str, ...] = ()
     """For a plan: those of all machines, if they differ. Each image must exist for all."""
+    other_machines: tuple[str, ...] = ()
+    """The others to which the same command deploys the application."""
     file_count: int = 0
     """The number of entries in the archive, so that a lost connection shows."""
     variables: Mapping[str, str] = field(default_factory=dict, repr=False)

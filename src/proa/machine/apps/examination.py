@@ -106,6 +106,14 @@ def contact(route: Route, address: str) -> Contact:
     return Contact.TLS
 
 
+def accepts(address: str, port: int) -> bool:
+    """Return whether a service accepts a connection."""
+    with socket.socket() as connection:
+        connection.settimeout(_INTERVAL)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, gate.OWN_MARK)
+        return connection.connect_ex((address, port)) == 0
+
+
 def sockets(system: System, pid: int) -> tuple[list[Endpoint], list[Endpoint]]:
     """Return where a process's network listens, and which connections have had to be repeated."""
     listeners, unanswered = [], []

@@ -87,6 +87,7 @@ def definitions(revision: Revision, *, with_dependencies: bool = True) -> dict[s
     It also changes with the services that it depends on, because it may keep connections to them.
     """
     model = revision.model
+    fixed = with_fixed_address(revision)
     digests: dict[str, str] = {}
     for name in (name for stage in stages(model) for name in stage):
         service = model["services"][name]
@@ -102,7 +103,7 @@ def definitions(revision: Revision, *, with_dependencies: bool = True) -> dict[s
             revision.images[name].id if name in revision.images else "",
             [model.get(section, {}).get(key) for section in sources for key in sources[section]],
             [tree for path, tree in sorted(revision.seeds.items()) if _mounts(service, path)],
-            name in behind_proxy(revision),
+            name in fixed,
             sorted(digests[other] for other in needed),
         )
         digests[name] = hashlib.sha256(json.dumps(facts, sort_keys=True).encode()).hexdigest()[:32]
@@ -139,6 +140,17 @@ def behind_proxy(revision: Revision) -> set[str]:
     return {name for name in owners if revision.services[name].get("network_mode") != "host"}
 
 
+def sharing(revision: Revision) -> set[str]:
+    """Return the services that share a port with other applications."""
+    return {share.service for share in revision.settings.share}
+
+
+def with_fixed_address(revision: Revision) -> set[str]:
+    """Return the services that the proxy or other applications reach in a network of Docker."""
+    owners = {network_owner(revision.model, name) for name in sharing(revision)}
+    return behind_proxy(revision) | owners
+
+
 def program(revision: Revision, name: str) -> str:
     """Return a value that services share if they have the same image or the same ``build``.
 
@@ -165,7 +177,8 @@ def needed_by_requests(revision: Revision, images: Mapping[str, Model]) -> set[s
     """
     served = {route.service for route in revision.routes}
     programs = {program(revision, name) for name in served}
-    needed = served | dependencies(revision.model, served)
+    entrances = served | sharing(revision)
+    needed = entrances | dependencies(revision.model, entrances)
     for name, service in revision.services.items():
         of_image = images.get(name, {}).get("Config", {}).get("ExposedPorts")
         is_worker = program(revision, name) in programs
@@ -200,6 +213,7 @@ def may_finish(revision: Revision, name: str) -> bool:
     has_domain = any(route.service == name for route in revision.routes)
     has_ports = bool(revision.services[name].get("ports"))
     is_server = has_domain or (has_ports and restart_policy(revision, name) != "no")
+    is_server = is_server or name in sharing(revision)
     return not is_server and not repeats(revision, name)
 
 

@@ -1,4 +1,4 @@
-"""Prepare Docker's networks, so that the services behind the proxy can have fixed addresses."""
+"""Prepare Docker's networks, so that the proxy and clients reach services at fixed addresses."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def prepare(app: App, revision: Revision) -> Layout:
             del pools[key]
     homes = {
         service: addresses.find_home(revision.model, service, pools) or _edge(app, taken)
-        for service in model.behind_proxy(revision)
+        for service in model.with_fixed_address(revision)
     }
     machine = system.text("/etc/machine-id")
     return Layout(subnets=subnets, homes=homes, edge=name(app), machine=machine)

@@ -8,16 +8,20 @@ from pathlib import Path
 from typing import Any
 
 from proa.machine.apps import containers, engine, initial_files, ports, routes, source, store
-from proa.machine.apps.checks import mount_check, port_check, resources, validation
-from proa.machine.apps.data import risk_check
+from proa.machine.apps.checks import mount_check, port_check, resources, share_check, validation
+from proa.machine.apps.data import data_paths, risk_check, volumes
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.model import build_hashes
 from proa.machine.apps.schedule import services
 from proa.machine.apps.source import Source
 from proa.machine.apps.store import App, Model, Revision
-from proa.machine.system import firewall
+from proa.machine.fleet import copies
+from proa.machine.fleet import store as map_store
+from proa.machine.system import firewall, zone
 from proa.wire import app_settings
 from proa.wire.apps import Pin, Risk, Task
+
+_FOR_SHARING = ("/usr/sbin/knotd", "/usr/sbin/nft", "/usr/sbin/iptables")
 
 
 def read_project(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Source:
@@ -88,6 +92,8 @@ def make(
     for settings in (x_proa, remembered):
         if "backup" in settings:  # its URL may have a password
             settings["backup"] = app_settings.read(settings).backup
+    if shares := share_check.resolve(project.model, app_settings.read(x_proa).share, image_info):
+        x_proa["share"] = {f"{share.service}:{share.port}": list(share.apps) for share in shares}
     current = app.current()
     domains = app_settings.read(x_proa).domain
     earlier = current.routes if current else task.routes
@@ -121,6 +127,7 @@ def make(
     risk_check.check(app, revision, image_info, reporter, allowed=allowed, project=project)
     port_check.check(app, revision, others, image_info)
     mount_check.check(app, project, image_info)
+    _check_shares(app, task, revision, image_info, reporter)
     for route in routes.published_by_guess(project.model, domains, new_routes):
         reporter.note(
             f"{route.url} makes {route.service} public, although the file keeps its port private;"
@@ -129,6 +136,37 @@ def make(
     for warning in ports.warnings(ports.describe(revision, firewall.read_state(app.system))):
         reporter.note(warning)
     return replace(revision, changes=validation.changes(revision, current))
+
+
+def _check_shares(
+    app: App, task: Task, revision: Revision, image_info: Mapping[str, Model], reporter: Reporter
+) -> None:
+    known = copies.current_map(app.system)
+    share_check.check(app.name, revision, other_apps(app), known)
+    if revision.settings.share:
+        if lacking := [path for path in _FOR_SHARING if not app.system.path(path).exists()]:
+            hint = "keep the packages knot, nftables and iptables in the recipe"
+            raise AppError(f"share: this release has no {lacking[0]}", hint=hint)
+        current = app.current()
+        has_own_label = current is not None and app.name in share_check.labels(current)
+        if app.name in zone.cluster_services(app.system) and not has_own_label:
+            message = f"share: the cluster already has a service named {app.name}"
+            raise AppError(message, hint="rename that service; `proactl cluster` shows where it is")
+        if _has_data(app, revision, image_info):
+            elsewhere = {*task.other_machines, *known.copies(app.name)}
+            share_check.check_single(app.name, elsewhere - {map_store.own_name(app.system)})
+    for warning in share_check.warnings(app.name, revision, known):
+        reporter.note(warning)
+
+
+def _has_data(app: App, revision: Revision, image_info: Mapping[str, Model]) -> bool:
+    """Also count the unnamed volumes that its images will get."""
+    unnamed = {
+        name: dict.fromkeys(volumes.unnamed_targets(service, image_info.get(name, {})), "")
+        for name, service in revision.services.items()
+        if volumes.can_be_recorded(revision, name)
+    }
+    return data_paths.is_stateful(app, replace(revision, volumes=unnamed))
 
 
 def other_apps(app: App) -> dict[str, Revision]:

@@ -83,6 +83,12 @@ def of_container(container: Container, expected: Expectation, elapsed: float) ->
     return None
 
 
+def of_closed_port(service: str, port: int, expected: Expectation, elapsed: float) -> Problem:
+    """Return the problem of a shared port that accepts no connection."""
+    hint = f"let it listen on 0.0.0.0:{port}, or {MORE_TIME}"
+    return Problem(f"{service} does not listen on port {port}", expected.is_late(elapsed), hint)
+
+
 def of_answer(answer: Answer, expected: Expectation, elapsed: float) -> Problem | None:
     """Return why an answer shows that a service is not ready."""
     if answer.status is None:

@@ -38,6 +38,7 @@ from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
 from proa.machine.apps.store import App, Model, Revision, Route
 from proa.machine.apps.web import caddy, proxy
+from proa.machine.fleet import sharing
 
 _DRAIN_SECONDS = 30
 _HOLD_FOR_JOB_SECONDS = 30
@@ -85,6 +86,8 @@ class Switch:
         self._answers: dict[Route, tuple[int | None, float]] = {}
         """The last status of each route, and since when it has been the same."""
         self._examinations: dict[str, examination.Examination] = {}
+        self._open_ports: set[tuple[str, int]] = set()
+        """The containers with their shared ports that have accepted a connection."""
         self._held: dict[Route, str] | None = None
         """While requests wait: where they went before."""
 
@@ -121,6 +124,8 @@ class Switch:
         if self._protection.snapshot is not None:
             self._app.change_state(is_serving=True)
         self._protection.open()
+        shares = self._revision.settings.share
+        sharing.point(self._app, {s.port: self._fixed_address(s.service) for s in shares})
         proxy.point(self._app, {route: self._address(route) for route in self._revision.routes})
         self._held = None
 
@@ -130,6 +135,7 @@ class Switch:
             self._held = proxy.addresses(self._app, self._all_routes())
             proxy.point(self._app, dict.fromkeys(self._held, caddy.CLOSED))
             self._drain(self._containers, with_host=True)
+            sharing.hold(self._app)
             self._protection.close()
 
     def watch(self) -> None:
@@ -205,6 +211,10 @@ class Switch:
         if owner not in model.behind_proxy(self._revision):
             return "127.0.0.1"
         return next((container.address for container in self._own(owner)), caddy.CLOSED)
+
+    def _fixed_address(self, name: str) -> str:
+        owner = model.network_owner(self._revision.model, name)
+        return next((container.address for container in self._own(owner)), "")
 
     # --- Changes --------------------------------------------------------------------------------
 
@@ -306,6 +316,7 @@ class Switch:
         """Let the old revision answer during a long job. Its first request keeps the data."""
         if self._held is not None and not self._protection.upgrades:
             self._protection.open()
+            sharing.release(self._app)
             proxy.point(self._app, self._held)
             self._held = None
 
@@ -372,7 +383,10 @@ class Switch:
             kept_logs.keep(self._app, (c for c in self._containers if c.service in names))
         arguments = ("up", *detach, "--no-deps", "--no-build", *options, *names)
         with reserve.borrowed(reserve.LARGE):
-            result = compose.run(self._app, self._model(fixed), *arguments, seconds=_START_SECONDS)
+            project = self._model(fixed)
+            if detach:
+                sharing.prepare_start(self._app, project, names, *options)
+            result = compose.run(self._app, project, *arguments, seconds=_START_SECONDS)
         self._started |= dict.fromkeys(names, self._system.monotonic())
         self._containers = containers.find(self._app)
         if result.code != 0:
@@ -477,7 +491,7 @@ class Switch:
                 checked = self._checks.checked(container) if is_early else container
                 problem = readiness.of_container(checked, self._expectation(name), elapsed)
                 if problem is None and with_requests:
-                    problem = self._ask(name, elapsed)
+                    problem = self._ask(name, elapsed) or self._connect(container, elapsed)
                 if problem is not None:
                     exam = self._examinations.setdefault(
                         container.id, examination.Examination(self._app)
@@ -512,6 +526,18 @@ class Switch:
             )
             if problem := readiness.of_answer(answer, self._expectation(name), elapsed):
                 return replace(problem, silent=(route, address) if status is None else None)
+        return None
+
+    def _connect(self, container: Container, elapsed: float) -> Problem | None:
+        """Connect to each shared port once. MySQL blocks a host that keeps doing only that."""
+        name = container.service
+        for share in self._revision.settings.share:
+            if share.service == name and (container.id, share.port) not in self._open_ports:
+                if not examination.accepts(self._fixed_address(name), share.port):
+                    return readiness.of_closed_port(
+                        name, share.port, self._expectation(name), elapsed
+                    )
+                self._open_ports.add((container.id, share.port))
         return None
 
     def _expectation(self, name: str) -> Expectation:

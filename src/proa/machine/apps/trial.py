@@ -34,6 +34,7 @@ from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter, Un
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.apps.web import proxy
+from proa.machine.fleet import sharing
 from proa.machine.health import observe
 from proa.machine.system import docker
 from proa.machine.system.machine import System
@@ -226,6 +227,7 @@ def restore(app: App, reporter: Reporter) -> str:
         if switch is not None:
             switch.remove_others()
         proxy.sync(app.system)
+        sharing.follow(app)
     except FAILURES as error:
         problem = problem or str(error)
     return problem
@@ -284,6 +286,7 @@ def stop(app: App) -> None:
     """Remove the containers and networks of an application that has no current revision."""
     system = app.system
     containers.remove(app, containers.find(app))
+    sharing.point(app, {})
     only_own = f"--filter=label=com.docker.compose.project={app.name}"
     docker.run(system, "network", "prune", "--force", only_own)
     docker.run(system, "network", "rm", network.name(app))
@@ -300,6 +303,7 @@ def _switch(
     follows_redirects: bool = False,
 ) -> Switch:
     """Start a revision with the proxy that it needs."""
+    sharing.follow(app)
     state = app.state()
     both = filter(None, map(app.revision, (state.current, state.trial)))
     # An application may pass ports 80 and 443 to the proxy, or take them over.
@@ -373,6 +377,7 @@ def _finish(app: App, switch: Switch, reporter: Reporter) -> None:
         finally:
             app.change_state(trial=0)
         proxy.sync(app.system)
+        sharing.follow(app)
         _prune(app)
     except FAILURES as error:
         reporter.note(f"cannot clean up after the previous revision: {error}")

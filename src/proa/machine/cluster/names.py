@@ -7,10 +7,7 @@ from ipaddress import ip_address
 
 from proa.machine.cluster import services
 from proa.machine.cluster.etcd import KeyValue
-
-# On disk, so that names also work after a reboot without a quorum.
-ZONE = "/var/lib/proa/names/internal.zone"
-TTL = 5
+from proa.machine.system.zone import header
 
 
 def zone(entries: Mapping[str, KeyValue]) -> str:
@@ -19,15 +16,8 @@ def zone(entries: Mapping[str, KeyValue]) -> str:
     ``web.service`` has the addresses of all healthy instances, and SRV records with their ports.
     """
     serial = max((entry.changed for entry in entries.values()), default=1) + len(entries)
-    lines = [
-        "$ORIGIN internal.",
-        f"$TTL {TTL}",
-        f"@ SOA ns root {serial % 2**32} 3600 600 86400 {TTL}",
-        "@ NS ns",
-        "ns A 127.0.0.1",
-    ]
     records = {record for key, entry in entries.items() for record in _records(key, entry)}
-    return "\n".join([*lines, *sorted(records)]) + "\n"
+    return header(serial) + "".join(f"{record}\n" for record in sorted(records))
 
 
 def _records(key: str, entry: KeyValue) -> Iterator[str]:

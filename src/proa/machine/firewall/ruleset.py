@@ -11,6 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from proa.machine.system import NAMES_ADDRESS
 from proa.machine.system.firewall import ALL, TABLE, Address, Rule
+from proa.wire.fleet_map import SERVICE_ADDRESSES, SHARING_ADDRESSES
 
 CONTAINER_INTERFACES = (
     *("docker*", "br-*", "cloud-metadata"),  # Docker
@@ -23,6 +24,8 @@ CONTAINER_INTERFACES = (
 REMOVE = f"table {TABLE}\ndelete table {TABLE}\n"
 """Removes the table, if it exists."""
 
+_SHARED_PORTS = f"{SHARING_ADDRESSES[0]}-{SERVICE_ADDRESSES[-1]}"
+"""Another table decides who may use shared ports."""
 _LOCAL_PORT = "th dport"
 _PORT_BEFORE_DNAT = "ct original proto-dst"
 
@@ -73,6 +76,7 @@ def render(
             "jump containers",
             *(_accept(rule, "") for rule in rules if rule.protocol == ALL),
             "ct status dnat jump published",
+            f"ct status dnat ct original ip daddr {_SHARED_PORTS} accept",
             "ct status dnat drop",
             *(f'iifname "{name}" goto direct' for name in sorted(uplinks)),
             'meta iifkind "bridge" accept',  # containers on a bridge with another name

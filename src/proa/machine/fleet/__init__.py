@@ -7,12 +7,17 @@ All of it follows from the fleet's map (:mod:`proa.wire.fleet_map`).
                changes (proa-fleet-news.socket)
     effects    make the machine match the map (proa-fleet.service); ``trigger`` starts that
     wireguard  the private network's interface, with its ``keys``; ``netlink`` changes its peers
+    copies     describe this machine's applications in the map
+    sharing    connect applications with shared ports; ``share_routes`` decides where connections
+               go, and ``share_rules`` writes that for nftables
 """
 
 MAP = "/var/lib/proa/fleet-map.json"
 APPLIED = "/run/proa/fleet-applied"
 """Identifies the last map with which all effects have succeeded."""
 SOCKETS = ("proa-fleet-map.socket", "proa-fleet-news.socket")
+SHARES = "/run/proa/shares.json"
+"""Exists while this machine has rules for shared ports, and describes them."""
 KEY = "/var/lib/proa/wireguard/private.key"
 NETDEV = "/etc/systemd/network/50-proa-private.netdev"
 """Exists while this machine is in the private network."""

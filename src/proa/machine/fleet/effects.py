@@ -10,15 +10,17 @@ import sys
 from collections.abc import Callable
 
 from proa.machine.apps import retirement
-from proa.machine.fleet import APPLIED, exchange, store, wireguard
+from proa.machine.fleet import APPLIED, copies, exchange, sharing, store, wireguard
 from proa.machine.system import file_locks
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, system_from_environment
 from proa.wire.errors import UserError
 
 _EFFECTS: tuple[Callable[[System], None], ...] = (
+    copies.publish,
     wireguard.apply,
     exchange.listen,
+    sharing.apply,
     retirement.follow_map,
 )
 """Each reads the map by itself. If one fails, the others still run."""

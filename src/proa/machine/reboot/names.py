@@ -63,7 +63,7 @@ def may_forward(system: System) -> bool:
     except MachineError:
         return False
     routed = {domain for _link, domain, only_routes in domains if only_routes}
-    return "yes" not in modes and routed <= {"internal"}
+    return "yes" not in modes and routed <= {"service.internal"}
 
 
 def _ask(system: System, *properties: str, link: int = 0) -> list[Any]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from proa.machine.apps import STANDBY, health_keys
+from proa.machine.fleet import SHARES
 from proa.machine.system import docker
 from proa.machine.system.machine import System
 from proa.machine.upkeep import background
@@ -12,9 +13,13 @@ _UNITS = ("proa-apps-data.service", "proa-certificates.service")
 
 
 def run(system: System) -> None:
-    """Look for hangs, delete old snapshots, and request certificates."""
+    """Look for hangs, delete old snapshots, request certificates, and restore shared ports."""
     if docker.has_process(system) and health_keys.last_changes(system):
         background.start(system, "hung_services")
         if system.text(STANDBY):  # the run that the boot has started may have failed
             background.start(system, "takeover")
         system.run(["systemctl", "start", "--no-block", *_UNITS], 10)
+    if system.path(SHARES).exists():
+        from proa.machine.fleet import sharing  # few machines have shared ports
+
+        sharing.repair(system)

@@ -35,6 +35,7 @@ def translate(files: Files, directory: Path) -> dict[Path, str]:
             if id(service) not in used:
                 edits[file].update(*(_hide(service, key) for key in _ONLY_IF_USED))
         edits[file].update(_hide(parsed.documents, "*.models"))  # they matter only to a service
+        edits[file].update(_quote_ports(parsed.documents))
         # Through an anchor, a service that runs may share a key with one that does not.
         for part in (part for parts in services for part in parts if part.file == file):
             edits[file].difference_update(*(_hide(part.keys, key) for key in _ONLY_IF_USED))
@@ -62,6 +63,14 @@ def _hide(value: object, pattern: str) -> Iterator[Edit]:
         for key, _ in keys.nodes if isinstance(keys, Keys) else ():
             if key.value == name:
                 yield Edit(key.start_mark.index, key.end_mark.index, f"x-proa-{name}")
+
+
+def _quote_ports(documents: object) -> Iterator[Edit]:
+    """Compose accepts no number as a key."""
+    for _, keys in find(documents, ("*", "x-proa", "share")):
+        for key, _ in keys.nodes if isinstance(keys, Keys) else ():
+            if str(key.value).isdecimal():
+                yield Edit(key.start_mark.index, key.end_mark.index, json.dumps(key.value))
 
 
 def _set(keys: object, name: str, text: str) -> Iterator[Edit]:

@@ -9,7 +9,7 @@ import pytest
 from proa.machine.cluster import names, services
 from proa.machine.cluster.etcd import KeyValue
 from proa.machine.cluster.services import Service
-from proa.machine.cluster.tasks import dns
+from proa.machine.system import zone
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import Completed, System
 
@@ -71,7 +71,7 @@ def test_a_name_server_that_keeps_the_earlier_zone_is_an_error(tmp_path) -> None
         return Completed(1, "out of memory") if "reload" in command else Completed(0, "")
 
     with pytest.raises(MachineError, match="out of memory"):
-        dns.load_zone(System(tmp_path, run=run))
+        zone.load(System(tmp_path, run=run))
 
 
 def test_a_name_server_that_does_not_start_is_not_reloaded(tmp_path) -> None:
@@ -81,5 +81,5 @@ def test_a_name_server_that_does_not_start_is_not_reloaded(tmp_path) -> None:
         actions.append(command[1])
         return Completed(1, "failed")
 
-    dns.load_zone(System(tmp_path, run=run))
+    zone.load(System(tmp_path, run=run))
     assert actions == ["start"]

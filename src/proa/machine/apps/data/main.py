@@ -1,6 +1,6 @@
 """The program that maintains the data of applications between their changes.
 
-* ``hold`` runs before Docker starts.
+* ``hold`` runs before Docker starts, and also loads the rules for shared ports.
 * ``start`` runs after that, and starts the containers that Docker has not.
 * ``tend`` runs every minute while there are snapshots, while an application waits, or when one
   has left this machine.
@@ -13,6 +13,8 @@ import sys
 from proa.machine.apps import departure, standby, store
 from proa.machine.apps.data import boot, mounts, snapshots
 from proa.machine.apps.errors import FAILURES, Reporter
+from proa.machine.fleet import sharing
+from proa.machine.system import docker
 from proa.machine.system.machine import System, system_from_environment
 from proa.machine.system.progress import ignore
 
@@ -23,6 +25,8 @@ def main() -> int:
     try:
         if sys.argv[1:] == ["hold"]:
             boot.hold(system)
+            if not docker.has_process(system):
+                sharing.apply(system)
         elif sys.argv[1:] == ["start"]:
             from proa.machine.apps import startup  # Docker waits for ``hold``
 

@@ -21,7 +21,7 @@ def find(
 
     The ``present`` containers show that. For a new service, its definition must suffice.
     """
-    entrances = {route.service for route in revision.routes}
+    entrances = {route.service for route in revision.routes} | model.sharing(revision)
     entrances |= {name for name, service in revision.services.items() if service.get("ports")}
     needed = entrances | model.dependencies(revision.model, revision.services)
     workers = set()

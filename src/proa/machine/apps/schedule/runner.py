@@ -16,6 +16,7 @@ from proa.machine.apps.data import boot, mounts
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.schedule import locks, record, services
 from proa.machine.apps.store import App, Revision
+from proa.machine.fleet import sharing
 from proa.machine.system import memory
 from proa.machine.system.machine import System
 from proa.wire.apps import Assignment, Outcome
@@ -145,12 +146,12 @@ def _start(app: App, name: str, revision: Revision, reporter: Reporter) -> None:
     containers.remove(app, _own(app, name), with_unnamed_volumes=True)
     reporter.progress(f"running {name}")
     project = network.prepare(app, revision).apply(model.complete(revision), {})
+    project = services.with_container(project, name)
     record.change_job(app, name, docker=_daemon(system))
     arguments = ("up", "--detach", "--no-deps", "--no-build", name)
     with app.locked("compose"):  # the jobs of one minute share a file, and may create a network
-        result = compose.run(
-            app, services.with_container(project, name), *arguments, seconds=_START_SECONDS
-        )
+        sharing.prepare_start(app, project, [name])
+        result = compose.run(app, project, *arguments, seconds=_START_SECONDS)
     if result.code != 0:
         raise AppError(f"cannot start {name}", output=result.output)
 
