@@ -42,7 +42,7 @@ class FastProvider(Provider):
         nspawn._write_files(guest.directory, self.addresses[name])
         nspawn._connect(guest, self.machines.network, self.addresses[name])
         root = guest.directory / "root"
-        wireguard.add(root, self.site.cache)
+        wireguard.add(root, self.site.cache, self.machines.emulator)
         old = rented.container_directory(self.machines, name)
         shutil.copytree(order / "seed", root / "var/lib/proa/seed")
         (root / rented.BUILDER_CACHE).parent.mkdir(mode=0o700)

@@ -49,7 +49,7 @@ class Cluster:
             root_filesystem=root_filesystem,
             root_size=root_size,
         )
-        wireguard.add(guest.directory / node.ROOT, self.site.cache)
+        wireguard.add(guest.directory / node.ROOT, self.site.cache, self.emulator)
         self.machines[name] = guest
         self.shells[name] = guest.shell(self.site.ssh_key)
 

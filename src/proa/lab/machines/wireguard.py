@@ -5,12 +5,15 @@ Debian's wireguard-go then provides the interface that Proa's file for systemd-n
 
 from __future__ import annotations
 
+import functools
 import shutil
+import subprocess
 from pathlib import Path
 
 from proa.lab.services import software
 from proa.machine.fleet import KEY, NETDEV
 from proa.progress import ignore
+from proa.testbed.machines.emulator import Emulator
 from proa.wire.fleet_map import INTERFACE
 
 SOFTWARE = software.Software(
@@ -33,10 +36,6 @@ do
 done
 """
 _START = f"""#!/bin/sh
-if ip link add lab-probe type wireguard 2>/dev/null; then
-    ip link delete lab-probe
-    exec sleep infinity
-fi
 (
     until {DIRECTORY}/wg show {INTERFACE} >/dev/null 2>&1; do sleep 0.05; done
     {DIRECTORY}/set-peers
@@ -64,12 +63,25 @@ ExecStart=-{DIRECTORY}/set-peers
 """
 
 
-def add(root: Path, caches: Path) -> None:
+@functools.cache
+def is_in_kernel(emulator: Emulator) -> bool:
+    """Return whether the host's kernel has WireGuard."""
+    probe = ["unshare", "--net", *emulator.program("ip", "link", "add", "type", "wireguard")]
+    return subprocess.run(probe, capture_output=True, check=False).returncode == 0
+
+
+def add(root: Path, caches: Path, emulator: Emulator) -> None:
     """Add the programs and their units to the files of a machine that has not started yet."""
     programs = software.ensure(caches, SOFTWARE, ignore).path / "usr/bin"
     directory = root / DIRECTORY.removeprefix("/")
     directory.mkdir(parents=True)
     shutil.copy(programs / "wg", directory)
+    if is_in_kernel(emulator):
+        return
+    # networkd would not configure an interface that is of another kind than this file says.
+    drop_ins = root / f".etc/upper/systemd/network/{Path(NETDEV).name}.d"
+    drop_ins.mkdir()
+    (drop_ins / "lab.conf").write_text("[Match]\nHost=never\n")
     shutil.copy(programs / "wireguard-go", directory)
     for name, text in {"start": _START, "set-peers": _SET_PEERS}.items():
         (directory / name).write_text(text)
