@@ -28,7 +28,8 @@ NETWORK_HINT = "`network = true` below [test] lets it reach other hosts, includi
 
 # All other keys of x-proa are switched off, including those that are added later.
 # A copy runs no scheduled job. Without its schedule, it would start one as a service.
-_HARMLESS_KEYS = ("domain", "check", "beside", "timeout", "job_timeout", "schedule")
+# The test machine is in no fleet, so a shared port connects only the copies.
+_HARMLESS_KEYS = ("domain", "check", "beside", "timeout", "job_timeout", "schedule", "share")
 
 
 def check(apps: Sequence[AppSettings]) -> None:

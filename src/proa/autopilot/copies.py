@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -44,7 +44,19 @@ def deploy_all(
         ]
         if isolation is not Isolation.OFF:
             machine.isolate(isolation)
-        return [_deploy(machine, copy) if isinstance(copy, AppCopy) else copy for copy in copies]
+        made = [copy for copy in copies if isinstance(copy, AppCopy)]
+        results = {copy.task.name: _deploy(machine, copy) for copy in in_order(made)}
+        return [results[copy.task.name] if isinstance(copy, AppCopy) else copy for copy in copies]
+
+
+def in_order(copies: Sequence[AppCopy]) -> Iterator[AppCopy]:
+    """Yield the copies that share a port before their clients, as far as that is possible."""
+    waiting = list(copies)
+    while waiting:
+        clients = {name for copy in waiting for name in copy.clients}
+        first = next((copy for copy in waiting if copy.task.name not in clients), waiting[0])
+        waiting.remove(first)
+        yield first
 
 
 def _make(

@@ -23,9 +23,11 @@ from proa.progress import Report
 from proa.testbed import isolation as rules
 from proa.testbed.isolation import Isolation, Model, Shares
 from proa.testbed.machines.shell import Shell, ShellError
+from proa.wire import app_settings
 from proa.wire.apps import Task
 from proa.wire.compose import translation
 from proa.wire.compose.files import MAX_BYTES, Files, join
+from proa.wire.compose.syntax import mapping
 from proa.wire.errors import UserError
 from proa.wire.text import printable
 
@@ -62,6 +64,8 @@ class AppCopy:
     bundle: Bundle
     changes: tuple[str, ...] = ()
     """How it differs from the application."""
+    clients: tuple[str, ...] = ()
+    """The applications with which it shares a port."""
 
 
 def make(
@@ -88,7 +92,16 @@ def make(
         task=replace(task, compose_files=(name,), file_count=count),
         bundle=replace(bundle, archive=archive, compose_files=(name,), file_count=count),
         changes=tuple(changes),
+        clients=_clients(project),
     )
+
+
+def _clients(project: Model) -> tuple[str, ...]:
+    try:
+        shares = app_settings.read({"share": mapping(project.get("x-proa")).get("share")}).share
+    except UserError:  # the deployment reports it
+        return ()
+    return tuple(name for share in shares for name in share.apps)
 
 
 @dataclass(frozen=True)

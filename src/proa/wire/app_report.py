@@ -7,6 +7,7 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from enum import StrEnum
 
+from proa.wire.fleet_map import Share
 from proa.wire.text import printable
 from proa.wire.words import duration
 
@@ -107,6 +108,7 @@ class ReportedApp:
     """The recent ones, the oldest first."""
     jobs: str = ""
     """The last result and the next time of the scheduled jobs that this machine runs."""
+    shares: tuple[Share, ...] = ()
 
     @property
     def is_down(self) -> bool:
@@ -131,6 +133,8 @@ def as_row(app: ReportedApp) -> list[object]:
     events = [[event.time, event.text[:_MAX_SENTENCE]] for event in app.events[-MAX_EVENTS:]]
     later: list[object] = [passed, app.without_certificate[:_MAX_URLS], app.lacks_backup, events]
     later.append(app.jobs[: 2 * _MAX_SENTENCE])
+    shares = app.shares[:_MAX_URLS]
+    later.append([[share.service, share.port, share.apps[:_MAX_URLS]] for share in shares])
     while later and not later[-1]:
         later.pop()
     return [
@@ -178,6 +182,7 @@ def from_row(row: object) -> ReportedApp:
                 lacks_backup=later[2:3] == [True],
                 events=_events(later),
                 jobs=next((printable(text) for text in later[4:5] if isinstance(text, str)), ""),
+                shares=_shares(later),
             )
     raise ValueError("invalid application")
 
@@ -198,6 +203,19 @@ def _events(fields: list[object]) -> tuple[AppEvent, ...]:
             case [int(time), str(text), *_] if 0 < time < _YEAR_3000:
                 events.append(AppEvent(int(time), printable(text[:_MAX_SENTENCE])))
     return tuple(events)
+
+
+def _shares(fields: list[object]) -> tuple[Share, ...]:
+    shares = []
+    rows = fields[5] if len(fields) > 5 and isinstance(fields[5], list) else []
+    for row in rows[:_MAX_URLS]:
+        match row:
+            case [str(service), int(port), list(names), *_] if 0 < port < 1 << 16:
+                apps = tuple(
+                    name for name in names if isinstance(name, str) and _NAME.fullmatch(name)
+                )
+                shares.append(Share(service=printable(service[:100]), port=int(port), apps=apps))
+    return tuple(shares)
 
 
 def _drill(fields: list[object]) -> PassedDrill | None:

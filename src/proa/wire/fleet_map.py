@@ -57,6 +57,10 @@ class Share:
     port: int
     apps: tuple[str, ...]
 
+    def describe(self, app: str) -> str:
+        """Return what an application shares, and with whom."""
+        return f"shares {service_name(app)}:{self.port} with {' and '.join(self.apps)}"
+
 
 @dataclass(frozen=True, kw_only=True)
 class Copy:

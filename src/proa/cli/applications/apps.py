@@ -97,7 +97,8 @@ def _row(instance: AppInstance) -> dict[str, Any]:
     shown = (w for w in instance.warnings if not instance.jobs or w.kind != WarningKind.JOB_FAILED)
     problems = [instance.problem, *(warning.text for warning in shown)]
     drill = instance.drill.describe(time.time()) if instance.drill else ""
-    facts = [", ".join(instance.urls), drill]
+    shares = (share.describe(instance.name) for share in instance.shares)
+    facts = [", ".join(instance.urls), *shares, drill]
     detail = "; ".join(filter(None, problems)) or "; ".join(filter(None, facts))
     detail = "; ".join(filter(None, (detail, instance.jobs)))
     return asdict(instance) | {"machine": printable(instance.machine), "detail": printable(detail)}

@@ -7,9 +7,11 @@ import re
 from collections.abc import Collection
 
 from proa.machine import apps
+from proa.machine.fleet import SHARES
 from proa.machine.system import disk
 from proa.machine.system.machine import System
 from proa.wire.findings import Cause, Condition, Finding, State
+from proa.wire.record import replace
 
 
 def last_changes(system: System) -> dict[str, int]:
@@ -78,6 +80,33 @@ def departed(system: System, before: Condition) -> Condition:
     left = {name for name in names if departure.read(store.App(system, name))}
     stopped = Finding(State.STOPPED, cause=Cause.STOPPED, stopped_by_owner=True)
     return {part: stopped for part, finding in before.items() if app_of(part, finding) in left}
+
+
+def cut_off(system: System, worse: Collection[str], condition: Condition) -> set[str]:
+    """Return the applications with ``worse`` parts whose shared port is down on another machine."""
+    if not (worse and system.path(SHARES).exists()):
+        return set()
+    from proa.machine.fleet import share_outages  # few machines have shared ports
+
+    outages = share_outages.find(system, {_owner(part, condition) for part in worse})
+    for name, sentence in outages.items():
+        print(f"{name} does not count against this release: {sentence}")
+    return set(outages)
+
+
+def as_broken(before: Condition, names: Collection[str]) -> Condition:
+    """Return a condition in which some applications did not work, so that they cannot get worse."""
+    return {
+        part: replace(was, state=State.BROKEN) if _owner(part, before) in names else was
+        for part, was in before.items()
+    }
+
+
+def _owner(part: str, condition: Condition) -> str:
+    """Like :func:`app_of`, but also for the ports of a container."""
+    if (finding := condition.get(part)) is None:
+        return ""
+    return app_of(part, finding) or app_of(finding.parent, condition.get(finding.parent, finding))
 
 
 def _is_container_of(finding: Finding, names: Collection[str]) -> bool:

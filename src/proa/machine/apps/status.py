@@ -25,6 +25,7 @@ from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import certificates
 from proa.machine.system.machine import System
 from proa.wire.app_report import AppHealth, PassedDrill
+from proa.wire.fleet_map import Share
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -57,6 +58,8 @@ class AppView:
     """Why the last one has failed."""
     jobs: tuple[schedule.JobView, ...]
     """The scheduled jobs, if this machine runs them."""
+    shares: tuple[Share, ...]
+    """The ports that other applications may use."""
     detail: str
     """The running change, and the problem or else the URLs, for people."""
 
@@ -122,7 +125,9 @@ def _view(app: App, change: lock.Holder | None) -> AppView:
     drill = backups.drill if backups else None
     drill_problem = backups.drill_problem if backups else ""
     about_drill = drill_problem or (drill.describe(app.system.now()) if drill else "")
-    remarks = (", ".join(shown), not_deployed, update_problem, backup_problem, about_drill)
+    shares = current.settings.share if current else ()
+    offers = (", ".join(shown), *(share.describe(app.name) for share in shares))
+    remarks = (*offers, not_deployed, update_problem, backup_problem, about_drill)
     detail = problem or "; ".join(filter(None, (*remarks, *schedule.remarks(app))))
     if kill := incidents.latest(
         incidents.read(app), incidents.Kind.OUT_OF_MEMORY, app.system.now()
@@ -142,6 +147,7 @@ def _view(app: App, change: lock.Holder | None) -> AppView:
         drill=drill,
         drill_problem=drill_problem,
         jobs=tuple(schedule.views(app)),
+        shares=shares,
         changing_since=change.since if change else None,
         detail=f"{change.describe()}; {detail}".removesuffix("; ") if change else detail,
         deployed=(current or revisions[-1]).time if revisions else 0,

@@ -112,6 +112,7 @@ def _summarize(
         jobs=schedule.reported(app),
         lacks_backup=bool(current and not backup and data_paths.is_stateful(app, current)),
         events=_events(app),
+        shares=current.settings.share if current else (),
     )
 
 

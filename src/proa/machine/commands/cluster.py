@@ -147,13 +147,36 @@ async def _status(system: System, etcd: Etcd, options: argparse.Namespace) -> in
     from proa.machine.cluster import members
 
     health = await members.diagnose(system, etcd)
-    print(json.dumps(health.as_json(), indent=1) if options.json else as_text(health, time.time()))
+    shared = _shared_ports(system)
+    if options.json:
+        print(json.dumps({**health.as_json(), "shared": shared}, indent=1))
+    else:
+        print(as_text(health, time.time()))
+        for port in shared:
+            where, clients = (", ".join(port[key]) for key in ("machines", "apps"))
+            print(f"{port['name']}:{port['port']}  on {where}, shared with {clients}")
     if not health.quorum:
         return NO_QUORUM
     problems = [
         machine for machine in health.machines if machine.problem and machine.role != "client"
     ]
     return DEGRADED if health.alarms or problems else 0
+
+
+def _shared_ports(system: System) -> list[dict[str, Any]]:
+    """Return the ports that applications share. They need no quorum."""
+    from proa.machine.fleet import copies, share_routes, store
+    from proa.wire.fleet_map import service_name
+
+    known = copies.current_map(system)
+    ports: dict[tuple[str, int], dict[str, Any]] = {}
+    for app, by_machine in share_routes.providers(known, store.own_name(system)).items():
+        for machine, copy in by_machine.items():
+            for share in copy.shares:
+                new = {"name": service_name(app), "port": share.port, "apps": share.apps}
+                port = ports.setdefault((app, share.port), {**new, "machines": []})
+                port["machines"].append(machine)
+    return list(ports.values())
 
 
 async def _resize(etcd: Etcd, options: argparse.Namespace) -> int:

@@ -76,6 +76,15 @@ def _reachable(known: FleetMap, app: str, own: str) -> dict[str, Copy]:
     return {n: copy for n, copy in copies if n == own or (is_connected and n in known.machines)}
 
 
+def used_by(known: FleetMap, client: str) -> list[str]:
+    """Return the applications that share a port with this one."""
+    return [
+        app
+        for app in sorted(known.apps)
+        if any(client in share.apps for copy in known.copies(app).values() for share in copy.shares)
+    ]
+
+
 def partners(known: FleetMap, app: str) -> Iterator[str]:
     """Yield the machines whose routes depend on the copies of an application."""
     for provider, copies in known.apps.items():

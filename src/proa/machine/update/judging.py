@@ -139,6 +139,10 @@ def _judge_new(system: System, trial: Trial, report: Report, seconds: float) -> 
         after = observe.settle(system, None, seconds, report, only=essential)
     else:
         after = _wait_until_settled(system, before, seconds, report)
+        worse = health.worse(before, after, health.Change.RELEASE)
+        if before and (names := health_keys.cut_off(system, worse, before)):
+            before = health_keys.as_broken(before, names)
+            after = _wait_until_settled(system, before, seconds, report)  # it may have ended early
     reasons = save(system, trial, after)
     if (phase := trial.phase) is not Phase.ON_TRIAL:  # the owner has rolled back meanwhile
         return BootResult(trial.version, phase, reasons)

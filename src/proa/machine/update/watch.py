@@ -148,6 +148,9 @@ def _observe(
         look = _look(system, changes, first.busy)
         down_since = {part: down_since[part] for part in down & _down(baseline, look.steady)}
     now = look.steady
+    if baseline is not None:  # for example, while a rollout reboots the database's machine
+        cut_off = health_keys.cut_off(system, worse(baseline, now), baseline)
+        baseline = health_keys.as_broken(baseline, cut_off)
     kept = {part: text for part, text in last.problems.items() if look.hides(part)}
     assessment = assess(now, baseline, down_since, last, system.uptime)
     if kept:

@@ -18,6 +18,7 @@ from proa.server.store.apps import AppBucket
 from proa.server.updates import inventory
 from proa.wire.app_report import AppHealth, AppWarning, PassedDrill, ReportedApp, WarningKind
 from proa.wire.errors import ErrorKind, UserError
+from proa.wire.fleet_map import Share
 
 _URGENCY = {health.value: position for position, health in enumerate(AppHealth)}
 
@@ -81,6 +82,8 @@ class AppInstance:
     """Whether it has data, and no backups are set up."""
     jobs: str = ""
     """The last result and the next time of the scheduled jobs that this machine runs."""
+    shares: list[Share] = field(default_factory=list)
+    """The ports that other applications may use."""
 
 
 @dataclass(frozen=True)
@@ -186,6 +189,7 @@ def _instance(machine: Machine, app: ReportedApp) -> AppInstance:
         without_certificate=list(app.without_certificate),
         lacks_backup=app.lacks_backup,
         jobs=app.jobs,
+        shares=list(app.shares),
     )
 
 

@@ -19,6 +19,7 @@ from proa.machine.apps.databases.servers import Engine
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
 from proa.machine.apps.store import App, Model
+from proa.machine.fleet import copies, share_routes
 from proa.machine.system import docker
 from proa.machine.system.machine import System
 
@@ -68,6 +69,7 @@ class RunningCopy:
     ) -> None:
         self._repository = repository
         self._system = repository.app.system
+        self._app_name = repository.app.name
         self._content = content
         self._revision = content.revision
         self._images = images
@@ -103,10 +105,13 @@ class RunningCopy:
         try:
             self._wait(needed, expected, self._answer_problem)
         except AppError as error:
-            if not (lacking := sorted(needed & copy.lacks.keys())):
+            if lacking := sorted(needed & copy.lacks.keys()):
+                omitted.append(f"{lacking[0]} does not work without {copy.lacks[lacking[0]]}")
+            elif used := share_routes.used_by(copies.current_map(self._system), self._app_name):
+                omitted.append(f"it does not work without {used[0]}, which a drill must not use")
+            else:
                 error.hint = _NEEDS_NETWORK
                 raise
-            omitted.append(f"{lacking[0]} does not work without {copy.lacks[lacking[0]]}")
         return omitted
 
     # --- Mounts ---------------------------------------------------------------------------------

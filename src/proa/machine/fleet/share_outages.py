@@ -1,0 +1,69 @@
+"""Find the applications that lack a shared port because of an outage on another machine.
+
+A system update is not to blame for those. But a release can also break the private network, so
+each answer needs evidence that the cause is elsewhere.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+from collections.abc import Collection, Iterable
+from concurrent.futures import ThreadPoolExecutor
+
+from proa.machine.cluster import access, app_health, machines
+from proa.machine.cluster.etcd import Etcd, EtcdError
+from proa.machine.fleet import share_routes, store
+from proa.machine.fleet.share_routes import Route
+from proa.machine.system.errors import MachineError
+from proa.machine.system.machine import System
+from proa.wire.fleet_map import MAP_PORT, FleetMap
+
+_SSH_PORT = 22
+_SECONDS = 3
+_AT_ONCE = 32
+
+
+def find(system: System, apps: Collection[str]) -> dict[str, str]:
+    """Return a sentence about the outage for those of the ``apps`` that one affects."""
+    known = store.read(system)
+    own = store.own_name(system)
+    outages = {}
+    for route in share_routes.plan(known, own):
+        clients = set(route.clients).intersection(apps)
+        if clients and own not in route.machines and _is_down(system, known, own, route):
+            sentence = f"it needs {route.app}, which is down on {', '.join(route.machines)}"
+            outages |= dict.fromkeys(clients, sentence)
+    return outages
+
+
+def _is_down(system: System, known: FleetMap, own: str, route: Route) -> bool:
+    others = known.others(own)
+    peers = [others[name] for name in route.machines]
+    if _any_accepts((peer.address for peer in peers), MAP_PORT):
+        with contextlib.suppress(MachineError, EtcdError, OSError):
+            return asyncio.run(asyncio.wait_for(_is_unhealthy(system, route), 3 * _SECONDS))
+        return False
+    # Machines behind different routers can have the same address.
+    public = {address for peer in peers for address in peer.endpoints}
+    if not _any_accepts(public.difference(known.machines[own].endpoints), _SSH_PORT):
+        return True
+    return _any_accepts((peer.address for peer in others.values()), MAP_PORT)
+
+
+async def _is_unhealthy(system: System, route: Route) -> bool:
+    etcd_access = access.find(system, own_etcd=False)
+    with contextlib.closing(Etcd(etcd_access.urls, etcd_access.context)) as etcd:
+        up = await machines.up(etcd)
+    return bool(app_health.last_copies({route.app: route.machines}, up, ()))
+
+
+def _any_accepts(addresses: Iterable[str], port: int) -> bool:
+    def accepts(address: str) -> bool:
+        with contextlib.suppress(OSError), socket.create_connection((address, port), _SECONDS):
+            return True
+        return False
+
+    with ThreadPoolExecutor(_AT_ONCE) as pool:
+        return any(pool.map(accepts, addresses))
