@@ -7,6 +7,7 @@ All of it follows from the fleet's map (:mod:`proa.wire.fleet_map`).
                changes (proa-fleet-news.socket)
     effects    make the machine match the map (proa-fleet.service); ``trigger`` starts that
     wireguard  the private network's interface, with its ``keys``; ``netlink`` changes its peers
+    links      notice machines that are up, but do not answer in the private network
     copies     describe this machine's applications in the map
     sharing    connect applications with shared ports; ``share_routes`` decides where connections
                go, and ``share_rules`` writes that for nftables
@@ -18,6 +19,7 @@ APPLIED = "/run/proa/fleet-applied"
 SOCKETS = ("proa-fleet-map.socket", "proa-fleet-news.socket")
 SHARES = "/run/proa/shares.json"
 """Exists while this machine has rules for shared ports, and describes them."""
+LINKS = "/run/proa/broken-links.json"
 KEY = "/var/lib/proa/wireguard/private.key"
 NETDEV = "/etc/systemd/network/50-proa-private.netdev"
 """Exists while this machine is in the private network."""

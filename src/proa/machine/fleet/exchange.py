@@ -11,14 +11,14 @@ import json
 import socket
 import threading
 import time
-from collections.abc import Collection
+from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 
 from proa.machine.fleet import NETDEV, SOCKETS, store
 from proa.machine.system.machine import System
 from proa.wire import fleet_map, tasks
-from proa.wire.fleet_map import MAP_PORT, NEWS_PORT, FleetMap
+from proa.wire.fleet_map import INTERFACE, MAP_PORT, NEWS_PORT, FleetMap
 
 MAX_BYTES = 4 << 20
 
@@ -75,7 +75,7 @@ def announce(system: System, names: Collection[str]) -> None:
 def _call(address: str) -> None:
     with (
         contextlib.suppress(OSError),
-        socket.create_connection((address, NEWS_PORT), _CONNECT_SECONDS) as stream,
+        _connection(address, NEWS_PORT, _CONNECT_SECONDS) as stream,
     ):
         stream.settimeout(_APPLY_SECONDS)
         stream.recv(1)
@@ -114,13 +114,23 @@ def _keep_asking(address: str, end: float, stop: threading.Event) -> FleetMap | 
 
 def _download(address: str, end: float) -> bytes:
     data = bytearray()
-    with socket.create_connection((address, MAP_PORT), min(_CONNECT_SECONDS, _left(end))) as stream:
+    with _connection(address, MAP_PORT, min(_CONNECT_SECONDS, _left(end))) as stream:
         while len(data) <= MAX_BYTES:
             stream.settimeout(_left(end))
             if not (chunk := stream.recv(1 << 16)):
                 return bytes(data)
             data += chunk
     raise ValueError(f"it is larger than {MAX_BYTES} bytes")
+
+
+@contextlib.contextmanager
+def _connection(address: str, port: int, seconds: float) -> Iterator[socket.socket]:
+    with socket.socket() as stream:
+        # Early in a boot, the default route would lead to anybody who claims the address.
+        stream.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, INTERFACE.encode())
+        stream.settimeout(seconds)
+        stream.connect((address, port))
+        yield stream
 
 
 def _left(end: float) -> float:

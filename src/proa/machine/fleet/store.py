@@ -12,6 +12,7 @@ from proa.machine.system import file_locks
 from proa.machine.system.assignments import assignments
 from proa.machine.system.machine import System
 from proa.wire import fleet_map, tasks
+from proa.wire.errors import UserError
 from proa.wire.fleet_map import FleetMap
 
 WITHOUT_FLEET = "local"
@@ -26,7 +27,11 @@ def own_name(system: System) -> str:
 
 def read(system: System) -> FleetMap:
     """Return the map, which is empty on a new machine."""
-    return tasks.decode(FleetMap, json.loads(system.text(MAP) or "{}"))
+    try:
+        return tasks.decode(FleetMap, json.loads(system.text(MAP) or "{}"))
+    except (ValueError, TypeError) as error:
+        hint = "delete it, and run `proa deploy`, which sends the other machines' map"
+        raise UserError(f"{MAP} is damaged: {error}", hint=hint) from None
 
 
 def change(system: System, newer: Callable[[FleetMap], FleetMap]) -> bool:

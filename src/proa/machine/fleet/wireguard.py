@@ -13,10 +13,12 @@ from proa.machine.fleet.netlink import KEEPALIVE_SECONDS, Tunnel
 from proa.machine.system import file_locks
 from proa.machine.system.machine import System
 from proa.wire import fleet_map
+from proa.wire.errors import UserError
 from proa.wire.fleet_map import (
     INTERFACE,
     MACHINE_ADDRESSES,
     OWN_PORTS,
+    SHARING_ADDRESSES,
     WIREGUARD_PORT,
     Peer,
 )
@@ -30,6 +32,7 @@ _RULES_FILE = "/run/proa/private-network.nft"
 _TABLE = "inet proa-private"
 _OWN_PORTS = f"ip daddr {MACHINE_ADDRESSES} tcp dport {OWN_PORTS[0]}-{OWN_PORTS[-1]}"
 # Docker gives a container's packets the machine's address, so only the sender can tell them apart.
+# Without the interface, the default route would take the packets, unencrypted.
 _RULES = f"""\
 table {_TABLE}
 delete table {_TABLE}
@@ -43,12 +46,20 @@ table {_TABLE} {{
         type filter hook forward priority filter - 30;
         {_OWN_PORTS} reject with tcp reset
     }}
+    chain postrouting {{
+        type filter hook postrouting priority filter;
+        ip daddr {{ {MACHINE_ADDRESSES}, {SHARING_ADDRESSES} }} \
+            oifname != {{ "lo", "{INTERFACE}" }} drop
+    }}
 }}
 """
 
 
 def apply(system: System) -> None:
     """Create, change or remove the interface."""
+    if system.identity_is_held and system.path(NETDEV).exists():
+        message = "this machine may be a copy, so it stays out of the private network"
+        raise UserError(message, hint="see `proactl identity` on it")
     with file_locks.acquire(system.run_dir / "wireguard.lock"):
         known = store.read(system)
         name = store.own_name(system)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from proa.machine import fleet
 from proa.machine.identity import neighbours
 from proa.machine.system import KUBERNETES_CONF, disk, etcd_settings, figure_log
 from proa.machine.system.machine import System
@@ -29,6 +30,7 @@ def paths(system: System) -> list[Path]:
     """Return what a copy must not use, except SSH host keys. Some of it may not exist."""
     return [
         *map(system.path, (_CLUSTER, _REBOOT_PERMISSION, REPORT_KEY, neighbours.ADDRESSES)),
+        *map(system.path, (fleet.KEY, fleet.NETDEV, fleet.NETWORK)),
         *map(system.path, _NODE if system.path(KUBERNETES_CONF).exists() else ()),
         system.path(figure_log.DIRECTORY),  # the server would count their requests again
         *_etcd(system),

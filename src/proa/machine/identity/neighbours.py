@@ -9,9 +9,11 @@ import socket
 import time
 from collections.abc import Collection
 from dataclasses import dataclass
+from ipaddress import ip_address
 
 from proa.machine.identity.decide import Address
 from proa.machine.system.machine import System
+from proa.wire import fleet_map
 
 ADDRESSES = "/var/lib/proa/addresses.json"
 """The output of `ip -json address`. proa-addresses.service writes it."""
@@ -57,7 +59,9 @@ def links(text: str) -> list[Link]:
 def recorded(system: System) -> set[str]:
     """Return the addresses at which other machines know the identity on this disk."""
     with contextlib.suppress(ValueError, KeyError, TypeError):
-        return {json.loads(system.text(_JOINED))["address"]}
+        joined = json.loads(system.text(_JOINED))["address"]
+        if ip_address(joined) not in fleet_map.NETWORK:  # every copy has that one
+            return {joined}
     # Further addresses may move between machines.
     recorded_links = links(system.text(ADDRESSES))
     return {

@@ -5,13 +5,17 @@ from __future__ import annotations
 import contextlib
 import json
 
+from proa.machine import fleet
 from proa.machine.identity import SEEN, decide, evidence, identity_files, neighbours
 from proa.machine.identity.evidence import Evidence, Record
 from proa.machine.system.files import FileProblem
 from proa.machine.system.machine import HELD, System
+from proa.wire.fleet_map import INTERFACE
 from proa.wire.record import replace
 
 _GREETING = "/run/motd.d/proa-identity"
+
+_LINK_DOWN = "/run/systemd/network/50-proa-private.network.d/zz-proa-identity.conf"
 
 _CHECK = "proa-identity.service"
 _RENEW = "proa-identity-renew.service"
@@ -110,6 +114,10 @@ def hold(system: System) -> list[str]:
     drop_in = f"[Unit]\nAfter={_CHECK}\nConditionPathExists=!{HELD}\n"
     for unit in units:
         _write(system, f"/run/systemd/system/{unit}.d/zz-proa-identity.conf", drop_in)
+    if system.path(fleet.NETDEV).exists():
+        # The other machines would send the original's traffic to whichever has answered last.
+        _write(system, _LINK_DOWN, "[Link]\nActivationPolicy=manual\n")
+        system.run(["ip", "link", "set", INTERFACE, "down"], 60)  # it may not exist yet
     system.output("systemctl", "daemon-reload")
     return units
 
@@ -117,6 +125,10 @@ def hold(system: System) -> list[str]:
 def _release(system: System) -> None:
     system.path(HELD).unlink()
     system.output("systemctl", "stop", _TIMER)
+    if system.path(_LINK_DOWN).exists():
+        system.path(_LINK_DOWN).unlink()
+        system.run(["ip", "link", "set", INTERFACE, "up"], 60)
+        system.output("systemctl", "restart", "--no-block", "proa-fleet.service")
     # During the boot, the services are still waiting for the first check.
     for unit in (*identity_files.memberships(system), "proa-reboot.service"):
         if system.output("systemctl", "show", "-P", "ConditionTimestamp", unit).strip():

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from ipaddress import ip_address
 from typing import Any
 
-from proa.machine.fleet import keys, store, trigger, wireguard
+from proa.machine.fleet import keys, links, store, trigger, wireguard
 from proa.machine.system.machine import System
 from proa.wire import fleet_map
 from proa.wire.tasks import CheckPeers, MergeMap, NetworkState
@@ -63,19 +63,11 @@ def merge(system: System, task: MergeMap) -> str:
 
 
 def check_peers(system: System, task: CheckPeers) -> str:
-    """Return the names of the machines that do not answer. Every firewall of Proa admits ping."""
+    """Return the names of the machines that do not answer."""
     peers = store.read(system).others(store.own_name(system))
 
     def answers(name: str) -> bool:
-        if name not in peers:
-            return False
-        ping = ["ping", "-nq", "-c1", f"-w{task.seconds}", f"-I{fleet_map.INTERFACE}"]
-        end = system.monotonic() + task.seconds
-        while system.run([*ping, peers[name].address], task.seconds + 30).code != 0:
-            if system.monotonic() > end:
-                return False
-            system.sleep(0.5)  # it ends at once while WireGuard knows no endpoint
-        return True
+        return name in peers and links.answers(system, peers[name], task.seconds)
 
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         results = zip(task.names, pool.map(answers, task.names), strict=True)

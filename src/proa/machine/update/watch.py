@@ -9,6 +9,7 @@ from dataclasses import dataclass, replace
 
 from proa.machine.apps import health_keys
 from proa.machine.containers.engines import DOCKER
+from proa.machine.fleet import LINKS
 from proa.machine.health import addresses, observe
 from proa.machine.system import docker, file_locks, lingering, memory
 from proa.machine.system.errors import MachineError
@@ -28,6 +29,7 @@ _DOCKER_SECONDS = 20
 _OF_DOCKER = re.compile(r"container \S+")
 _NEXT_PROXY = "container proa-proxy-next"
 _OBSERVATION = "observation"
+_PRIVATE_NETWORK = "private network"
 START_SECONDS = 300
 """How long the boot, a service of the system, or the workload may take to start."""
 _CLOCK_DRIFT = 60
@@ -160,8 +162,12 @@ def _observe(
             problems=dict(sorted({**kept, **assessment.problems}.items())),
             down_since={**{part: last.down_since.get(part, 0) for part in kept}, **down_since},
         )
+    # No verdict has this problem, because its cause is usually not on this machine.
+    if links := _broken_links(system):
+        problems = {**assessment.problems, _PRIVATE_NETWORK: links[0].problem}
+        assessment = replace(assessment, health=health_report.UNHEALTHY, problems=problems)
     report = HealthReport(
-        parts=(*_kept_parts(last, kept), *reported_parts(now, assessment.problems)),
+        parts=(*links, *_kept_parts(last, kept), *reported_parts(now, assessment.problems)),
         kernel=system.text("/proc/sys/kernel/osrelease"),
         booted=_booted(system, last),
         addresses=addresses.own(system),
@@ -177,6 +183,15 @@ def _observe(
         failed_checks={**_only_checks(kept), **health.problems(checks)},
         report=health_report.dump(report),
     )
+
+
+def _broken_links(system: System) -> list[ReportedPart]:
+    if not system.path(LINKS).exists():
+        return []
+    from proa.machine.fleet import links
+
+    problem = links.problem(system)
+    return [ReportedPart(_PRIVATE_NETWORK, State.UNREACHABLE, problem)] if problem else []
 
 
 def _kept_parts(last: Observation, kept: Mapping[str, str]) -> list[ReportedPart]:
