@@ -56,7 +56,11 @@ def _send_entries(
                 continue
             if not plan_network.needs_entry(known, name, state.network):
                 continue
-        key = state.network.public_key or machines.machines[name].run(tasks.CreateKey())
+        try:
+            key = state.network.public_key or machines.machines[name].run(tasks.CreateKey())
+        except UserError as error:
+            machines.isolated[name] = f"has no key for the private network: {error.message}"
+            continue
         machines.states[name] = replace(state, network=replace(state.network, public_key=key))
         endpoints = _endpoints(machines, name, installed.get(name, ""))
         change = FleetMap(machines={name: plan_network.entry(known, name, key, endpoints)})
@@ -83,7 +87,7 @@ def _check(machines: Session, relayed: Relayed, names: Sequence[str]) -> None:
     known = relayed.fleet_map
     members = []
     for name in machines.fleet.in_order():
-        if (state := machines.states.get(name)) is None or name not in known.machines:
+        if (state := machines.states.get(name)) is None or name in machines.isolated:
             continue
         if plan_network.is_expelled(known, name, state.network):
             machines.isolated[name] = (
@@ -91,8 +95,8 @@ def _check(machines: Session, relayed: Relayed, names: Sequence[str]) -> None:
                 f" or add it again with `proa install core@{machines.fleet.machines[name]}`"
             )
         elif name in relayed.missed:
-            machines.isolated[name] = f"is not in the private network: {relayed.missed[name]}"
-        else:
+            machines.isolated[name] = f"has not applied the fleet's map: {relayed.missed[name]}"
+        elif name in known.machines:
             members.append(name)
 
     def silent_peers(name: str) -> list[str]:

@@ -36,10 +36,7 @@ def is_expelled(known: FleetMap, name: str, network: NetworkState) -> bool:
     entry = known.machines.get(name)
     if entry is None or not network.public_key:
         return False
-    if entry.public_key == network.public_key:
-        return entry.is_removed
-    own = network.fleet_map.machines.get(name)
-    return own is not None and own.public_key == network.public_key
+    return entry.is_removed or entry.public_key != network.public_key
 
 
 def needs_entry(known: FleetMap, name: str, network: NetworkState) -> bool:

@@ -2,8 +2,11 @@
 
 import functools
 import random
+from dataclasses import replace
 
-from proa.wire.fleet_map import Copy, FleetMap, Peer, merge
+import pytest
+
+from proa.wire.fleet_map import Copy, FleetMap, Peer, Share, endpoint, merge, valid_part
 
 NAMES = ["web-1", "web-2", "web-3"]
 
@@ -13,7 +16,9 @@ def random_map(chance):
         return chance.sample(NAMES, chance.randrange(4))
 
     def peer():
-        return Peer(serial=chance.randrange(3), address="198.19.0.1", public_key=chance.choice("ab"))
+        return Peer(
+            serial=chance.randrange(3), address="198.19.0.1", public_key=chance.choice("ab")
+        )
 
     def copy():
         moved_to = chance.choice(["", *NAMES])
@@ -43,3 +48,43 @@ def test_a_removed_machine_runs_nothing():
     removed = Peer(address="198.19.0.1", public_key="a", is_removed=True)
     fleet = FleetMap(machines={"web-1": removed}, apps={"db": {"web-1": Copy()}})
     assert fleet.copies("db") == {}
+
+
+PEER = Peer(address="198.19.0.1", public_key="A" * 43 + "=", endpoints=("2001:db8::1",))
+
+
+@pytest.mark.parametrize(
+    "bad",
+    [
+        FleetMap(machines={"a\nb": PEER}),
+        FleetMap(machines={"b": replace(PEER, address="192.0.2.1")}),
+        FleetMap(machines={"b": replace(PEER, public_key=f"{PEER.public_key}\nAllowedIPs=::/0")}),
+        FleetMap(machines={"b": replace(PEER, endpoints=("example.org",))}),
+        FleetMap(machines={"b": replace(PEER, endpoints=("fe80::1%a\nb",))}),
+        FleetMap(apps={"../db": {"b": Copy()}}),
+        FleetMap(apps={"db": {"b": Copy(moved_to="a b")}}),
+        FleetMap(apps={"db": {"b": Copy(domains=("{env.KEY}",))}}),
+        FleetMap(apps={"db": {"b": Copy(shares=(Share(service="db", port=0, apps=()),))}}),
+        FleetMap(apps={"db": {"b": Copy(shares=(Share(service="db", port=1, apps=('"',)),))}}),
+    ],
+)
+def test_an_invalid_entry_is_dropped_and_the_others_stay(bad):
+    good = FleetMap(machines={"a": PEER}, apps={"db": {"a": Copy(domains=("*.example.org/a",))}})
+    assert valid_part(merge(good, bad)) == good
+
+
+@pytest.mark.parametrize(
+    ("own", "other", "expected"),
+    [
+        ("1.0.0.1 10.0.0.1", "1.0.0.2 10.0.0.2", "1.0.0.2"),  # in a cloud
+        ("10.0.0.1 2a00::1", "10.0.0.2 2a00::2", "10.0.0.2"),  # behind one jump host
+        ("1.0.0.1 2a00::1", "192.168.0.2 2a00::2", "2a00::2"),  # one at home
+        ("1.0.0.1", "192.168.0.2", "192.168.0.2"),  # the other side must begin
+        ("2a00::1", "1.0.0.2 2a00::2", "2a00::2"),
+        ("2a00::1", "1.0.0.2", ""),
+        ("", "1.0.0.2", ""),
+    ],
+)
+def test_machines_use_an_address_that_both_can_have_a_route_for(own, other, expected):
+    peers = (replace(PEER, endpoints=tuple(text.split())) for text in (own, other))
+    assert endpoint(*peers) == expected
