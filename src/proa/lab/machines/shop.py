@@ -85,7 +85,7 @@ def write(lab: LabFleet) -> None:
         "db": {
             "services": {"postgres": database},
             "volumes": {"data": None},
-            "x-proa": {"share": {5432: "shop"}},
+            "x-proa": {"share": {"5432": "shop"}},
         },
         "shop": {"services": {"web": web}, "x-proa": {"acme_directory": lab.hosting.authority.url}},
     }
