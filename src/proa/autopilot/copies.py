@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -11,6 +11,7 @@ from proa.deploy.bundle import Bundle
 from proa.testbed.app_copy import AppCopy, CopyFailed, NeedsNetwork
 from proa.testbed.isolation import Isolation
 from proa.testbed.trial import TrialMachine
+from proa.wire import app_settings
 from proa.wire.apps import Outcome, Task
 
 
@@ -44,19 +45,10 @@ def deploy_all(
         ]
         if isolation is not Isolation.OFF:
             machine.isolate(isolation)
-        made = [copy for copy in copies if isinstance(copy, AppCopy)]
-        results = {copy.task.name: _deploy(machine, copy) for copy in in_order(made)}
+        made = {copy.task.name: copy for copy in copies if isinstance(copy, AppCopy)}
+        order = app_settings.clients_last({name: copy.clients for name, copy in made.items()})
+        results = {name: _deploy(machine, made[name]) for name in order}
         return [results[copy.task.name] if isinstance(copy, AppCopy) else copy for copy in copies]
-
-
-def in_order(copies: Sequence[AppCopy]) -> Iterator[AppCopy]:
-    """Yield the copies that share a port before their clients, as far as that is possible."""
-    waiting = list(copies)
-    while waiting:
-        clients = {name for copy in waiting for name in copy.clients}
-        first = next((copy for copy in waiting if copy.task.name not in clients), waiting[0])
-        waiting.remove(first)
-        yield first
 
 
 def _make(

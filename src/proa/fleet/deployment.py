@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol
@@ -30,6 +30,7 @@ from proa.progress import Progress, Report, ignore
 from proa.release.keys import Keys
 from proa.ssh.connection import work_directory
 from proa.ssh.errors import Unreachable
+from proa.wire import app_settings
 from proa.wire.apps import Risk
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.tasks import Directory, State
@@ -85,7 +86,7 @@ def run(
             wanted = replace(
                 desired.read(fleet, collected, directories),
                 cloud_config=document,
-                apps=tuple(wanted_app for wanted_app, _ in apps.values()),
+                apps=_in_order(apps),
                 may_overwrite=may_overwrite,
             )
             readable = {name: app for name, (_, app) in apps.items() if app}
@@ -148,6 +149,14 @@ def _catch_up_count(fleet: Fleet, states: Iterable[State], summary: Summary) -> 
     if all(change.state in (ChangeState.SENT, ChangeState.ISOLATED) for change in summary.changes):
         with fleet.changing():
             fleet.deployed = max(fleet.deployed, *(state.deployed for state in states))
+
+
+def _in_order(apps: Mapping[str, tuple[DesiredApp, PackedApp | None]]) -> tuple[DesiredApp, ...]:
+    clients = {
+        name: app_settings.clients(app.upload.project.x_proa) if app else set()
+        for name, (_, app) in apps.items()
+    }
+    return tuple(apps[name][0] for name in app_settings.clients_last(clients))
 
 
 def _read_app(

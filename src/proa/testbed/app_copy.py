@@ -27,7 +27,6 @@ from proa.wire import app_settings
 from proa.wire.apps import Task
 from proa.wire.compose import translation
 from proa.wire.compose.files import MAX_BYTES, Files, join
-from proa.wire.compose.syntax import mapping
 from proa.wire.errors import UserError
 from proa.wire.text import printable
 
@@ -64,7 +63,7 @@ class AppCopy:
     bundle: Bundle
     changes: tuple[str, ...] = ()
     """How it differs from the application."""
-    clients: tuple[str, ...] = ()
+    clients: frozenset[str] = frozenset()
     """The applications with which it shares a port."""
 
 
@@ -92,16 +91,8 @@ def make(
         task=replace(task, compose_files=(name,), file_count=count),
         bundle=replace(bundle, archive=archive, compose_files=(name,), file_count=count),
         changes=tuple(changes),
-        clients=_clients(project),
+        clients=frozenset(app_settings.clients(project.get("x-proa"))),
     )
-
-
-def _clients(project: Model) -> tuple[str, ...]:
-    try:
-        shares = app_settings.read({"share": mapping(project.get("x-proa")).get("share")}).share
-    except UserError:  # the deployment reports it
-        return ()
-    return tuple(name for share in shares for name in share.apps)
 
 
 @dataclass(frozen=True)

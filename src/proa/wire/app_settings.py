@@ -6,7 +6,7 @@ import base64
 import difflib
 import ipaddress
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -127,6 +127,26 @@ def read(values: Mapping[str, Any]) -> Settings:
 def read_stored(values: Mapping[str, Any]) -> Settings:
     """Return the settings of a revision, without the keys that only a later release knows."""
     return read({key: value for key, value in values.items() if key in _READERS})
+
+
+def clients(x_proa: object) -> set[str]:
+    """Return the applications that ``share`` names, or none if the setting is invalid."""
+    try:
+        shares = _shares(x_proa.get("share")) if isinstance(x_proa, Mapping) else ()
+    except ValueError:
+        return set()
+    return {name for share in shares for name in share.apps}
+
+
+def clients_last(clients_of: Mapping[str, Collection[str]]) -> list[str]:
+    """Return applications in an order in which each finds the shared ports that it needs."""
+    waiting = list(clients_of)
+    ordered = []
+    while waiting:
+        named = {client for name in waiting for client in clients_of[name]}
+        ordered.append(next((name for name in waiting if name not in named), waiting[0]))
+        waiting.remove(ordered[-1])
+    return ordered
 
 
 def _domains(value: object) -> tuple[Domain, ...]:

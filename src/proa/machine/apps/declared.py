@@ -34,7 +34,9 @@ from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import acme, proxy
 from proa.machine.system import CONFIG_TRIAL
 from proa.machine.system.machine import System
+from proa.wire import app_settings
 from proa.wire.apps import Action, Outcome, Pin, Task, summary
+from proa.wire.compose import syntax
 from proa.wire.errors import UserError
 from proa.wire.health import Verdict
 
@@ -47,10 +49,21 @@ def run(system: System, reporter: Reporter) -> bool:
     # Those without an entry stop first, because another one may take over their domain or port.
     gone = [app for app in store.all_apps(system) if app.name not in declared]
     statuses = [_follow(app, None, {}, reporter) for app in gone]
-    for name, (document, app_declaration) in declared.items():
+    clients = {name: _clients(app_declaration) for name, (_, app_declaration) in declared.items()}
+    for name in app_settings.clients_last(clients):
+        document, app_declaration = declared[name]
         pins = declaration.chosen_images(system, document, name)
         statuses.append(_follow(App(system, name), app_declaration, pins, reporter))
     return Status.INTERRUPTED not in statuses
+
+
+def _clients(app_declaration: Declaration) -> set[str]:
+    try:
+        documents = syntax.parse(app_declaration.compose, app_declaration.name).documents
+    except syntax.InvalidYaml:  # its deployment reports that
+        return set()
+    settings = (syntax.mapping(document).get("x-proa") for document in documents)
+    return set().union(*map(app_settings.clients, settings))
 
 
 def receive_secrets(

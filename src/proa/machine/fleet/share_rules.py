@@ -87,10 +87,11 @@ def render(routes: Sequence[Route], host: Host) -> str:
         "local": [
             "type filter hook output priority filter - 25;",
             f"{_IS_SHARED} ct status dnat {_UNREACHABLE} drop",
-            f"ip daddr {SERVICE_ADDRESSES} {_RESET}",
+            f"ct state new ip daddr {_SHARED} {_RESET}",
         ],
         "postrouting": [
             "type nat hook postrouting priority srcnat - 20;",
+            "ct status ! dnat accept",
             *([f'{_IS_SHARED} oifname "{INTERFACE}" snat ip to {own}'] if own else []),
             f"{_IS_SHARED} masquerade",  # the container may have no route to the client
         ],
