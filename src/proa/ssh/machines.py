@@ -18,6 +18,7 @@ from proa.ssh import earlier_releases, exchange, transfer
 from proa.ssh.address import USER, Address, as_core, ssh_settings
 from proa.ssh.connection import Connection, after_greeting
 from proa.ssh.errors import Interrupted, Lost, TooOld, Unreachable
+from proa.ssh.remote_hold import RemoteHold
 from proa.wire import apps, tasks
 from proa.wire.apps import Outcome, Task
 from proa.wire.errors import ErrorKind, UserError
@@ -142,6 +143,14 @@ class Machine:
         """Wait for a reservation, and keep it until the end of the block."""
         with self._result_of(task, progress=progress, has_heartbeat=True):
             yield
+
+    @contextlib.contextmanager
+    def holding(self, app: str) -> Iterator[RemoteHold]:
+        """Hold an application's requests during the block. After it, the hold has its delays."""
+        with self._result_of(tasks.HoldRequests(app), has_heartbeat=True) as (_, ssh):
+            hold = RemoteHold(ssh)
+            yield hold
+            hold.finish(self.name)
 
     @contextlib.contextmanager
     def _result_of(

@@ -38,6 +38,7 @@ WATCH_FILE = "/etc/proa/fleet/watch.json"
 """Has the :class:`Watch` of a machine that watches the first one."""
 
 HEARTBEAT_SECONDS = 20
+RELEASE = b"release\n"
 
 T = TypeVar("T")
 
@@ -296,6 +297,17 @@ class ReserveApp(Task):
 
     app: str
     user: str
+
+
+@dataclass(frozen=True)
+class HoldRequests(Task):
+    """Let an application's requests wait until the workstation sends :data:`RELEASE`.
+
+    The first result says that they wait, and the second has their ``Delays``. The hold also ends
+    without the heartbeat.
+    """
+
+    app: str
 
 
 @dataclass(frozen=True)

@@ -99,9 +99,9 @@ def target(revision: Revision, route: Route) -> tuple[str, int]:
     return f"{route.path}/", 400 if route.name in revision.successful else 500
 
 
-def status(address: str, route: Route, path: str) -> int | None:
+def status(address: str, route: Route, path: str, seconds: float = _SECONDS) -> int | None:
     """Request a path from a container as the proxy would. Return None if it does not answer."""
-    return _send(address, route, _first_request(route, path)).status
+    return _send(address, route, _first_request(route, path), seconds).status
 
 
 def visit(address: str, revision: Revision, route: Route, path: str) -> tuple[int | None, str]:
@@ -123,7 +123,7 @@ def _site(revision: Revision) -> Site:
     return Site.of((route.url for route in revision.routes), ports.describe(revision, None))
 
 
-def _send(address: str, route: Route, request: Request) -> Reply:
+def _send(address: str, route: Route, request: Request, seconds: float = _SECONDS) -> Reply:
     headers = {
         "Host": request.domain,
         "User-Agent": "Proa",
@@ -134,10 +134,10 @@ def _send(address: str, route: Route, request: Request) -> Reply:
     }
     if request.cookie:
         headers["Cookie"] = request.cookie
-    connection = http.client.HTTPConnection(address, route.port, timeout=_SECONDS)
+    connection = http.client.HTTPConnection(address, route.port, timeout=seconds)
     try:
         connection.sock = socket.socket()
-        _connect(connection.sock, address, route.port)
+        _connect(connection.sock, address, route.port, seconds)
         connection.request("GET", request.target, headers=headers)
         response = connection.getresponse()
         if response.length:  # otherwise, the service would log a reset connection
@@ -145,24 +145,25 @@ def _send(address: str, route: Route, request: Request) -> Reply:
         cookies = response.headers.get_all("Set-Cookie", ())
         return Reply(response.status, response.headers.get("Location", ""), cookies)
     except (http.client.HTTPException, ConnectionResetError):
-        return Reply(_grpc_status(address, route))
+        return Reply(grpc_status(address, route, seconds))
     except OSError:
         return Reply(None)
     finally:
         connection.close()
 
 
-def _grpc_status(address: str, route: Route) -> int | None:
+def grpc_status(address: str, route: Route, seconds: float) -> int | None:
+    """Return the result of :func:`grpc.status`, or None if nothing answers."""
     try:
         with socket.socket() as connection:
-            _connect(connection, address, route.port)
+            _connect(connection, address, route.port, seconds)
             return grpc.status(connection, route.domain, "http")
     except OSError:
         return None
 
 
-def _connect(connection: socket.socket, address: str, port: int) -> None:
-    connection.settimeout(_SECONDS)
+def _connect(connection: socket.socket, address: str, port: int, seconds: float) -> None:
+    connection.settimeout(seconds)
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, gate.OWN_MARK)
     connection.connect((address, port))
 

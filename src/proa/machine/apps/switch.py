@@ -37,7 +37,7 @@ from proa.machine.apps.diagnosis import Contact
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
 from proa.machine.apps.store import App, Model, Revision, Route
-from proa.machine.apps.web import caddy, proxy
+from proa.machine.apps.web import caddy, fallback, proxy
 from proa.machine.fleet import sharing
 
 _DRAIN_SECONDS = 30
@@ -130,8 +130,9 @@ class Switch:
         self._held = None
 
     def hold(self) -> None:
-        """Let new requests wait, and wait for those in progress."""
+        """Let new requests wait or go to other copies, and wait for those in progress."""
         if self._held is None:
+            fallback.check(self._app)
             self._held = proxy.addresses(self._app, self._all_routes())
             proxy.point(self._app, dict.fromkeys(self._held, caddy.CLOSED))
             self._drain(self._containers, with_host=True)

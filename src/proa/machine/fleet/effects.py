@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable
 
 from proa.machine.apps import retirement
+from proa.machine.apps.web import destinations
 from proa.machine.fleet import APPLIED, copies, exchange, sharing, store, wireguard
 from proa.machine.system import file_locks
 from proa.machine.system.errors import Code, MachineError
@@ -21,6 +22,7 @@ _EFFECTS: tuple[Callable[[System], None], ...] = (
     wireguard.apply,
     exchange.listen,
     sharing.apply,
+    destinations.follow_map,
     retirement.follow_map,
 )
 """Each reads the map by itself. If one fails, the others still run."""

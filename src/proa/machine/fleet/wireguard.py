@@ -18,6 +18,7 @@ from proa.wire.fleet_map import (
     INTERFACE,
     MACHINE_ADDRESSES,
     OWN_PORTS,
+    PROXY_PORT,
     SHARING_ADDRESSES,
     WIREGUARD_PORT,
     Peer,
@@ -50,6 +51,10 @@ table {_TABLE} {{
         type filter hook postrouting priority filter;
         ip daddr {{ {MACHINE_ADDRESSES}, {SHARING_ADDRESSES} }} \
             oifname != {{ "lo", "{INTERFACE}" }} drop
+    }}
+    chain output {{
+        type filter hook output priority filter - 30;
+        ip saddr {MACHINE_ADDRESSES} tcp dport {PROXY_PORT} meta skuid != 0 reject with tcp reset
     }}
 }}
 """

@@ -6,7 +6,7 @@ import contextlib
 import os
 import select
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import IO
 
 from proa.machine.apps import store
@@ -15,10 +15,13 @@ from proa.machine.system import file_locks
 from proa.machine.system.machine import System
 from proa.machine.system.progress import Report
 from proa.wire.apps import check_name
+from proa.wire.delays import Delays
 from proa.wire.errors import UserError
-from proa.wire.tasks import HEARTBEAT_SECONDS, AppState, RecordSource, ReserveApp
+from proa.wire.tasks import HEARTBEAT_SECONDS, AppState, HoldRequests, RecordSource, ReserveApp
 
 _SILENCE_SECONDS = 6 * HEARTBEAT_SECONDS
+_HOLD_SILENCE_SECONDS = 2 * HEARTBEAT_SECONDS + 5
+"""Held requests must not reach their own timeout."""
 
 
 def read(system: System) -> dict[str, AppState]:
@@ -63,7 +66,20 @@ def reserved(system: System, task: ReserveApp, report: Report) -> Iterator[None]
         yield
 
 
-def wait_for_release(stream: IO[bytes]) -> None:
-    """Return when the workstation closes the stream, or has stopped sending its heartbeat."""
-    while select.select([stream], [], [], _SILENCE_SECONDS)[0] and os.read(stream.fileno(), 4096):
-        pass
+def hold_requests(
+    system: System, task: HoldRequests, stream: IO[bytes], confirm: Callable[[], None]
+) -> Delays:
+    """Hold an application's requests until the workstation releases them, or is gone."""
+    from proa.machine.apps.web import holds  # the other tasks need none of the proxy
+
+    with holds.held(App(system, check_name(task.app))) as hold:
+        confirm()
+        wait_for_release(stream, _HOLD_SILENCE_SECONDS)
+    return hold.delays
+
+
+def wait_for_release(stream: IO[bytes], silence: float = _SILENCE_SECONDS) -> None:
+    """Return when the workstation sends anything but its heartbeat, or has stopped sending it."""
+    while select.select([stream], [], [], silence)[0]:
+        if not os.read(stream.fileno(), 4096).isspace():
+            return

@@ -48,6 +48,9 @@ def serve(system: System, stream: IO[bytes]) -> None:
             with apps.reserved(system, task, _progress):
                 _send({"result": ""})
                 apps.wait_for_release(stream)
+        case tasks.HoldRequests():
+            delays = apps.hold_requests(system, task, stream, lambda: _send({"result": ""}))
+            _send({"result": asdict(delays)})
         case tasks.DownloadRelease() | tasks.DownloadRoots():
             command = first_machine.tar_command(system, task)
             _send({"result": ""})

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from proa.machine import fleet
 from proa.machine.apps import STANDBY, health_keys
 from proa.machine.fleet import SHARES
 from proa.machine.system import docker
@@ -13,9 +14,11 @@ _UNITS = ("proa-apps-data.service", "proa-certificates.service")
 
 
 def run(system: System) -> None:
-    """Look for hangs, delete old snapshots, request certificates, and restore shared ports."""
+    """Check services and other copies, and tend snapshots, certificates and shared ports."""
     if docker.has_process(system) and health_keys.last_changes(system):
         background.start(system, "hung_services")
+        if system.path(fleet.NETDEV).exists():
+            background.start(system, "proxy_peers")
         if system.text(STANDBY):  # the run that the boot has started may have failed
             background.start(system, "takeover")
         system.run(["systemctl", "start", "--no-block", *_UNITS], 10)

@@ -2,6 +2,7 @@
 
 * ``hold`` runs before Docker starts, and also loads the rules for shared ports.
 * ``start`` runs after that, and starts the containers that Docker has not.
+* ``accept`` lets visitors in after a boot, and ``drain`` finishes their requests before a shutdown.
 * ``tend`` runs every minute while there are snapshots, while an application waits, or when one
   has left this machine.
 """
@@ -10,6 +11,7 @@ from __future__ import annotations
 
 import sys
 
+from proa.machine import fleet
 from proa.machine.apps import departure, standby, store
 from proa.machine.apps.data import boot, mounts, snapshots
 from proa.machine.apps.errors import FAILURES, Reporter
@@ -27,6 +29,10 @@ def main() -> int:
             boot.hold(system)
             if not docker.has_process(system):
                 sharing.apply(system)
+            if system.path(fleet.NETDEV).exists():
+                _draining(system, "hold")
+        elif sys.argv[1:] in (["accept"], ["drain"]):
+            _draining(system, sys.argv[1])
         elif sys.argv[1:] == ["start"]:
             from proa.machine.apps import startup  # Docker waits for ``hold``
 
@@ -40,6 +46,17 @@ def main() -> int:
         _log(str(error))
         return 1
     return 0
+
+
+def _draining(system: System, command: str) -> None:
+    from proa.machine.apps.web import draining  # Docker waits for ``hold``
+
+    steps = {
+        "hold": draining.before_start,
+        "accept": draining.after_start,
+        "drain": draining.before_shutdown,
+    }
+    steps[command](system)
 
 
 def _start_waiting(system: System) -> None:

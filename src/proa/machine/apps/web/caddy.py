@@ -10,10 +10,11 @@ import hashlib
 import re
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from typing import Any
 
 from proa.machine.apps.store import Route
-from proa.machine.apps.web import forwarding
+from proa.machine.apps.web import forwarding, relay
 from proa.wire import proxy_ranges
 from proa.wire.app_settings import HEALTH_PATH, is_local
 
@@ -23,6 +24,8 @@ REFRESH_SECONDS = 0.1
 """How long Caddy may still use an address after it has changed."""
 WAIT_SECONDS = 120
 """How long a request waits for its service."""
+FAREWELL_SECONDS = 1
+"""For how long a Caddy with peers asks its clients to close their connections before it stops."""
 STREAM_PROBES = "8h"
 """The interval of TCP's keep-alive probes by which a switch recognises an endless response."""
 CHECK_HEADER = "Proa-Check"
@@ -40,6 +43,14 @@ Json = dict[str, Any]
 _BUFFER = 128 << 10
 _DEFAULT_NAME = "default.proa.internal"
 """Its certificate is for load balancers that connect without naming a server."""
+
+
+class _Side(Enum):
+    """Whose requests a route gets."""
+
+    ALONE = auto()  # those of visitors, on a machine without peers
+    VISITORS = auto()
+    PEERS = auto()
 
 
 @dataclass(frozen=True)
@@ -63,21 +74,28 @@ def upstream_name(app: str, route: Route) -> str:
     return f"{digest[:16]}.proa.invalid"
 
 
-def configuration(sites: Sequence[Site]) -> Json:
-    """Return the whole configuration."""
-    secure = [route for site in sites for route in _routes(site, has_tls=True)]
-    plain = [route for site in sites for route in _routes(site, has_tls=False)]
+def configuration(sites: Sequence[Site], machine: str = "") -> Json:
+    """Return the whole configuration. ``machine`` is the private address of one that has peers."""
+    side = _Side.VISITORS if machine else _Side.ALONE
+    secure = [route for site in sites for route in _routes(site, side, has_tls=True)]
+    plain = [route for site in sites for route in _routes(site, side, has_tls=False)]
+    first = [relay.farewell(), relay.unless_here(machine)] if machine else []
     waiting = sorted(name for site in sites for name in site.waiting)
     servers = {
         # HTTP/3 would lose its connections whenever a new version of Caddy starts.
-        "http": {**_server(80, [*secure, *plain]), "protocols": ["h1", "h2c"]},
+        "http": {**_server(80, [*first, *secure, *plain]), "protocols": ["h1", "h2c"]},
         "https": {
-            **_server(443, secure),
+            **_server(443, [*first, *secure]),
             "protocols": ["h1", "h2"],
             "automatic_https": {"disable_redirects": True, "skip_certificates": waiting},
             "tls_connection_policies": [{"default_sni": _DEFAULT_NAME}],
         },
     }
+    http = {"servers": servers, "grace_period": f"{WAIT_SECONDS}s"}
+    if machine:
+        relayed = [r for site in sites for r in _services(site.app, site.routes, _Side.PEERS)]
+        servers[relay.SERVER] = relay.server(relayed)
+        http["shutdown_delay"] = f"{FAREWELL_SECONDS}s"
     default = {"subjects": [_DEFAULT_NAME], "issuers": [{"module": "internal"}]}
     errors = {
         "include": ["tls.obtain", "tls.renew"],
@@ -95,7 +113,7 @@ def configuration(sites: Sequence[Site]) -> Json:
         "storage": {"module": "file_system", "root": "/data/.caddy"},
         "logging": {"logs": {"certificates": errors, **_REQUEST_LOGS}},
         "apps": {
-            "http": {"servers": servers, "grace_period": f"{WAIT_SECONDS}s"},
+            "http": http,
             # Caddy's cleaning can delete a certificate that it is issuing or renewing.
             "tls": {
                 "automation": automation,
@@ -140,6 +158,7 @@ _NOT_A_VISITOR = {
     ],
     "handle": [{"handler": "vars", "log_skip": True}],
 }
+_IS_CHECK = {"vars": {"log_skip": ["true"]}}
 _NOT_FOUND = {"handle": [{"handler": "static_response", "status_code": 404}]}
 
 
@@ -154,7 +173,7 @@ def _health(match: Json, text: str) -> Json:
     return _route({**match, "path": [HEALTH_PATH]}, answer)
 
 
-def _routes(site: Site, *, has_tls: bool) -> list[Json]:
+def _routes(site: Site, side: _Side, *, has_tls: bool) -> list[Json]:
     """Return Caddy's routes for an application's domains with HTTPS, or for those without."""
     own = [route for route in site.routes if route.has_tls == has_tls]
     if not own:
@@ -175,11 +194,16 @@ def _routes(site: Site, *, has_tls: bool) -> list[Json]:
             _challenge(hosts, site.thumbprint),
             _route({**hosts, **forwarding.IS_INSECURE}, _REDIRECT),
         ]
-    for route in sorted(own, key=lambda route: -len(route.path)):
+    return [*routes, *_services(site.app, own, side)]
+
+
+def _services(app: str, served: Sequence[Route], side: _Side) -> list[Json]:
+    routes = []
+    for route in sorted(served, key=lambda route: -len(route.path)):
         match: Json = {"host": [route.domain]}
         if route.path:  # the simpler matcher `path` would ignore the case
             match["path_regexp"] = {"pattern": f"^{re.escape(route.path)}(/|$)"}
-        routes.append(_route(match, _proxy(site.app, route)))
+        routes.append(_route(match, _proxy(app, route, side)))
     return routes
 
 
@@ -187,38 +211,49 @@ def _route(match: Json, handler: Json) -> Json:
     return {"match": [match], "handle": [handler], "terminal": True}
 
 
-def _proxy(app: str, route: Route) -> Json:
+def _proxy(app: str, route: Route, side: _Side) -> Json:
     is_stream = [
         {"header": {"Upgrade": []}},
         {"header": {"Accept": ["text/event-stream"]}},
         {"method": ["CONNECT"]},
     ]
-    streams = {"match": is_stream, "handle": [_reverse_proxy(app, route, STREAM_PROBES)]}
+    streams = {"match": is_stream, "handle": [_reverse_proxy(app, route, side, STREAM_PROBES)]}
     # Go closes a request's body when the answer begins. If it has not seen the end of the body by
     # then, it also closes the connection to the service, which cuts off the answer.
-    requests = {**_reverse_proxy(app, route, "30s"), "request_buffers": _BUFFER}
+    requests = {**_reverse_proxy(app, route, side, "30s"), "request_buffers": _BUFFER}
     # Not gRPC-Web, which works with HTTP/1.1.
     is_grpc = {"header_regexp": {"Content-Type": {"pattern": "^application/grpc($|[+;])"}}}
-    grpc = _reverse_proxy(app, route, "30s", versions=["h2c"])
+    grpc = _reverse_proxy(app, route, side, "30s", versions=["h2c"])
     # Streams do not count, because their duration is no response time.
     count = {"handler": "vars", "access_logger_names": [f"app.{app}"]}
     calls = {"match": [is_grpc], "handle": [count, grpc]}
-    return {"handler": "subroute", "routes": [calls, streams, {"handle": [count, requests]}]}
+    routes: list[Json] = [calls, streams, {"handle": [count, requests]}]
+    if side is _Side.VISITORS:
+        routes[:0] = relay.for_visitors(upstream_name(app, route), route.port, _IS_CHECK)
+    elif side is _Side.PEERS:
+        routes[:0] = relay.for_peers(upstream_name(app, route), route.port)
+    return {"handler": "subroute", "routes": routes}
 
 
-def _reverse_proxy(app: str, route: Route, probes: str, **transport: object) -> Json:
+def _reverse_proxy(app: str, route: Route, side: _Side, probes: str, **transport: object) -> Json:
+    upstreams: Json = {
+        "source": "a",
+        "name": upstream_name(app, route),
+        "port": str(route.port),
+        "refresh": f"{REFRESH_SECONDS}s",
+        "versions": {"ipv4": True, "ipv6": False},
+    }
+    choice: Json = {"dynamic_upstreams": upstreams}
+    interval = "100ms"
+    if side is not _Side.ALONE:
+        choice, interval = relay.upstreams(upstreams), "50ms"
+        transport["dial_timeout"] = "500ms"  # a missing container or machine sends no reset
     return {
         "handler": "reverse_proxy",
-        "dynamic_upstreams": {
-            "source": "a",
-            "name": upstream_name(app, route),
-            "port": str(route.port),
-            "refresh": f"{REFRESH_SECONDS}s",
-            "versions": {"ipv4": True, "ipv6": False},
-        },
+        **choice,
         "load_balancing": {
             "try_duration": f"{WAIT_SECONDS}s",
-            "try_interval": "100ms",
+            "try_interval": interval,
             # Only requests that were not sent are repeated: one that crashes a service must end.
             "retry_match": [{"method": ["NONE"]}],
         },

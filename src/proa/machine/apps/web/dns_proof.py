@@ -57,14 +57,29 @@ def find(name: str, thumbprint: str, own: Collection[str]) -> Proof:
     return min(filter(None, proofs), key=lambda proof: order.index(proof.result), default=unknown)
 
 
+def all_answer(name: str, target: str) -> bool:
+    """Return whether a proxy of Proa reports an application's health at each address of a name."""
+    try:
+        entries = socket.getaddrinfo(name, 80, type=socket.SOCK_STREAM)
+        addresses = sorted({str(entry[4][0]) for entry in entries})
+    except OSError:
+        return False
+    answers = []
+    for address in addresses[:_MAX_ADDRESSES]:
+        try:
+            answers.append(_follow(address, name, target)[1].startswith(b"ok "))
+        except (OSError, http.client.HTTPException) as error:
+            if getattr(error, "errno", 0) not in _NO_ROUTE:
+                return False
+    return bool(answers) and all(answers)
+
+
 def _at(address: str, name: str, thumbprint: str, own: Collection[str]) -> Proof | None:
     """Return None if this machine lacks IPv4 or IPv6, which the address needs."""
     token = secrets.token_urlsafe()
     path = f"/.well-known/acme-challenge/{token}"
     try:
-        status, body = _get(address, 80, name, path)
-        if status in _REDIRECTS:  # a proxy in front may enforce HTTPS
-            status, body = _get(address, 443, name, path)
+        status, body = _follow(address, name, path)
     except (OSError, http.client.HTTPException) as error:
         if getattr(error, "errno", 0) in _NO_ROUTE:
             return None
@@ -84,6 +99,12 @@ def _may_be_router(address: str, own: Collection[str]) -> bool:
         return ":" not in text and ip_address(text).is_global
 
     return is_public_ipv4(address) and not any(map(is_public_ipv4, own))
+
+
+def _follow(address: str, name: str, path: str) -> tuple[int, bytes]:
+    status, body = _get(address, 80, name, path)
+    # A proxy in front may enforce HTTPS.
+    return _get(address, 443, name, path) if status in _REDIRECTS else (status, body)
 
 
 def _get(address: str, port: int, name: str, path: str) -> tuple[int, bytes]:

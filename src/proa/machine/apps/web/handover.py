@@ -15,7 +15,7 @@ from collections.abc import Iterator, Sequence
 
 from proa.machine.system.machine import System
 
-_HANDSHAKE_SECONDS = 1
+HANDSHAKE_SECONDS = 1
 """How long an accepted connection may take to send its request."""
 _CLOSE_SECONDS = 10
 _MOVE_QUEUES = "/proc/sys/net/ipv4/tcp_migrate_req"
@@ -45,16 +45,16 @@ def queued(system: System, ports: Sequence[int]) -> Iterator[None]:
         with contextlib.suppress(OSError):  # the handover still works, but may drop a connection
             system.path(_MOVE_QUEUES).write_text("1")
             for port in ports:
-                queues.enter_context(_queue(port, position=_listeners(system, port)))
-            system.sleep(_HANDSHAKE_SECONDS)
+                queues.enter_context(_queue(port, position=listeners(system, port)))
+            system.sleep(HANDSHAKE_SECONDS)
         yield
         deadline = system.monotonic() + _CLOSE_SECONDS
         # Only the queue and the successor remain.
-        while any(_listeners(system, port) > 2 for port in ports) and system.monotonic() < deadline:
+        while any(listeners(system, port) > 2 for port in ports) and system.monotonic() < deadline:
             system.sleep(0.02)
 
 
-def _listeners(system: System, port: int) -> int:
+def listeners(system: System, port: int) -> int:
     return len(system.output("ss", "-Hltn", f"sport = :{port}").splitlines())
 
 

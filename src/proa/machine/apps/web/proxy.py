@@ -10,24 +10,36 @@ import json
 import os
 import re
 import socket
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from functools import partial
 
 from proa import reserve
-from proa.machine.apps import engine, ports, store
+from proa.machine.apps import engine, ports, store, web
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App, Model, Revision, Route
-from proa.machine.apps.web import acme, caddy, certificate_gate, handover, proxy_image
+from proa.machine.apps.web import (
+    acme,
+    caddy,
+    certificate_gate,
+    destinations,
+    handover,
+    hosts,
+    moved,
+    proxy_image,
+    relay,
+)
+from proa.machine.fleet import store as map_store
 from proa.machine.system import disk, docker, figure_log, memory
 from proa.machine.system.machine import System
 from proa.wire.app_settings import is_local
+from proa.wire.fleet_map import PROXY_PORT
 
-DIRECTORY = "/var/lib/proa/proxy"
+DIRECTORY = web.DIRECTORY
 CONTAINER = "proa-proxy"
 LACKS_CERTIFICATE = "/run/proa/lacks-certificate"
 """While it exists, proa-certificates.service looks at DNS every minute."""
 
 _NEXT = "proa-proxy-next"
-_HOSTS = f"{DIRECTORY}/hosts"
 _CONFIGURATION = f"{DIRECTORY}/config/caddy.json"
 _AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
 _STREAM = re.compile(r"timer:\(keepalive,[0-9]+min")
@@ -45,7 +57,7 @@ def sync(
     During a trial, the domains of both revisions are served, and the ``preferred`` one decides
     where they lead. With ``reload``, Caddy tries at once to get the certificates that it lacks.
     """
-    sites = [site for app in store.all_apps(system) if (site := _site(app, preferred))]
+    sites = _sites(system, preferred)
     if not sites:
         stop(system)
         return
@@ -72,6 +84,24 @@ def stop(system: System) -> None:
         system.files.remove(system.path(_CONFIGURATION))
 
 
+def is_outdated(system: System) -> bool:
+    """Return whether :func:`sync` would change the configuration."""
+    sites = _sites(system, None)
+    return system.text(_CONFIGURATION) != (_text(system, sites) if sites else "")
+
+
+def knows_peers(system: System) -> bool:
+    """Return whether the proxy is configured for a fleet."""
+    return f'"{relay.SERVER}": {{' in system.text(_CONFIGURATION)
+
+
+def all_ports(system: System) -> tuple[int, ...]:
+    """Return the ports on which the proxy listens, or none if it has nothing to serve."""
+    if knows_peers(system):
+        return (*ports.WEB_PORTS, PROXY_PORT)
+    return tuple(ports.WEB_PORTS) if system.path(_CONFIGURATION).exists() else ()
+
+
 def certificates(app: App, domain: str) -> str:
     """Return a pattern for the paths of a domain's certificates."""
     return f"{DIRECTORY}/data/{app.name}/certificates/*/{domain}/{domain}.crt"
@@ -87,15 +117,26 @@ def _without_certificate(app: App, served: Iterable[Route]) -> set[str]:
     return {name for name in names if not has_certificate(app, name)}
 
 
-def _site(app: App, preferred: tuple[App, Revision] | None) -> caddy.Site | None:
-    state = app.state()
-    revisions = [entry for entry in map(app.revision, (state.trial, state.current)) if entry]
-    if preferred is not None and preferred[0] == app:
-        revisions.append(preferred[1])
+def _sites(system: System, preferred: tuple[App, Revision] | None) -> list[caddy.Site]:
+    """A domain that an application has left behind is free for those that run here."""
+    served = [(app, destinations.revisions(app)) for app in store.all_apps(system)]
+    taken: set[str] = set()
+    sites = []
+    for app, revisions in sorted(served, key=lambda pair: moved.forwarded(pair[0]) is not None):
+        if preferred is not None and preferred[0] == app:
+            revisions.append(preferred[1])
+        if site := _site(app, revisions, taken if moved.forwarded(app) else ()):
+            sites.append(site)
+            taken.update(route.domain for route in site.routes)
+    return sorted(sites, key=lambda site: site.app)
+
+
+def _site(app: App, revisions: Sequence[Revision], taken: Collection[str]) -> caddy.Site | None:
     by_domain = {
         route.domain: [other for other in revision.routes if other.domain == route.domain]
         for revision in revisions
         for route in revision.routes
+        if route.domain not in taken
     }
     if not by_domain:
         return None
@@ -128,14 +169,20 @@ def _write_files(system: System, sites: Sequence[caddy.Site]) -> caddy.Json:
     authorities = system.path(_AUTHORITIES).read_bytes()
     if disk.read(directory / "config/authorities.crt") != authorities:
         system.files.replace(directory / "config/authorities.crt", authorities)
-    names = {caddy.upstream_name(site.app, route) for site in sites for route in site.routes}
-    _write_hosts(system, dict.fromkeys(names, caddy.CLOSED) | _read_hosts(system))
-    configuration = caddy.configuration(sites)
-    text = json.dumps(configuration, indent=1)
+    for site in sites:
+        hosts.change(system, partial(destinations.entries, App(system, site.app), site.routes))
+    text = _text(system, sites)
     if system.text(_CONFIGURATION) != text:
         system.files.replace(system.path(_CONFIGURATION), text)
     loaded: caddy.Json = json.loads(text)  # with lists for tuples, as Caddy returns it
     return loaded
+
+
+def _text(system: System, sites: Sequence[caddy.Site]) -> str:
+    known, name = map_store.read(system), map_store.own_name(system)
+    has_peers = name in known.machines and known.others(name)
+    machine = known.machines[name].address if has_peers else ""
+    return json.dumps(caddy.configuration(sites, machine), indent=1)
 
 
 # --- Where requests go --------------------------------------------------------------------------
@@ -143,46 +190,23 @@ def _write_files(system: System, sites: Sequence[caddy.Site]) -> caddy.Json:
 
 def point(app: App, addresses: Mapping[Route, str]) -> None:
     """Send new requests to these addresses. With :data:`caddy.CLOSED`, they wait."""
-    hosts = _read_hosts(app.system)
-    new_hosts = {
-        caddy.upstream_name(app.name, route): address for route, address in addresses.items()
-    }
-    if not new_hosts.items() <= hosts.items():
-        _write_hosts(app.system, hosts | new_hosts)
+    named = {caddy.upstream_name(app.name, route): address for route, address in addresses.items()}
+    if hosts.change(app.system, lambda old: destinations.entries(app, addresses, {**old, **named})):
         app.system.sleep(caddy.REFRESH_SECONDS)
 
 
 def addresses(app: App, known_routes: Iterable[Route]) -> dict[Route, str]:
     """Return where the requests of these routes go now."""
-    hosts = _read_hosts(app.system)
+    known = hosts.read(app.system)
     return {
-        route: hosts.get(caddy.upstream_name(app.name, route), caddy.CLOSED)
+        route: known.get(caddy.upstream_name(app.name, route), caddy.CLOSED)
         for route in known_routes
     }
 
 
 def all_addresses(system: System) -> set[str]:
     """Return the addresses to which the requests of any application may go."""
-    return set(_read_hosts(system).values())
-
-
-def _read_hosts(system: System) -> dict[str, str]:
-    rows = (line.split() for line in system.text(_HOSTS).splitlines())
-    return {row[1]: row[0] for row in rows if len(row) == 2}
-
-
-def _write_hosts(system: System, addresses: Mapping[str, str]) -> None:
-    """Overwrite the file in place, because the container has mounted it and not its directory.
-
-    No line ever moves, so a reader sees each name with its old or its new address.
-    """
-    entries = {"localhost": "127.0.0.1"} | _read_hosts(system) | dict(addresses)
-    text = "".join(f"{address:<15} {name}\n" for name, address in entries.items())
-    if text != f"{system.text(_HOSTS)}\n":
-        system.path(DIRECTORY).mkdir(mode=0o700, exist_ok=True)
-        with system.files.target(system.path(_HOSTS), create=True) as file:
-            file.write(0, text.encode())
-            file.sync()
+    return set(hosts.read(system).values())
 
 
 def drain(system: System, targets: Sequence[tuple[str, int]], seconds: float) -> None:
@@ -236,16 +260,16 @@ def _wait_for_start(system: System, name: str, image: str) -> caddy.Json | None:
 
 def _load(system: System, image: str, configuration: caddy.Json) -> None:
     body = json.dumps(configuration).encode()
-    with handover.queued(system, ports.WEB_PORTS):
+    with handover.queued(system, all_ports(system)):
         status, answer = _ask_caddy(system, image, "/load", body)
     if status != 200:
         output = answer.decode(errors="replace")
         raise AppError("the proxy rejects its configuration", output=output)
 
 
-def _check_ports() -> None:
+def _check_ports(system: System) -> None:
     """Another program that shares its port like Caddy would get half of the requests."""
-    for port in ports.WEB_PORTS:
+    for port in all_ports(system):
         try:
             socket.create_server(("", port)).close()
         except OSError:
@@ -258,9 +282,9 @@ def _replace(system: System, image: str) -> None:
     """Start Caddy beside the one that runs, if any. Both can listen on the same ports."""
     docker.run(system, "rm", "--force", _NEXT)
     if _runs(_inspect(system, CONTAINER)):
-        handover.prefer_current(system, ports.WEB_PORTS)
+        handover.prefer_current(system, all_ports(system))
     else:
-        _check_ports()
+        _check_ports(system)
     with reserve.borrowed(reserve.LARGE):  # Caddy creates its socket on the disk
         docker.output(system, "run", "--detach", f"--name={_NEXT}", *_options(system, image))
         has_started = _wait_for_start(system, _NEXT, image) is not None
@@ -270,7 +294,7 @@ def _replace(system: System, image: str) -> None:
         raise AppError("the proxy does not start", output=output)
     if (old := _inspect(system, CONTAINER)) is not None:
         if _runs(old):
-            with handover.queued(system, ports.WEB_PORTS):
+            with handover.queued(system, all_ports(system)):
                 docker.output(system, "kill", "--signal=TERM", CONTAINER)
         docker.output(system, "stop", f"--time={_STOP_SECONDS}", CONTAINER)
         docker.output(system, "rm", CONTAINER)
@@ -290,7 +314,7 @@ def _options(system: System, image: str) -> list[str]:
         f"--volume={DIRECTORY}/config:/config:ro",
         f"--volume={DIRECTORY}/data:/data",
         f"--volume={figure_log.REQUESTS}:{caddy.REQUEST_LOGS}",
-        f"--volume={_HOSTS}:/etc/hosts:ro",
+        f"--volume={hosts.PATH}:/etc/hosts:ro",
         f"--env=ADMIN_SOCKET={_socket(image)}",
         "--env=HOME=/data/.caddy",
         "--env=SSL_CERT_FILE=/config/authorities.crt",
