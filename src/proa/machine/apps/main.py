@@ -43,6 +43,7 @@ from proa.machine.apps.lock import Holder
 from proa.machine.apps.schedule import runner
 from proa.machine.apps.store import App
 from proa.machine.apps.web import certificate_requests, proxy
+from proa.machine.fleet import copies
 from proa.machine.system.machine import System, system_from_environment
 from proa.machine.system.progress import ignore
 from proa.wire import apps
@@ -110,6 +111,7 @@ def main() -> int:
             for app in store.all_apps(system):
                 volumes.adopt(app)
                 drill.clean_up(app)
+            copies.publish(system)  # the volumes of an earlier release are known only now
     except FAILURES as error:
         _log(str(error))
         return 1

@@ -13,8 +13,8 @@ from proa.wire.fleet_map import Copy, FleetMap
 
 
 def publish(system: System) -> None:
-    """Write the entries that no longer match what runs here. Without a fleet, nothing is kept."""
-    if store.own_name(system) != store.WITHOUT_FLEET:
+    """Write the entries that no longer match what runs here. A machine that is alone keeps none."""
+    if store.own_name(system) in store.read(system).machines:
         store.change(system, lambda known: _changes(system, known))
 
 
