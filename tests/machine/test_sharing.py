@@ -1,6 +1,6 @@
 """Applications reach PostgreSQL by name: on one machine, in a fleet, and during outages.
 
-The tests share one fleet, which grows, and continue each other. ``db`` runs on the first machine.
+The tests share one fleet, which grows. ``db`` runs on the first machine, and ``crm`` on the third.
 """
 
 import contextlib
@@ -104,17 +104,41 @@ def writing(lab, machines, app="db"):
     assert query(lab, machines[0], "shop", host, "SELECT count(*) FROM writes") == str(len(lines))
 
 
-def test_a_machine_without_shared_ports_pays_nothing(lab, image):
+@pytest.fixture(scope="module")
+def clients(lab, image):
     for name in ("shop", "blog"):
         write(lab, name, {"main": client(image)})
         lab.type(f"proa deploy {name}/compose.yaml web-1")
+
+
+@pytest.fixture(scope="module")
+def db(lab, image, clients):
+    write(lab, "db", {"main": server(image)}, share={5432: ["shop", "report"]})
+    lab.type("proa deploy db/compose.yaml web-1", "report, which is not deployed yet")
+
+
+@pytest.fixture(scope="module")
+def grown(lab, clients):
+    lab.add("web-2")
+    lab.add("web-3")
+    for name in ("shop", "blog"):
+        lab.type(f"proa deploy {name}/compose.yaml web-1 web-2")
+
+
+@pytest.fixture(scope="module")
+def crm(lab, image, grown):
+    write(lab, "crm", {"main": server(image)}, share={5432: ["shop", "eager"]})
+    lab.type("proa deploy crm/compose.yaml web-3")
+
+
+def test_a_machine_without_shared_ports_pays_nothing(lab, clients):
     rules = lab.on("web-1", "nft list tables; iptables -S DOCKER-USER")
     assert "proa-shares" not in rules
     assert "198.19." not in rules
     assert lab.on("web-1", "systemctl is-active proa-names", check=False).strip() == "inactive"
 
 
-def test_the_dry_run_explains_what_cannot_be_shared(lab, image):
+def test_the_dry_run_explains_what_cannot_be_shared(lab, image, clients):
     for services, share, expected in (
         ({"main": server(image)}, {3306: "shop"}, "the ports are main:5432"),
         ({"a": server(image), "b": server(image)}, {5432: "shop"}, "may mean a or b"),
@@ -124,9 +148,7 @@ def test_the_dry_run_explains_what_cannot_be_shared(lab, image):
         lab.type("proa deploy db/compose.yaml web-1 --dry-run", expected, status=1)
 
 
-def test_a_container_that_runs_already_reaches_a_new_database(lab, image, tmp_path):
-    write(lab, "db", {"main": server(image)}, share={5432: ["shop", "report"]})
-    lab.type("proa deploy db/compose.yaml web-1", "report, which is not deployed yet")
+def test_a_container_that_runs_already_reaches_a_new_database(lab, db, tmp_path):
     assert query(lab, "web-1", "shop") == "42"
     lab.wait_for("proa apps", "shares db.service.internal:5432 with report and shop", 60)
 
@@ -149,14 +171,12 @@ def check_who_reaches_it(lab, image, machine):
     assert "refused" in lab.on(machine, f"(: </dev/tcp/{address}/5432) 2>&1", check=False)
 
 
-def test_nothing_else_reaches_it_on_one_machine(lab, image):
+def test_nothing_else_reaches_it_on_one_machine(lab, image, db):
     check_who_reaches_it(lab, image, "web-1")
     assert ":5432" not in lab.on("web-1", "ss -ltn")
 
 
-def test_the_first_job_on_another_machine_reaches_it(lab, image):
-    lab.add("web-2")
-    lab.add("web-3")
+def test_the_first_job_on_another_machine_reaches_it(lab, image, db, grown):
     job = client(image, "psql -h db.service.internal -c 'CREATE TABLE reports ()'")
     job["environment"] = {**LOGIN, "PGCONNECT_TIMEOUT": "2"}
     needs = {"migrate": {"condition": "service_completed_successfully"}}
@@ -170,19 +190,20 @@ def test_the_first_job_on_another_machine_reaches_it(lab, image):
     lab.laptop.write(f"{FLEET}/report/compose.yaml", yaml.safe_dump(document))
     lab.type("proa deploy report/compose.yaml web-3")
     lab.type("proa apps run report nightly")
-    for name in ("shop", "blog"):
-        lab.type(f"proa deploy {name}/compose.yaml web-1 web-2")
+
+
+def test_nothing_else_reaches_it_in_a_fleet(lab, image, db, grown):
     for name in ("web-1", "web-2"):
         check_who_reaches_it(lab, image, name)
 
 
-def test_data_and_a_shared_port_stay_on_one_machine(lab):
+def test_data_and_a_shared_port_stay_on_one_machine(lab, db, grown):
     for machines in ("web-2", "web-1 web-2"):
         command = f"proa deploy db/compose.yaml {machines} --dry-run"
         lab.type(command, "would write to different copies", status=1)
 
 
-def test_the_cluster_lists_the_name_and_cannot_override_it(lab):
+def test_the_cluster_lists_the_name_and_cannot_override_it(lab, db, grown):
     status = lab.on("web-2", "proactl cluster status", check=False)
     assert "db.service.internal:5432  on web-1, shared with report, shop" in status
     value = shlex.quote(json.dumps({"address": "192.0.2.7", "port": 5432}))
@@ -194,7 +215,7 @@ def test_the_cluster_lists_the_name_and_cannot_override_it(lab):
     assert query(lab, "web-2", "shop") == "42"
 
 
-def test_restarts_of_nftables_and_docker_change_nothing(lab, image):
+def test_restarts_of_nftables_and_docker_change_nothing(lab, image, db, grown):
     for name in ("web-1", "web-2"):
         assert "proa-firewall" in lab.on(name, "nft list tables")
         lab.on(name, "systemctl restart nftables && systemctl restart docker", timeout=120)
@@ -202,7 +223,7 @@ def test_restarts_of_nftables_and_docker_change_nothing(lab, image):
         check_who_reaches_it(lab, image, name)
 
 
-def test_new_connections_wait_while_the_database_is_replaced(lab, image):
+def test_new_connections_wait_while_the_database_is_replaced(lab, image, db, grown):
     share = {"main:5432": "shop, report"}
     write(lab, "db", {"main": server(image, command="postgres -c work_mem=8MB")}, share=share)
     with writing(lab, ["web-1", "web-2"]):
@@ -213,9 +234,7 @@ def test_new_connections_wait_while_the_database_is_replaced(lab, image):
     assert query(lab, "web-2", "shop") == "42"
 
 
-def test_it_works_after_reboots_without_the_first_machine_and_without_a_quorum(lab, image):
-    write(lab, "crm", {"main": server(image)}, share={5432: ["shop", "eager"]})
-    lab.type("proa deploy crm/compose.yaml web-3")
+def test_it_works_after_reboots_without_the_first_machine_and_without_a_quorum(lab, image, crm):
     # It has one attempt, as soon as Docker starts it.
     first = "psql -h crm.service.internal -Atc 'SELECT 42' > /tmp/first 2>&1; exec sleep 1000000"
     write(lab, "eager", {"main": client(image, first, restart="always")})
@@ -239,7 +258,7 @@ def update(lab, version, names):
         up.wait_for_health_check(guest, lab.machines.shells[name], version=version)
 
 
-def test_a_quiet_update_of_both_machines_fails_no_write(lab):
+def test_a_quiet_update_of_both_machines_fails_no_write(lab, crm):
     lab.publish("1.1.0")
     with writing(lab, ["web-2"], "crm"):
         update(lab, "1.1.0", ["web-2", "web-3"])
@@ -247,7 +266,7 @@ def test_a_quiet_update_of_both_machines_fails_no_write(lab):
         assert lab.on(name, "cat /run/proa/started")
 
 
-def test_an_update_is_not_blamed_for_a_database_that_is_down_elsewhere(lab, image):
+def test_an_update_is_not_blamed_for_a_database_that_is_down_elsewhere(lab, image, crm):
     command = "PGCONNECT_TIMEOUT=2 psql -h crm.service.internal -c ''; exec sleep 1000000"
     write(lab, "eager", {"main": client(image, command, restart="always")})
     lab.type("proa deploy eager/compose.yaml web-2")
@@ -259,7 +278,7 @@ def test_an_update_is_not_blamed_for_a_database_that_is_down_elsewhere(lab, imag
     assert "1.2.0 is committed" in journal
 
 
-def test_connections_to_a_dead_machine_end_when_it_leaves_the_map(lab):
+def test_connections_to_a_dead_machine_end_when_it_leaves_the_map(lab, crm):
     lab.type("proa apps restart crm")
     waits = "psql -h crm.service.internal -c 'SELECT pg_sleep(3600)' > /tmp/ended 2>&1"
     inside(lab, "web-1", "shop", waits, "--detach")

@@ -4,7 +4,7 @@ All of it follows from the fleet's map (:mod:`proa.wire.fleet_map`).
 
     store      keep the map on the disk
     exchange   send it to other machines (proa-fleet-map.socket), fetch theirs, and announce
-               changes (proa-fleet-news.socket)
+               changes (proa-fleet-news@.service)
     effects    make the machine match the map (proa-fleet.service); ``trigger`` starts that
     wireguard  the private network's interface, with its ``keys``; ``netlink`` changes its peers
     links      notice machines that are up, but do not answer in the private network
