@@ -96,7 +96,8 @@ class Hold:
 @contextlib.contextmanager
 def held(app: App) -> Iterator[Hold]:
     """Hold the requests during the block. After it, the hold has its :attr:`Hold.delays`."""
-    if destinations.routes(app) and not proxy.knows_peers(app.system):
+    is_served = destinations.routes(app) and proxy.all_ports(app.system)
+    if is_served and not proxy.knows_peers(app.system):
         message = f"cannot hold the requests of {app.name}: the proxy does not know its peers yet"
         raise AppError(message, hint="run the command again in a minute")
     hold = Hold(app)
