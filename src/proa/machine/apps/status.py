@@ -22,7 +22,7 @@ from proa.machine.apps.data import mounts, snapshots
 from proa.machine.apps.early_checks import EarlyChecks
 from proa.machine.apps.schedule import record as schedule
 from proa.machine.apps.store import App, Revision
-from proa.machine.apps.web import certificates
+from proa.machine.apps.web import certificates, moved
 from proa.machine.system.machine import System
 from proa.wire.app_report import AppHealth, PassedDrill
 from proa.wire.fleet_map import Share
@@ -105,6 +105,7 @@ def _view(app: App, change: lock.Holder | None) -> AppView:
     if (left := departure.read(app)) and not change:
         health = AppHealth.MOVED
         problem = f"{left.describe()}; {left.warning() or 'its old data stays here'}"
+        problem = "; ".join(filter(None, (problem, moved.describe(app))))
     elif problem := standby.reason(app):
         health = AppHealth.STARTING if standby.is_brief(app.system) else AppHealth.UNHEALTHY
     elif app.state().trial or (change and current is None):

@@ -7,11 +7,11 @@ import re
 import socket
 from collections.abc import Iterator, Mapping, Sequence
 
-from proa.machine.apps import engine, model, ports
+from proa.machine.apps import engine, model, ports, routes, store
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.ports import Binding
 from proa.machine.apps.store import App, Model, Revision
-from proa.machine.apps.web import proxy
+from proa.machine.apps.web import moved, proxy
 from proa.machine.health import addresses
 from proa.machine.system.machine import System
 
@@ -24,6 +24,8 @@ def check(
 ) -> None:
     """Raise :class:`AppError` if a port is taken, or the machine lacks its address."""
     _check_own_proxy(app, revision, others, images)
+    if routes.web_publishers(revision.model) or ports.own_proxy(revision, images):
+        _check_forwarding(app)
     wanted = ports.bindings(revision)
     if not wanted and not revision.routes:
         return
@@ -43,6 +45,15 @@ def check(
     replaced = [container["Id"] for container in running if container not in foreign]
     used = [*_of_programs(app.system, replaced), *_of_containers(foreign), *_of_apps(others)]
     ports.check(revision, used)
+
+
+def _check_forwarding(app: App) -> None:
+    for other in store.all_apps(app.system):
+        if other != app and moved.forwarded(other):
+            raise AppError(
+                f"ports 80 and 443 belong to Proa's proxy, which still forwards {other.name}",
+                hint=f"if its DNS has changed, run `proa apps remove {other.name} --on MACHINE`",
+            )
 
 
 def _check_own_proxy(

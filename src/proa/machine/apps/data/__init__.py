@@ -14,5 +14,6 @@ has written it. That copy is a *snapshot*.
   gathers its input. ``upgrade`` converts the data for a new major version of PostgreSQL.
 
 ``main`` is the program of proa-apps-hold.service, which runs ``boot`` before Docker starts, of
-proa-apps-start.service, and of proa-apps-data.service, which deletes old snapshots.
+proa-apps-start.service, of proa-apps-web.service, and of proa-apps-data.service, which deletes
+old snapshots.
 """
