@@ -9,6 +9,9 @@ The machines run in systemd-nspawn, at the speed of the host. It needs root.
   default MTU. Both use the kernel's WireGuard if the host has it, and otherwise wireguard-go.
 * memory: the proportional set size of a machine's processes, while its fleet grows from one machine
   to three. Each runs a small application. wireguard-go does not count: real machines lack it.
+* move: PostgreSQL with --gigabytes of data moves between two machines with XFS, while visitors of a
+  shop write, and random rows all over the data change. Before that, `rsync -aHS` copies the same
+  data over the same private network, under the same load, and the destination flushes it.
 """
 
 from __future__ import annotations
@@ -24,12 +27,13 @@ import sys
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from typing import Any
 
 import yaml
 from benchmarks.deploy import row, say
 
 from proa import paths
-from proa.lab.machines import fleet, wireguard
+from proa.lab.machines import fleet, shop, wireguard
 from proa.lab.machines.fleet import LabFleet
 from proa.lab.provider import FLEET
 from proa.lab.services import images, software
@@ -79,27 +83,50 @@ for process in /proc/[0-9]*; do
     sed -n "s/^Pss: *\([0-9]*\) kB/$unit \1/p" $process/smaps_rollup
 done 2>/dev/null; true
 """
+_PSQL = "docker exec db-postgres-1 psql -U ledger"
+# Each row fills a page.
+_FILL = """
+CREATE UNLOGGED TABLE pages (id int PRIMARY KEY, changes int, data text);
+ALTER TABLE pages ALTER data SET STORAGE PLAIN;
+INSERT INTO pages SELECT n, 0, repeat(md5(n::text), 240) FROM generate_series(1, {rows}) n
+"""
+_CHANGE = """
+DO $$ DECLARE chosen int; BEGIN LOOP
+    chosen := random() * {rows};
+    UPDATE pages SET changes = changes + 1 WHERE id = chosen;
+    COMMIT;
+    PERFORM pg_sleep(0.05);
+END LOOP; END $$
+"""
+_RSYNC_SERVER = """
+mkdir /var/copy
+printf '[copy]\\npath=/var/copy\\nread only=no\\nuid=0\\ngid=0\\n' > /run/copy.conf
+systemd-run --unit=lab-rsync rsync --daemon --no-detach --config=/run/copy.conf --address={address}
+sleep 1
+"""
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("measurement", nargs="*", help=f"{', '.join(MEASUREMENTS)} (default: all)")
-    chosen = parser.parse_args().measurement or list(MEASUREMENTS)
+    parser.add_argument("--gigabytes", type=float, default=10, help="to move (default: 10)")
+    args = parser.parse_args()
+    chosen = args.measurement or list(MEASUREMENTS)
     if unknown := set(chosen) - MEASUREMENTS.keys():
         parser.error(f"there is no measurement {min(unknown)!r}")
     print(f"{os.cpu_count()} processors")
     for name in chosen:
-        MEASUREMENTS[name]()
+        MEASUREMENTS[name](args)
         print(f"load average of the host at the end: {os.getloadavg()[0]:.1f}", flush=True)
     return 0
 
 
 @contextlib.contextmanager
-def started(*names: str) -> Iterator[LabFleet]:
+def started(*names: str, **options: Any) -> Iterator[LabFleet]:
     """Yield a new fleet with these machines."""
     with (
         tour.stage(paths.cache_dir(), keep=False) as stage,
-        fleet.running(stage.site, names, say) as lab,
+        fleet.running(stage.site, names, say, **options) as lab,
     ):
         yield lab
 
@@ -109,7 +136,7 @@ def deploy(lab: LabFleet, app: str, document: Mapping[str, object], *names: str)
     lab.type(f"proa deploy {app}/compose.yaml {' '.join(names)}")
 
 
-def network() -> None:
+def network(_: argparse.Namespace) -> None:
     with started("web-1", "web-2") as lab:
         program = images.Image(IPERF, ("iperf3", "--server"), stop_signal="SIGKILL")
         services = {"iperf": {"image": lab.hosting.registry.push(program, "iperf:3")}}
@@ -147,7 +174,7 @@ def megabits(report: str) -> float:
     return float(json.loads(report)["end"]["sum_received"]["bits_per_second"]) / 1e6
 
 
-def memory() -> None:
+def memory(_: argparse.Namespace) -> None:
     with started("web-1") as lab:
         web = {"image": lab.hosting.registry.push(images.HELLO, "hello:1"), "ports": ["8080"]}
         print("\nMB of memory (PSS), with one small application")
@@ -182,7 +209,55 @@ def megabytes_by_unit(lab: LabFleet, name: str) -> Counter[str]:
     return units
 
 
-MEASUREMENTS: Mapping[str, Callable[[], None]] = {"network": network, "memory": memory}
+def move(args: argparse.Namespace) -> None:
+    names = ("web-1", "web-2")
+    disk = int((1.3 * args.gigabytes + 8) * 1e9) >> 20 << 20
+    with started(*names, root_filesystem="xfs", root_size=disk) as lab:
+        shop.deploy(lab, db="web-1", web=names)
+        rows = int(args.gigabytes * 1e9 / 8192)
+        lab.on(
+            "web-1",
+            f"{_PSQL} -c {shlex.quote(_FILL.format(rows=rows))} -c CHECKPOINT",
+            timeout=7200,
+        )
+        changes = shlex.quote(_CHANGE.format(rows=rows))
+        lab.on("web-1", f"sync; {_PSQL.replace('exec', 'exec --detach')} -c {changes}")
+        with shop.visitor(lab, names):
+            copying, catching_up = copy_with_rsync(lab)
+        with shop.visitor(lab, names) as writer:
+            began = time.monotonic()
+            moved = json.loads(lab.type("proa apps move db web-2 --json 2>/dev/null"))
+            seconds = time.monotonic() - began
+        lost = shop.lost(lab, writer, names)
+    print(f"\nmoving {moved['size'] / 1e9:.1f} GB: {writer}; {len(lost)} are lost")
+    print(f"{'rsync':<28}{copying:>7.0f} s, and {catching_up:.0f} s for a second pass")
+    print(f"{'proa apps move':<28}{seconds:>7.0f} s, and {moved['paused']:.1f} s of them stopped")
+    print(f"longest wait of a request: {writer.slowest:.1f} s")
+    print(f"time, Proa / rsync: {seconds / copying:.2f}")
+
+
+def copy_with_rsync(lab: LabFleet) -> tuple[float, float]:
+    """Return the seconds of a first and a second copy of the database's volume."""
+    address = lab.on("web-2", "jq -r '.machines[\"web-2\"].address' /var/lib/proa/fleet-map.json")
+    lab.on("web-2", _RSYNC_SERVER.format(address=address.strip()))
+    volume = "/var/lib/docker/volumes/db_data/_data/"
+    # With the status 24, files have vanished.
+    command = f"rsync -aHS --inplace {volume} rsync://{address.strip()}/copy || [ $? = 24 ]"
+    times = []
+    for _ in range(2):
+        began = time.monotonic()
+        lab.on("web-1", command, timeout=7200)
+        lab.on("web-2", "sync --file-system /var/copy", timeout=7200)
+        times.append(time.monotonic() - began)
+    lab.on("web-2", "systemctl stop lab-rsync; rm -r /var/copy; sync", timeout=600)
+    return times[0], times[1]
+
+
+MEASUREMENTS: Mapping[str, Callable[[argparse.Namespace], None]] = {
+    "network": network,
+    "memory": memory,
+    "move": move,
+}
 
 if __name__ == "__main__":
     try:

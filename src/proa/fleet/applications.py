@@ -88,11 +88,11 @@ def _deploy_in(
     except UserError as error:
         progress.warn(f"warning: the autopilot has no copy of this revision: {error.message}")
     if fleet.first in left or (is_new and fleet.first in members):
-        _tell_watchers(fleet, progress.warn)
+        tell_watchers(fleet, progress.warn)
     return deployed
 
 
-def _tell_watchers(fleet: Fleet, warn: Report) -> None:
+def tell_watchers(fleet: Fleet, warn: Report) -> None:
     """Renew the message about a dead first machine, which names its applications."""
     from proa.fleet import watchers  # it loads the server's libraries
 
@@ -232,7 +232,7 @@ def remove(app: str, addresses: Sequence[Address], listener: Dialog) -> list[Res
         with session.first_machine(fleet) as first:
             first.run(RemoveCopy(app))
     if fleet and fleet.server and fleet.first in {address.name for address in gone}:
-        _tell_watchers(fleet, listener.note)
+        tell_watchers(fleet, listener.note)
     return results
 
 

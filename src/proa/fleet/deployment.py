@@ -9,7 +9,19 @@ from typing import Protocol
 
 from proa.deploy import tasks
 from proa.deploy.deployment import Deployed, DeployOptions
-from proa.fleet import access, applications, apply, copies, desired, packed, plan, session, watchers
+from proa.fleet import (
+    access,
+    applications,
+    apply,
+    copies,
+    desired,
+    maps,
+    moving,
+    packed,
+    plan,
+    session,
+    watchers,
+)
 from proa.fleet.apply import Applier, ChangeState, SentChange
 from proa.fleet.directory import Fleet
 from proa.fleet.first_machine import environment, inputs, signing
@@ -79,6 +91,8 @@ def run(
             machines.ask(fleet.in_order())
         if first := machines.states.get(fleet.first):
             signing.catch_up(fleet, first)
+        known = maps.merged(machines.states.values())
+        moving.follow(fleet, known, progress.warn, dry_run=options.dry_run)
 
         def make_plan(warn: Report) -> tuple[Plan, Applier]:
             apps = {name: _read_app(fleet, name, options, work, warn) for name in fleet.apps}

@@ -8,7 +8,7 @@ import io
 import shlex
 import subprocess
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from typing import IO, Any, cast
@@ -185,12 +185,18 @@ class Machine:
         return self._task_program[0] != tasks.PROGRAM
 
     def perform(
-        self, task: Task, progress: Report, note: Report, archive: Path | None = None
+        self,
+        task: Task,
+        progress: Report,
+        note: Report,
+        archive: Path | None = None,
+        *,
+        on_stage: Callable[[apps.Stage], None] | None = None,
     ) -> Outcome:
         """Let the machine do a task. Once it has begun and has the files, it goes on by itself."""
         task = replace(task, can_resend=True)
         while True:
-            events = apps.Events(progress, note)
+            events = apps.Events(progress, note, on_stage)
             try:
                 outcome = self._attempt(task, events, archive)
             except Lost as error:

@@ -29,11 +29,14 @@ _AGE = re.compile(r"([0-9]{1,6})([smhd])")
 _FROM = "restic's URL of the backups (default: the last one used)"
 
 
-def add(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
-    """Add the actions to a command, and return their parsers by name."""
+def add(parser: argparse.ArgumentParser, **own: str) -> dict[str, argparse.ArgumentParser]:
+    """Add the actions to a command, and return their parsers by name.
+
+    ``own`` has the summaries of further actions that only this command has.
+    """
     subparsers = parser.add_subparsers(dest="action", metavar="ACTION")
     actions = {}
-    for name, summary in _SUMMARIES.items():
+    for name, summary in (_SUMMARIES | own).items():
         actions[name] = subparsers.add_parser(name, help=summary, description=summary)
         if name != "list":
             actions[name].add_argument("app", metavar="APP")

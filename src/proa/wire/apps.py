@@ -66,11 +66,14 @@ class Action(StrEnum):
     UPDATE = "update"  # deploy the newest images of its tags
     RUN = "run"  # run a scheduled job now
     SCHEDULE = "schedule"  # record which machine runs the scheduled jobs
+    MOVE = "move"  # give the application to `peer`
+    RECEIVE = "receive"  # take it from `peer`
 
 
+MOVES = (Action.MOVE, Action.RECEIVE)
 OPERATIONS = (Action.RESTART, Action.RUN, Action.SCHEDULE)
 CHANGE_NOTHING = (Action.INSPECT, Action.PLAN, Action.OPEN_BACKUPS, Action.LIST_BACKUPS)
-CANCELLABLE = (Action.PLAN, Action.DEPLOY, Action.SECRETS, Action.ROLLBACK, Action.UPDATE)
+CANCELLABLE = (Action.PLAN, Action.DEPLOY, Action.SECRETS, Action.ROLLBACK, Action.UPDATE, *MOVES)
 
 
 class Stage(StrEnum):
@@ -81,6 +84,8 @@ class Stage(StrEnum):
     QUEUED = "queued"  # it waits, and would run later
     READY = "ready"  # its wait is over, and the client must send it again
     BEGUN = "begun"
+    COPIED = "copied"  # a move waits until the client holds the requests
+    SWITCHED = "switched"  # the client can release them
 
 
 class Risk(StrEnum):
@@ -230,6 +235,12 @@ class Task:
     """Those to restart or to update, by default all; or the job to run."""
     assignment: Assignment | None = None
     """For :attr:`Action.SCHEDULE`. Without it, the machine only answers with its own."""
+    peer: str = ""
+    """The other machine of a move."""
+    token: str = field(default="", repr=False)
+    """The secret by which the destination of a move recognises its source."""
+    is_dry_run: bool = False
+    """Whether a move is only checked."""
     can_resend: bool = False
     """Whether the client understands :attr:`Stage.READY`."""
 
@@ -297,6 +308,10 @@ class Outcome:
     """The scheduled jobs, or the one that has run."""
     assignment: Assignment | None = None
     """Which machine runs them, as far as this one knows."""
+    size: int = 0
+    """For a move: the bytes of its data."""
+    paused: float = 0
+    """For a move: the seconds for which the application was stopped."""
 
     @property
     def is_good(self) -> bool:
@@ -402,7 +417,13 @@ def cancel_summary(outcome: Outcome) -> str:
 class Events:
     """Passes on the events of a task, and knows its ``stage``."""
 
-    def __init__(self, progress: Callable[[str], None], note: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        progress: Callable[[str], None],
+        note: Callable[[str], None],
+        on_stage: Callable[[Stage], None] | None = None,
+    ) -> None:
+        self._on_stage = on_stage
         self._progress = progress
         self._note = note
         self.stage = Stage.SENT
@@ -418,6 +439,8 @@ class Events:
                 return _load_outcome(event["outcome"])
             if event.get("stage") in list(Stage):
                 self.stage = Stage(event["stage"])
+                if self._on_stage:
+                    self._on_stage(self.stage)
             if "note" in event:
                 self._note(printable(event["note"]))
             if "progress" in event:
@@ -430,8 +453,11 @@ def fate(task: Task, stage: Stage, command: str) -> str:
     result = f"`{command} apps` shows the result"
     if stage in (Stage.WAITING, Stage.READY):
         return "the task had not begun, and is dropped; it will not run later"
-    if task.action in CHANGE_NOTHING:
+    if task.action in CHANGE_NOTHING or task.is_dry_run:
         return "this task changes no application"
+    if task.action in MOVES:
+        end = "undo" if stage in (Stage.SENT, Stage.BEGUN) else "finish or undo"
+        return f"the machines {end} the move by themselves; {result}; you can repeat the command"
     if stage is Stage.QUEUED:
         return f"the machine still undoes the revision when its turn comes; {result}"
     start = "the task may still run, and then" if stage is Stage.SENT else "the task has begun, and"

@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 
-from proa.cli.applications import app_backups
+from proa.cli.applications import app_backups, app_move
 from proa.cli.common import app_output, machine_options, options, progress
 from proa.deploy import queries, reachability, rolling, schedules, tasks
 from proa.fleet import applications, directory, inventory, maps
@@ -45,6 +45,7 @@ examples:
   proa apps backup shop                    make a backup now, and list the backups
   proa apps drill shop                     restore the newest backup into a copy, and check it
   proa apps restore shop --on web-3        bring it back with its data, also to an empty machine
+  proa apps move shop web-2                move it with its data, while requests wait
   proa apps remove shop                    stop it; its volumes stay
 """
 
@@ -60,7 +61,9 @@ EXITS = {
 
 def arguments(parser: argparse.ArgumentParser) -> None:
     _add_shared(parser, inherited=False)
-    for action in app_actions.add(parser).values():
+    actions = app_actions.add(parser, move=app_move.SUMMARY)
+    app_move.arguments(actions.pop("move"))
+    for action in actions.values():
         _add_shared(action, inherited=True)
 
 
@@ -80,6 +83,8 @@ def _add_shared(parser: argparse.ArgumentParser, *, inherited: bool) -> None:
 def run(args: argparse.Namespace) -> int:
     if args.json and args.action in app_actions.WITHOUT_JSON:
         args.parser.error(f"{args.action} has no --json")
+    if args.action == "move":
+        return app_move.run(args)
     app = check_name(args.app) if "app" in args else ""
     request = machine_options.request(args, args.on)
     if (

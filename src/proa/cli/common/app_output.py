@@ -51,7 +51,7 @@ class Printer:
         self._width = max(map(len, machines))
         self._as_json = as_json
         self.can_ask = not as_json and sys.stdin.isatty()
-        self._notes: list[str] = []
+        self.notes: list[str] = []
         self._exposure: list[str] = []
         self._step: progress.Step | None = None
 
@@ -62,8 +62,8 @@ class Printer:
         self._step = None
 
     def note(self, text: str) -> None:
-        if text not in self._notes:  # each machine has the same
-            self._notes.append(text)
+        if text not in self.notes:  # each machine has the same
+            self.notes.append(text)
             show = self._step.report if self._step else progress.warn
             show(f"warning: {text}")
 
@@ -160,7 +160,7 @@ class Printer:
             "name": results[0].outcome.name,
             "ok": exit_status(results) == 0,
             "machines": machines,
-            "warnings": self._notes,
+            "warnings": self.notes,
         }
 
 

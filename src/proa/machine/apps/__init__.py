@@ -37,6 +37,7 @@ once it has its files, and an automatic update begins at the switch.
     incidents       the record of outages, restarts and kills
     web             the proxy and its certificates (proa-certificates.service)
     data            snapshots, the rollback of data, and risky deployments
+    move            the move to another machine of the fleet (proa-apps-move.service)
     backup          backups, restores and drills
 """
 

@@ -50,11 +50,11 @@ class Client:
 
     def begin(self) -> None:
         """End the wait, or raise :class:`AppError` if the task must not run."""
-        self._check_connection()
+        self.check_connection()
         if self._stage is Stage.WAITING and self._can_resend:
-            self._enter(Stage.READY)
+            self.enter(Stage.READY)
             raise AppError("the task has waited, and must be sent again")
-        self._enter(Stage.BEGUN)
+        self.enter(Stage.BEGUN)
 
     def finish(self, outcome: Outcome) -> None:
         self._send({"outcome": asdict(outcome)})
@@ -65,18 +65,19 @@ class Client:
             self._send({})
 
     def _waiting(self, text: str) -> None:
-        self._check_connection()
-        self._enter(Stage.QUEUED if self._is_kept else Stage.WAITING)
+        self.check_connection()
+        self.enter(Stage.QUEUED if self._is_kept else Stage.WAITING)
         self._progress(text)
         self.send_heartbeat()
 
-    def _check_connection(self) -> None:
+    def check_connection(self) -> None:
+        """Raise :class:`AppError` if the client has gone."""
         closed = select.poll()
         closed.register(self._sink, 0)  # errors and hangups are always reported
         if closed.poll(0) and not self._is_kept:
             raise AppError("the task is dropped, because its client has gone")
 
-    def _enter(self, stage: Stage) -> None:
+    def enter(self, stage: Stage) -> None:
         if stage is not self._stage:
             self._stage = stage
             self._send({"stage": stage})

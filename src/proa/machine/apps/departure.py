@@ -8,13 +8,14 @@ even a release that knows no map. A machine that cannot get the map has only ``s
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from dataclasses import asdict, dataclass
 
 from proa.machine.apps.errors import AppError
 from proa.machine.apps.store import App
 from proa.machine.fleet import MAP
 from proa.machine.system import disk
-from proa.wire.apps import known_fields
+from proa.wire.apps import Risk, known_fields
 
 _FILE = "departure.json"
 
@@ -78,6 +79,29 @@ def check(app: App) -> None:
     if (left := read(app)) is not None:
         hint = f"add --on {left.to}" if left.to else "install it again with `proa install`"
         raise AppError(f"{app.name} does not run on this machine: {left.describe()}", hint=hint)
+
+
+def check_return(app: App, allowed: Collection[str]) -> None:
+    """Reject a deployment that would start a second copy with outdated data, or with none."""
+    if by_map(app) is None:
+        return
+    from proa.machine.fleet import store as map_store
+    from proa.wire import app_moves
+
+    known = map_store.read(app.system)
+    own = map_store.own_name(app.system)
+    now = app_moves.successor(known, app.name, own)
+    if now != own and known.apps[app.name][now].has_data and Risk.SECOND_DATABASE not in allowed:
+        raise AppError(
+            f"{app.name} has moved to {now} with its data",
+            hint=f"deploy to {now}, or bring it back with `proa apps move {app.name} {own}`;"
+            f" for a second copy, add --allow {Risk.SECOND_DATABASE}",
+        )
+
+
+def since(app: App) -> float:
+    """Return when a copy was retired, in seconds since 1970."""
+    return (app.directory / _FILE).stat().st_mtime
 
 
 def save(app: App, left: Departure) -> None:

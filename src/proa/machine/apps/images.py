@@ -95,7 +95,7 @@ def pin_newest(app: App, service: Model, reporter: Reporter) -> Pin:
         raise AppError(message, hint="remove `pull_policy`, or run `sudo docker load` there")
     if digest := _digest(name, local):
         return Pin(name, f"{name.partition('@')[0]}@{digest}", local["Id"])
-    return _keep(app, name, local["Id"])
+    return keep(app, name, local["Id"])
 
 
 def pull_tag(system: System, name: str, platform: str) -> Pin:
@@ -235,7 +235,7 @@ def _build_one(app: App, name: str, service: Model, builds: Model) -> Pin:
         raise AppError(f"cannot build {name}: out of memory", hint=hint, output=result.output)
     if image is None:
         raise AppError(f"cannot build {name}", output=result.output)
-    return _keep(app, "", image["Id"])
+    return keep(app, "", image["Id"])
 
 
 def _lend_name(system: System, name: str, pin: Pin) -> None:
@@ -264,7 +264,7 @@ def _returning_names(system: System) -> Iterator[None]:
         give_back()
 
 
-def _keep(app: App, name: str, image_id: str) -> Pin:
+def keep(app: App, name: str, image_id: str) -> Pin:
     """Give an image without a digest a name that never moves."""
     reference = f"{_repository(app)}:{image_id.removeprefix('sha256:')[:12]}"
     docker.output(app.system, "tag", image_id, reference)

@@ -32,6 +32,7 @@ class Kind(StrEnum):
     OUT_OF_MEMORY = "out-of-memory"
     RESTARTED = "restarted"  # by the owner
     ROLLED_BACK = "rolled-back"
+    MOVED = "moved"  # to this machine
 
 
 @dataclass(frozen=True)

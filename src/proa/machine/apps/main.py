@@ -40,6 +40,7 @@ from proa.machine.apps.client import Client
 from proa.machine.apps.data import boot, snapshots, volumes
 from proa.machine.apps.errors import FAILURES, AppError, Reporter
 from proa.machine.apps.lock import Holder
+from proa.machine.apps.move import tasks as moves
 from proa.machine.apps.schedule import runner
 from proa.machine.apps.store import App
 from proa.machine.apps.web import certificate_requests, proxy
@@ -58,11 +59,11 @@ _WITHOUT_LOCK = (
     *_ABOUT_JOBS,
 )
 """A slow repository or job must block nothing else. A backup locks only for its snapshot."""
-_MAY_BE_FIRST = (Action.PLAN, Action.DEPLOY, Action.RESTORE)
+_MAY_BE_FIRST = (Action.PLAN, Action.DEPLOY, Action.RESTORE, Action.RECEIVE)
 """The actions that need Docker on a machine that has no containers yet."""
 _NEED_THE_COPY = (
     *(Action.UNDO, Action.ROLLBACK, Action.ROLLBACK_WITH_DATA, Action.UPDATE, Action.RESTART),
-    *(Action.CERTIFY, Action.BACKUP, Action.DRILL, Action.RUN),
+    *(Action.CERTIFY, Action.BACKUP, Action.DRILL, Action.RUN, Action.MOVE),
 )
 """The actions that are rejected if the application has left this machine."""
 _TITLES = {
@@ -74,6 +75,7 @@ _TITLES = {
     Action.UNDO: "rollback",
     Action.ROLLBACK_WITH_DATA: "data rollback",
     Action.REMOVE: "removal",
+    Action.RECEIVE: "move",
 }
 _TRY_AGAIN = 75
 """Exit status of ``declared`` during an outage. systemd then starts it again."""
@@ -105,6 +107,7 @@ def main() -> int:
         boot.wait_for_mounts(system)
         boot.wait_for_other_machines(system)
         with lock.exclusive(system, Holder(title=lock.RECOVERY), quiet):
+            moves.recover(system, reporter)
             trial.complete(system, reporter)
             trial.recover(system, reporter)
             proxy.sync(system)
@@ -181,6 +184,7 @@ def _holder(task: Task) -> Holder:
         app=task.name,
         user=task.user,
         is_change=task.action not in apps.CHANGE_NOTHING,
+        is_move=task.action in apps.MOVES,
     )
 
 
@@ -189,10 +193,19 @@ def _perform_with_lock(app: App, task: Task, client: Client) -> Outcome:
         engine.start_docker(app.system, client.reporter)
     if task.action is Action.RESTART and task.confirmed:
         standby.end(app.system, [app.name])
+    moves.recover(app.system, client.reporter)
     trial.recover(app.system, client.reporter)
+    if task.action is Action.REMOVE and moves.give_up(app, client.reporter):
+        return Outcome(name=app.name)
+    if task.action not in (Action.INSPECT, Action.RECEIVE):
+        moves.check_settled(app)
     with contextlib.ExitStack() as stack:
         if task.action in apps.CANCELLABLE:
             stack.enter_context(cancellation.allowed(app.system, _holder(task)))
+        if task.action is Action.MOVE:
+            return moves.leave(app, task, client)
+        if task.action is Action.RECEIVE:
+            return moves.arrive(app, task, client)
         return _perform(app, task, client.stream, client.reporter)
 
 

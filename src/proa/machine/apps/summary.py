@@ -22,6 +22,7 @@ from proa.machine.apps import (
 )
 from proa.machine.apps.backup import record
 from proa.machine.apps.data import data_paths, mounts
+from proa.machine.apps.move import record as moves
 from proa.machine.apps.schedule import record as schedule
 from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import certificates, liveness
@@ -66,6 +67,8 @@ def _summarize(
     app: App, now: Condition, problems: Collection[str], is_proxy_silent: Callable[[], bool]
 ) -> ReportedApp | None:
     """Return None for an application that was removed."""
+    if moves.awaited_source(app):
+        return ReportedApp(name=app.name, health=AppHealth.CHANGING)
     if left := departure.read(app):
         warnings = (AppWarning(WarningKind.RAN_TWICE, left.warning()),) * left.has_later_writes
         return ReportedApp(

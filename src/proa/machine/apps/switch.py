@@ -88,6 +88,7 @@ class Switch:
         self._examinations: dict[str, examination.Examination] = {}
         self._open_ports: set[tuple[str, int]] = set()
         """The containers with their shared ports that have accepted a connection."""
+        self._gives_up: Callable[[], bool] = lambda: False
         self._held: dict[Route, str] | None = None
         """While requests wait: where they went before."""
 
@@ -118,6 +119,21 @@ class Switch:
         self._wait(self._started)
         if paused:
             self._resume_workers(paused)
+
+    def create(self) -> None:
+        """Create the containers of the services with their addresses. Nothing starts."""
+        self._layout = network.prepare(self._app, self._revision)
+        if names := sorted(self._definitions.keys() - self._jobs):
+            self._up(names, self._addresses(names, keep=True), "--no-start")
+
+    def rehearse(self, *, without: Collection[str], unless: Callable[[], bool]) -> None:
+        """Start services until they are ready, or ``unless`` is true. They get no requests."""
+        self._gives_up = unless
+        self._layout = network.prepare(self._app, self._revision)
+        for stage in model.stages(self._revision.model):
+            if not unless():
+                self._start_missing(set(stage) - self._jobs - set(without))
+        self._wait(self._started, with_requests=True)
 
     def open(self) -> None:
         """Send requests to the containers of this revision."""
@@ -464,7 +480,7 @@ class Switch:
     ) -> None:
         """Wait until these services are ready, and have run for ``age`` seconds."""
         began = self._system.monotonic()
-        while not unless():
+        while not (unless() or self._gives_up()):
             cancellation.check(self._system)
             problems = self._problems(names, with_requests=with_requests)
             for container, problem in problems:

@@ -86,6 +86,7 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
 
     It pulls only images that decide about data, and those that a registry does not confirm.
     """
+    departure.check_return(app, task.allowed)
     volumes.adopt(app)
     project = next_revision.read_project(app, task, unpacked, reporter)
     if task.architectures:
@@ -129,7 +130,7 @@ def plan(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
         databases=risk_check.databases(app, revision, image_info),
         unchecked=tuple(unchecked),
     )
-    return _completed(app, outcome, revision)
+    return completed(app, outcome, revision)
 
 
 def _decides_about_data(app: App, current: Revision, name: str) -> bool:
@@ -151,6 +152,7 @@ def deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
 def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
     if task.declaration:  # only a command brings an application back
         departure.check(app)
+    departure.check_return(app, task.allowed)
     volumes.adopt(app)
     with ThreadPoolExecutor(1) as pool:
         before = pool.submit(_condition_before, app)
@@ -201,7 +203,7 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
         skip_backup=task.skip_backup,
     )
     outcome = _with_problem(app, outcome)
-    return _completed(app, replace(outcome, changes=revision.changes), revision)
+    return completed(app, replace(outcome, changes=revision.changes), revision)
 
 
 def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> Outcome:
@@ -278,9 +280,7 @@ def rollback(app: App, number: int, reporter: Reporter) -> Outcome:
     before = _condition_before(app)
     outcome = trial.attempt(app, revision, image_info, before, reporter, with_jobs=False)
     outcome = _with_problem(app, outcome)
-    return _completed(
-        app, replace(outcome, changes=validation.changes(revision, current)), revision
-    )
+    return completed(app, replace(outcome, changes=validation.changes(revision, current)), revision)
 
 
 def good_revision(app: App, number: int) -> Revision:
@@ -417,10 +417,10 @@ def _confirm(
         app.change_state(trial=0)
     volumes.adopt(app)
     requests.write_guard(app, current)
-    return _completed(app, _with_problem(app, outcome), current)
+    return completed(app, _with_problem(app, outcome), current)
 
 
-def _completed(app: App, outcome: Outcome, revision: Revision) -> Outcome:
+def completed(app: App, outcome: Outcome, revision: Revision) -> Outcome:
     """Add what the workstation and the next machines need."""
     return replace(
         outcome,

@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import replace
 
 from proa.machine.apps.data import data_paths
+from proa.machine.apps.move import record as moves
 from proa.machine.apps.store import App, all_apps
 from proa.machine.fleet import store
 from proa.machine.system.machine import System
@@ -28,6 +29,7 @@ def _changes(system: System, known: FleetMap) -> FleetMap:
     own = store.own_name(system)
     names = {app.name for app in all_apps(system)}
     names |= {name for name, copies in known.apps.items() if own in copies}
+    names -= {app.name for app in moves.moving(system)}  # their entries decide the moves
     entries = {name: next_entry(known, name, own, _describe(App(system, name))) for name in names}
     return FleetMap(apps={name: {own: entry} for name, entry in entries.items() if entry})
 

@@ -10,6 +10,7 @@ import sys
 from collections.abc import Callable
 
 from proa.machine.apps import retirement
+from proa.machine.apps.move import record as moves
 from proa.machine.apps.web import destinations
 from proa.machine.fleet import APPLIED, copies, exchange, sharing, store, wireguard
 from proa.machine.system import file_locks
@@ -23,6 +24,7 @@ _EFFECTS: tuple[Callable[[System], None], ...] = (
     exchange.listen,
     sharing.apply,
     destinations.follow_map,
+    moves.follow_map,
     retirement.follow_map,
 )
 """Each reads the map by itself. If one fails, the others still run."""

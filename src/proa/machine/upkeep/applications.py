@@ -10,7 +10,7 @@ from proa.machine.system.machine import System
 from proa.machine.upkeep import background
 
 # The conditions in these units decide whether they have anything to do.
-_UNITS = ("proa-apps-data.service", "proa-certificates.service")
+_UNITS = ("proa-apps-data.service", "proa-certificates.service", "proa-apps-move.service")
 
 
 def run(system: System) -> None:

@@ -120,7 +120,8 @@ def newest(stored: Sequence[Stored], machine_id: str, hostname: str) -> Stored:
         raise AppError("the repository has no backup of this application", hint="check its name")
     if machine_id in last:
         return last[machine_id]
-    first = {snapshot.machine_id: snapshot for snapshot in reversed(choosable)}
+    # A machine to which the application has returned has a first backup for each predecessor.
+    first = {(entry.machine_id, entry.tags.get("replaces")): entry for entry in reversed(choosable)}
     # A machine that still made backups after its data was restored elsewhere was only copied.
     candidates = [
         snapshot

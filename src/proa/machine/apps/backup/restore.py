@@ -332,7 +332,7 @@ def _restore_data(app: App, plan: Restoring, reporter: Reporter) -> None:
     # Docker checks the paths of mounts when it creates containers, which then get their volumes.
     paths = [data_path for data_path in content.places if data_path.kind in (Kind.DATA, Kind.PATH)]
     targets = _restore_paths(repository, plan.snapshot, revision, paths, reporter)
-    revision = _create_containers(app, revision, content)
+    revision = create_containers(app, revision, content.places)
     app.save(revision)
     others = [data_path for data_path in content.places if data_path not in paths]
     targets |= _restore_paths(repository, plan.snapshot, revision, others, reporter)
@@ -355,7 +355,7 @@ def _restore_data(app: App, plan: Restoring, reporter: Reporter) -> None:
     record.change(app, restoring=None)
 
 
-def _create_containers(app: App, revision: Revision, content: Manifest) -> Revision:
+def create_containers(app: App, revision: Revision, places: Sequence[DataPath]) -> Revision:
     """Create the volumes, and the containers whose images exist. Nothing starts.
 
     Return the revision with its unnamed volumes.
@@ -366,7 +366,7 @@ def _create_containers(app: App, revision: Revision, content: Manifest) -> Revis
     unnamed = {name: dict(mounted) for name, mounted in revision.volumes.items()}
     declared = revision.model.get("volumes", {})
     keys = {volume["name"]: key for key, volume in declared.items() if not volume.get("external")}
-    for data_path in content.places:
+    for data_path in places:
         container, _, target = data_path.name.partition(":")
         service = container.removesuffix("-1")
         if data_path.kind == Kind.VOLUME and not volumes.exists(app, data_path.name):

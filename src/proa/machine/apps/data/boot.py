@@ -80,7 +80,12 @@ def _has_outlived_docker(system: System, container: Model) -> bool:
 
 
 def must_not_run(app: App) -> bool:
-    """Return whether an application has left this machine, or may have."""
+    """Return whether an application has left this machine, may have, or has not arrived yet."""
+    if app.system.path(NETDEV).exists():
+        from proa.machine.apps.move import record as moves  # most machines are alone
+
+        if moves.awaited_source(app):
+            return True
     return departure.read(app) is not None or bool(standby.reason(app))
 
 

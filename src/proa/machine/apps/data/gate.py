@@ -88,19 +88,27 @@ def ruleset(app: str, others: Collection[str], *, is_closed: bool, is_counting: 
     inbound = _COUNT_INBOUND
     if is_closed:
         inbound = _HOLD_ALL if is_counting else _HOLD_NEW
+    return _render(_table(app), others, inbound, _COUNT_OUTBOUND if is_counting else "")
+
+
+def _render(table: str, others: Collection[str], inbound: str, outbound: str) -> str:
     names = ", ".join(json.dumps(name) for name in sorted(others))
     return _TABLE.format(
-        table=_table(app),
+        table=table,
         others=f"elements = {{ {names} }};" if names else "",
         mark=OWN_MARK,
         inbound=inbound,
-        outbound=_COUNT_OUTBOUND if is_counting else "",
+        outbound=outbound,
     )
 
 
 def load(app: App, *, is_closed: bool, is_counting: bool) -> None:
     """Create or replace the gate. Before it counts, a closed one lets requests finish."""
     rules = ruleset(app.name, _other_bridges(app), is_closed=is_closed, is_counting=is_counting)
+    _load(app, rules)
+
+
+def _load(app: App, rules: str) -> None:
     file = app.system.run_dir / "apps-gate.nft"
     file.write_text(rules)
     app.system.output("nft", "--file", str(file))
@@ -114,6 +122,27 @@ def has_counted(app: App) -> bool:
 
 def remove(app: App) -> None:
     app.system.run(["nft", "delete", "table", "inet", _table(app.name)], 60)
+
+
+def seal(app: App) -> None:
+    """Let nothing in or out but DNS and Proa's own requests, until :func:`unseal`."""
+    data = "meta l4proto { tcp, udp }"
+    _load(app, _render(_seal(app), _other_bridges(app), f"{data} drop", f"{data} {_COUNT}"))
+
+
+def has_held_back(app: App) -> bool:
+    """Return whether a sealed application has tried to reach the outside."""
+    return "packets 0 " not in app.system.output(
+        "nft", "list", "counter", "inet", _seal(app), "crossed"
+    )
+
+
+def unseal(app: App) -> None:
+    app.system.run(["nft", "delete", "table", "inet", _seal(app)], 60)
+
+
+def _seal(app: App) -> str:
+    return f"proa-seal-{app.name}"
 
 
 def _table(app: str) -> str:

@@ -251,8 +251,8 @@ def clone(old: int, new: int) -> bool:
 
 def _copy_attributes(old: int, new: int, status: os.stat_result) -> None:
     os.fchown(new, status.st_uid, status.st_gid)  # first, because it clears setuid bits
-    names = _attribute_names(old)
-    for name in _attribute_names(new) - names:  # such as an inherited ACL
+    names = attribute_names(old)
+    for name in attribute_names(new) - names:  # such as an inherited ACL
         os.removexattr(new, name)
     for name in names:
         try:
@@ -264,7 +264,7 @@ def _copy_attributes(old: int, new: int, status: os.stat_result) -> None:
     os.utime(new, ns=(status.st_atime_ns, status.st_mtime_ns))
 
 
-def _attribute_names(file: int) -> set[str]:
+def attribute_names(file: int) -> set[str]:
     try:
         # XFS shows each ACL a second time under this name.
         return {name for name in os.listxattr(file) if not name.startswith("trusted.SGI_ACL")}

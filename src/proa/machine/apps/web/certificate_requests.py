@@ -72,9 +72,13 @@ def copies(app: App) -> dict[str, str]:
     return {str(file.relative_to(directory)): file.read_text() for file in files}
 
 
-def receive(app: App, revision: Revision, files: Mapping[str, str]) -> bool:
+def receive(
+    app: App, revision: Revision, files: Mapping[str, str], *, replaces: bool = False
+) -> bool:
     """Keep the result of :func:`copies` for the names that lack one. Return whether any did."""
-    names = set(certificates.public_names(revision)) & set(certificates.missing(app, revision))
+    names = set(certificates.public_names(revision))
+    if not replaces:
+        names &= set(certificates.missing(app, revision))
     paths = [path for path in files if (copy := _COPY.fullmatch(path)) and copy["name"] in names]
     for path in sorted(paths, key=lambda path: path.endswith(".crt")):  # that one completes it
         app.system.path(proxy.DIRECTORY).mkdir(mode=0o700, exist_ok=True)

@@ -82,7 +82,7 @@ def entries(app: App, served: Iterable[Route], known: Mapping[str, str]) -> dict
     system = app.system
     answers = json.loads(disk.read(answers_file(app)) or "{}")
     chosen = decide(map_store.read(system), map_store.own_name(system), app.name, answers)
-    if _is_held(app):
+    if is_held(app):
         chosen = Destinations()
     # Another container may get the address of one that is gone.
     is_gone = moved.forwarded(app) and not (app.state().current or app.state().trial)
@@ -127,7 +127,7 @@ def hold_file(app: App) -> Path:
     return app.system.run_dir / f"app-{app.name}.hold.lock"
 
 
-def _is_held(app: App) -> bool:
+def is_held(app: App) -> bool:
     try:
         with file_locks.acquire(hold_file(app), timeout=0):
             return False
