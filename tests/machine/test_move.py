@@ -74,7 +74,6 @@ def test_a_move_that_cannot_work_changes_nothing(lab):
         lab.type("proa apps move db web-2", "does not answer in the private network", status=1)
     finally:
         lab.heal()
-    lab.type("proa apps remove shop && proa apps remove db")
 
 
 @pytest.fixture(scope="module")
@@ -84,6 +83,7 @@ def repository(stage):
 
 
 def test_everything_of_an_application_moves_along(lab, repository):
+    lab.type("proa apps remove shop", status=None)  # it has the domain
     image = lab.hosting.registry.push(ledger.LEDGER, "ledger:1")
     shared = {"environment": {"STORE": "sqlite-wal"}, "volumes": ["./data:/data"]}
     mounts = [

@@ -34,6 +34,14 @@ def read(system: System) -> FleetMap:
         raise UserError(f"{MAP} is damaged: {error}", hint=hint) from None
 
 
+def read_durable(system: System) -> FleetMap:
+    """Return the map for others, who must not learn what a power cut could still undo."""
+    known = read(system)
+    if system.path(MAP).exists():
+        system.files.fsync_dir(system.path(MAP).parent)
+    return known
+
+
 def change(system: System, newer: Callable[[FleetMap], FleetMap]) -> bool:
     """Merge what ``newer`` makes of the map into it, and return whether that has changed it."""
     with file_locks.acquire(system.run_dir / "fleet-map.lock"):

@@ -19,7 +19,7 @@ _AT_ONCE = 32
 def read(system: System) -> NetworkState:
     """Return the machine's part in the private network."""
     return NetworkState(
-        fleet_map=store.read(system),
+        fleet_map=store.read_durable(system),
         public_key=keys.public_key(system),
         addresses=tuple(_addresses(system)),
     )
@@ -59,7 +59,7 @@ def merge(system: System, task: MergeMap) -> str:
     if has_changed or task.repairs:
         wireguard.apply(system)  # this also works in a release that has no other effects
         trigger.apply(system)
-    return json.dumps(asdict(store.read(system)))
+    return json.dumps(asdict(store.read_durable(system)))
 
 
 def check_peers(system: System, task: CheckPeers) -> str:

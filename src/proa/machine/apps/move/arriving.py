@@ -76,6 +76,11 @@ class Destination(Side):
             Step.FORGET: self.forget,
         }
 
+    def check(self) -> None:
+        super().check()
+        if not self.is_connected:  # from then on, the source decides
+            self.check_client()
+
     def _accept(self) -> None:
         app = self.app
         self._outdated = offer.check(app, self.offered)
