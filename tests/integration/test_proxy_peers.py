@@ -38,7 +38,7 @@ def moved_to(number):
 def started(site, tmp_path_factory):
     program = software.ensure(site.cache, software.CADDY, print).command("caddy")
     with contextlib.ExitStack() as stack:
-        yield lab.Proxies(stack, tmp_path_factory.mktemp("fleet"), program)
+        yield lab.Proxies(stack, tmp_path_factory.mktemp("p"), program)
 
 
 @pytest.fixture
@@ -205,6 +205,22 @@ def test_a_hold_waits_for_requests_in_progress_and_counts_those_that_fail(fleet)
         return hold.delays
 
     assert one.call(hold_requests).sentence.startswith("1 of 2 requests failed; the slowest")
+
+
+def test_a_reload_waits_for_a_hold_because_it_would_fail_the_requests(fleet):
+    one = fleet.machines[0]
+    fleet.tell(DATA)
+
+    def hold_requests():
+        with holds.held(one.app):
+            time.sleep(2.5)
+
+    with lab.load(fleet, one, keeps_connections=False) as results:
+        hold = one.submit(hold_requests)
+        time.sleep(0.5)
+        one.call(one.reload)
+        hold.result()
+    assert set(results) == {"web-1"}
 
 
 @pytest.mark.parametrize("end", ["release", "lost connection", "killed"])

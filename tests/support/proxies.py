@@ -32,6 +32,7 @@ MISSING_CONTAINER = "192.0.2.250"
 """Nothing answers at this address, not even with a reset."""
 
 _CLONE_NEWNET = 0x40000000
+_IMAGE = "caddy:1"
 
 
 class Namespace:
@@ -114,6 +115,8 @@ class Machine(Namespace):
         self.sh("ip link set eth0 up")
         for directory in ("/etc/ssl/certs", "/etc/proa/fleet", "/run/proa", figure_log.REQUESTS):
             self.system.path(directory).mkdir(parents=True, exist_ok=True)
+        self.system.path("/proc/sys").mkdir(parents=True)
+        self.system.path("/proc/sys/net").symlink_to("/proc/sys/net")  # of the caller's namespace
         self.system.path("/etc/ssl/certs/ca-certificates.crt").touch()
         self.system.path("/etc/proa/fleet/update.conf").write_text(f"MACHINE_ALIAS={self.name}\n")
         self.app.save(Revision(number=1, model={"services": {}}, routes=ROUTES))
@@ -146,7 +149,12 @@ class Machine(Namespace):
         script = 'mount --bind "$0" /etc/hosts && exec "$@"'
         command = [shutil.which("unshare"), "--mount", "sh", "-c", script, path(hosts.PATH)]
         command += [*self._program, "run", "--config", path("/caddy.json")]
-        variables = {"HOME": path("/"), "GODEBUG": "netdns=cgo", "ADMIN_SOCKET": path("/admin")}
+        admin = path(proxy.DIRECTORY + proxy._socket(_IMAGE))
+        variables = {
+            "HOME": path("/"),
+            "GODEBUG": "netdns=cgo,multipathtcp=0",
+            "ADMIN_SOCKET": admin,
+        }
         self.caddy = self.call(lambda: subprocess.Popen(command, env=variables))
         deadline = time.monotonic() + 60
         while True:
@@ -154,6 +162,9 @@ class Machine(Namespace):
                 return
             assert self.caddy.poll() is None and time.monotonic() < deadline
             time.sleep(0.05)
+
+    def reload(self):
+        proxy._load(self.system, _IMAGE, json.loads(self.system.text("/caddy.json")))
 
     def stop_proxy(self):
         if self.caddy is not None:
@@ -226,8 +237,8 @@ def request(address, path="/", *, body=None, headers=None, seconds=10):
 
 
 @contextlib.contextmanager
-def load(proxies, *machines, clients=4):
-    """Post on kept connections, and take the next machine only if one refuses to connect.
+def load(proxies, *machines, keeps_connections=True):
+    """Post requests, and take the next machine only if one refuses to connect.
 
     Yield a list with the answering machine of each request, or with its error.
     """
@@ -247,11 +258,13 @@ def load(proxies, *machines, clients=4):
                     connection.sock = connection.sock or reconnect()
                     connection.request("POST", "/", b"x")
                     results.append(json.load(connection.getresponse())["machine"])
+                    if not keeps_connections:
+                        connection.close()
                 except (OSError, ValueError, http.client.HTTPException) as error:
                     results.append(repr(error))
                     connection.close()
 
-    visitors = [proxies.submit(visit) for _ in range(clients)]
+    visitors = [proxies.submit(visit) for _ in range(4)]
     time.sleep(0.3)
     try:
         yield results

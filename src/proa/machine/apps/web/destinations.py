@@ -129,7 +129,8 @@ def hold_file(app: App) -> Path:
 
 def is_held(app: App) -> bool:
     try:
-        with file_locks.acquire(hold_file(app), timeout=0):
+        # Two of these tests at once would take each other for a hold.
+        with app.locked("hold-test"), file_locks.acquire(hold_file(app), timeout=0):
             return False
     except BlockingIOError:
         return True

@@ -45,6 +45,7 @@ _AUTHORITIES = "/etc/ssl/certs/ca-certificates.crt"
 _STREAM = re.compile(r"timer:\(keepalive,[0-9]+min")
 """How `ss` shows a connection with :data:`caddy.STREAM_PROBES`."""
 _START_SECONDS = 120
+_HOLD_SECONDS = 30
 _STOP_SECONDS = 30
 """How long the requests of a replaced Caddy may take."""
 
@@ -259,6 +260,10 @@ def _wait_for_start(system: System, name: str, image: str) -> caddy.Json | None:
 
 
 def _load(system: System, image: str, configuration: caddy.Json) -> None:
+    # A reload fails the requests that wait, so a move goes first.
+    deadline = system.monotonic() + _HOLD_SECONDS
+    while any(map(destinations.is_held, store.all_apps(system))) and system.monotonic() < deadline:
+        system.sleep(0.2)
     body = json.dumps(configuration).encode()
     with handover.queued(system, all_ports(system)):
         status, answer = _ask_caddy(system, image, "/load", body)
