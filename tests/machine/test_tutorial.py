@@ -5,9 +5,11 @@ import re
 from pathlib import Path
 
 import pytest
+import yaml
 
 from proa.lab import owner_files
 from proa.lab.owner_files import DOMAIN, edit, wait_for_version
+from proa.lab.services import images
 from proa.lab.services.inbox import Inbox
 from proa.testbed.machines.qemu import HOST_SEEN_FROM_GUEST
 from support import rented
@@ -15,6 +17,7 @@ from support import rented
 pytestmark = pytest.mark.machine
 
 CONFIG = "my-fleet/cloud-config.yaml"
+PSQL = "proa apps exec db postgres psql -U postgres -c"
 TUTORIAL = Path(__file__).parents[2] / "docs/tutorial.md"
 
 
@@ -170,7 +173,36 @@ def test_a_fix_reaches_both_machines_without_a_person(lab):
     lab.type(f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}", "two")
 
 
+def test_the_shop_runs_on_both_machines_and_reaches_its_database(lab):
+    service = {
+        "image": lab.hosting.registry.push(images.POSTGRES, "postgres:17"),
+        "environment": {"POSTGRES_PASSWORD": "secret"},
+        "volumes": ["data:/var/lib/postgresql/data"],
+    }
+    compose = yaml.safe_dump({"services": {"postgres": service}, "volumes": {"data": None}})
+    (share,) = re.findall(r"(?s)```yaml\n(.*?)```", TUTORIAL.read_text())
+    lab.laptop.write("db/compose.yaml", compose + share)
+    lab.hosting.authority.set_records(DOMAIN, list(lab.addresses.values()))
+    lab.type(as_printed(lab, 6), "revision 1 is good")
+    lab.type(as_printed(lab, 7), f"https://{DOMAIN} answers.")
+    connect_to_the_database(lab)
+
+
+def test_the_database_moves_with_its_data_and_its_name(lab):
+    lab.type(f"{PSQL} 'CREATE TABLE orders AS SELECT 4711'")
+    lab.type(as_printed(lab, 8), "db runs on web-2")
+    lab.type(f"{PSQL} 'TABLE orders'", "4711")
+    connect_to_the_database(lab)
+
+
+def connect_to_the_database(lab):
+    for name in ("web-1", "web-2"):
+        lab.type(f"proa apps exec --on {name} shop web nc -w 5 db.service.internal 5432 -e true")
+
+
 def test_a_third_server_with_a_real_kernel_gets_the_current_release(lab):
     lab.rent_virtual_machine("web-3")
-    assert "thief" not in lab.type(f"echo web-3 | {as_printed(lab, 6)}", "web-3 runs Proa 1.0.1")
+    command = f"echo web-3 | proa install root@{lab.addresses['web-3']}"
+    assert "thief" not in lab.type(command, "web-3 runs Proa 1.0.1")
     lab.type("proa status", "1.0.1 on 3")
+    lab.wait_for("proa ssh web-3 proactl cluster status", "3 members, healthy", 300)

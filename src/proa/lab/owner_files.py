@@ -65,7 +65,8 @@ def adapt(lab: Provider, *, check_seconds: int, health_seconds: int) -> None:
     edit(lab, f"{FLEET}/autopilot.toml", 'tracker = "debian"', "")
     edit(lab, f"{FLEET}/autopilot.toml", '# healthy_for = "15m"', 'healthy_for = "5s"')
     authority = lab.hosting.authority
-    trusted = json.dumps([authority.certificate.read_text(), authority.root.read_text()])
+    files = (authority.certificate, authority.root, lab.hosting.registry.certificate)
+    trusted = json.dumps([file.read_text() for file in files])
     with (fleet / "cloud-config.yaml").open("a") as config:
         config.write(f"ca_certs: {{trusted: {trusted}}}\n")
         config.write(f"proa: {{update: {{health_timeout: {health_seconds}, reboot_delay: 1}}}}\n")
