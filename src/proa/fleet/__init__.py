@@ -19,6 +19,7 @@
     inventory      which machines a command means, from ``known`` ones or by a ``lookup``
     applications   deploy, remove or restore one, and record that in the directory
     moving         move one to another machine, and let the directory follow
+    emptying       take all of them off a machine, as ``plan_emptying`` decides
     packed         its entry in the directory, and its packed files
     copies         the autopilot's copies of applications
 

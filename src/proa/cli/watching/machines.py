@@ -32,6 +32,7 @@ examples:
   proa machines approve --all             let the reports of all known machines count
   proa machines pin db-1                  keep db-1 at its version
   proa machines label db-1 rack=a4 old-   set the label rack, and remove the label old
+  proa machines empty web-1 --to web-2    move its applications; if it is dead, restore them
   proa machines remove web-1              forget a machine that no longer exists
   proa machines remove --missing --for 7d
                                           forget all that have not reported for a week
@@ -39,9 +40,12 @@ examples:
 """
 
 EXITS = {
+    ErrorKind.FAILED: "an application has not left the machine to empty",
     ErrorKind.USAGE: "invalid arguments, or several machines have this name",
     ErrorKind.NOT_FOUND: "unknown machine or version, or no log",
-    ErrorKind.WRONG_STATE: "a machine to pin is on trial",
+    ErrorKind.WRONG_STATE: "a machine to pin is on trial, one to remove still runs applications, or"
+    " one to empty is up but cannot be used",
+    ErrorKind.WOULD_LOSE_DATA: "a dead machine was not emptied, because --yes is missing",
     **exits.usual(ErrorKind.DATABASE, ErrorKind.DENIED, ErrorKind.UNREACHABLE),
 }
 
@@ -54,6 +58,14 @@ _ACTIONS = {
     "label": "set or remove labels of a machine",
     "remove": "forget machines and their failures; one that still runs appears again",
 }
+_EMPTY = "move a machine's applications to another one; if it is dead, restore their backups"
+_EMPTY_EXAMPLES = """\
+Run it in the fleet's directory. It needs no update server, and continues if you repeat it.
+
+examples:
+  proa machines empty web-1 --to web-2 --dry-run    show the plan, and the age of each backup
+  proa machines empty web-1 --to web-2
+"""
 
 
 def arguments(parser: argparse.ArgumentParser) -> None:
@@ -82,6 +94,24 @@ def arguments(parser: argparse.ArgumentParser) -> None:
         "labels", nargs="+", metavar="NAME=VALUE", help="a label; NAME- removes it"
     )
     _remove_arguments(actions["remove"])
+    _empty_arguments(
+        subparsers.add_parser("empty", help=_EMPTY, description=f"{_EMPTY.capitalize()}.")
+    )
+
+
+def _empty_arguments(empty: argparse.ArgumentParser) -> None:
+    empty.epilog = _EMPTY_EXAMPLES
+    empty.formatter_class = argparse.RawDescriptionHelpFormatter
+    empty.add_argument("machine", metavar="MACHINE", help="its name in the fleet")
+    empty.add_argument(
+        "--to",
+        default="",
+        metavar="MACHINE",
+        help="where they go (default: the only other machine)",
+    )
+    empty.add_argument("--dry-run", action="store_true", help="only show the plan")
+    empty.add_argument("--yes", action="store_true", help="do not ask if the machine is dead")
+    options.add(empty, "--json", inherited=True)
 
 
 def _remove_arguments(remove: argparse.ArgumentParser) -> None:
@@ -103,6 +133,9 @@ def _remove_arguments(remove: argparse.ArgumentParser) -> None:
         action="store_true",
         dest="also_off",
         help="with --missing: also those that have shut down on purpose",
+    )
+    remove.add_argument(
+        "--force", action="store_true", help="also one of a fleet that still runs applications"
     )
     remove.add_argument("--group", default=argparse.SUPPRESS, help="with --missing: in this group")
 
@@ -143,6 +176,8 @@ def check(args: argparse.Namespace) -> None:
             args.parser.error("remove needs either machines or --missing")
         if args.machines and (args.missing_for is not None or args.also_off):
             args.parser.error("--for and --off need --missing")
+    if args.action == "empty" and (args.server or args.db):
+        args.parser.error("empty uses the fleet's directory, and no server")
     # `proa machines --trust unsigned approve --all` must not look as if it used the filter.
     if args.action and _has_filters(args):
         args.parser.error(f"filters are only for listing, not for {args.action}")
@@ -162,6 +197,10 @@ def _has_filters(args: argparse.Namespace) -> bool:
 
 
 def run(args: argparse.Namespace) -> int:
+    if args.action == "empty":
+        from proa.cli.watching import machine_empty  # the other actions need no SSH
+
+        return machine_empty.run(args)
     with target.connect(args, create=False, reading=not args.action) as server:
         if args.action:
             _change(server, args)
@@ -213,6 +252,10 @@ def _change(server: target.Target, args: argparse.Namespace) -> None:
 
 def _remove(server: target.Target, args: argparse.Namespace) -> None:
     is_in_fleet = bool(paths.fleet_file()) and not (args.server or args.db)
+    if is_in_fleet and not args.force:
+        from proa.fleet import directory, emptying
+
+        emptying.check_before_removal(directory.load(), args.machines, progress.TERMINAL)
     try:
         removed = server.call(machines.remove_machines, args.machines)
     except UserError as error:

@@ -1,0 +1,135 @@
+"""`proa machines empty` for a dead machine. tests/machine/test_fleet_rescue.py has real ones."""
+
+import json
+import time
+from dataclasses import asdict, dataclass, field
+
+import pytest
+
+from proa import paths
+from proa.cli.main import main
+from proa.deploy import reachability
+from proa.deploy.vault import Vault
+from proa.fleet import directory, session
+from proa.fleet.directory import FleetApp
+from proa.ssh.errors import Unreachable
+from proa.wire import fleet_map, tasks
+from proa.wire.app_backups import PASSWORD, Snapshot
+from proa.wire.apps import Action, Outcome
+from proa.wire.fleet_map import Copy, FleetMap
+
+REPOSITORY = "rest:http://backups.example.org"
+EMPTY = ["machines", "empty", "web-1"]
+
+
+@dataclass(eq=False)
+class Survivor:
+    """web-2, which answers its tasks from these fields."""
+
+    fleet_id: str
+    known: FleetMap
+    name: str = "web-2"
+    host: str = "192.0.2.11"
+    why_silent: str = "ssh: connect to host 192.0.2.10 port 22: No route to host"
+    reaches_it: bool = False
+    running: set[str] = field(default_factory=set)
+    restores: list[str] = field(default_factory=list)
+    is_interrupted: bool = False
+
+    def state(self):
+        apps = dict.fromkeys(self.running, tasks.AppState(revision=1))
+        network = tasks.NetworkState(fleet_map=self.known)
+        return tasks.State(fleet_id=self.fleet_id, apps=apps, network=network)
+
+    def run(self, task):
+        if isinstance(task, tasks.CheckPeers):
+            return "" if self.reaches_it else "web-1"
+        self.known = fleet_map.merge(self.known, task.fleet_map)
+        return json.dumps(asdict(self.known))
+
+    def perform(self, task, *_):
+        backups = (
+            Snapshot(id="1a", time=time.time() - 7200, machine="web-1", revision=1, reason=""),
+        )
+        if task.action is Action.RESTORE:
+            assert self.known.apps[task.name]["web-1"].moved_to == "web-2"
+            self.restores.append(task.snapshot)
+            self.running.add(task.name)
+            copy = Copy(has_data=True, domains=("shop.example.org",))
+            self.known = fleet_map.merge(self.known, FleetMap(apps={task.name: {"web-2": copy}}))
+            if self.is_interrupted:
+                raise KeyboardInterrupt
+        return Outcome(
+            name=task.name,
+            previous=int(task.name in self.running),
+            snapshots=backups,
+            repository=task.repository,
+            keys=task.keys,
+        )
+
+
+@pytest.fixture
+def survivor(fleet, monkeypatch):
+    """The first machine is dead. It had shop, which has backups."""
+    fleet.apps["shop"] = FleetApp(files=["compose.yaml"], machines=["web-1"])
+    fleet.save()
+    Vault(paths.data_dir(), "shop").keep(REPOSITORY, {PASSWORD: "secret"})
+    machine = Survivor(fleet.id, FleetMap(apps={"shop": {"web-1": Copy(has_data=True)}}))
+
+    def log_in(_session, name):
+        if name == "web-1":
+            raise Unreachable(machine.why_silent)
+        return machine
+
+    monkeypatch.setattr(session.Session, "_log_in", log_in)
+    monkeypatch.setattr(reachability, "resolve", lambda host: {host} & {machine.host})
+    return machine
+
+
+def test_it_says_how_old_the_data_is_and_which_records_to_change(survivor, capsys):
+    assert main([*EMPTY, "--yes"]) == 0
+    output = capsys.readouterr().out
+    assert "The data of shop is 2 hours old" in output
+    assert "shop.example.org. A 192.0.2.11" in output
+    assert directory.load().apps["shop"].machines == ["web-2"]
+    assert main(EMPTY) == 0
+    assert survivor.restores == ["1a"]
+
+
+@pytest.mark.parametrize(
+    ("options", "facts", "status"),
+    [
+        (["--dry-run"], {}, 0),
+        ([], {}, 5),
+        (["--yes"], {"reaches_it": True}, 14),
+        (["--yes"], {"why_silent": "Permission denied (publickey)"}, 14),
+        (["--yes", "--to", "web-1"], {}, 2),
+    ],
+)
+def test_nothing_changes_without_consent_or_with_a_sign_of_life(survivor, options, facts, status):
+    vars(survivor).update(facts)
+    before = survivor.known
+    assert main([*EMPTY, *options]) == status
+    assert (survivor.known, survivor.restores) == (before, [])
+
+
+def test_a_repeated_command_does_not_restore_over_new_writes(survivor):
+    survivor.is_interrupted = True
+    assert main([*EMPTY, "--yes"]) != 0
+    assert directory.load().apps["shop"].machines == ["web-1"]
+    assert main([*EMPTY, "--yes"]) == 0
+    assert survivor.restores == ["1a"]
+    assert directory.load().apps["shop"].machines == ["web-2"]
+
+
+def test_an_application_without_backups_stays_and_may_start_again(survivor, capsys):
+    survivor.known = fleet_map.merge(
+        survivor.known, FleetMap(apps={"notes": {"web-1": Copy(has_data=True)}})
+    )
+    assert main([*EMPTY, "--yes", "--json"]) == 1
+    apps = json.loads(capsys.readouterr().out)["apps"]
+    assert [(app["name"], app["action"]) for app in apps] == [
+        ("notes", "stay"),
+        ("shop", "restore"),
+    ]
+    assert survivor.known.apps["notes"]["web-1"].runs
