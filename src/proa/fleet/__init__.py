@@ -10,6 +10,7 @@
                    ``plan_network``. All pure
     apply          give the machines the tasks for each step
     network        connect the machines privately, and check that; ``removal`` takes one out
+    cluster        let machines join and leave the cluster, with tokens of the update server
     maps           merge the machines' maps, and relay the result
     watchers       the machines that report it if the first one is down
     deployment     the command as a whole
@@ -32,6 +33,5 @@
     enrolment      let the update server trust a machine
     first_machine  the machine that builds and serves the updates
 
-``access`` logs in to the update server, ``kubernetes`` uses it for the cluster, and ``kubeconfig``
-is for kubectl.
+``access`` logs in to the update server, and ``kubeconfig`` is for kubectl.
 """

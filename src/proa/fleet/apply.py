@@ -8,10 +8,10 @@ from dataclasses import dataclass, field, replace
 from enum import StrEnum
 from pathlib import Path
 
-from proa.fleet import copies, kubernetes, network
+from proa.fleet import cluster, copies, network
 from proa.fleet.model import (
+    ClusterStep,
     ConnectMachines,
-    JoinKubernetes,
     MachineStep,
     RunTask,
     SendCloudConfig,
@@ -39,6 +39,7 @@ class ChangeState(StrEnum):
     UNDONE = "undone"
     UNREACHABLE = "unreachable"
     ISOLATED = "isolated"
+    FAILED = "failed"
 
 
 @dataclass(frozen=True)
@@ -81,6 +82,10 @@ class Applier:
         """Apply a step, or raise :class:`UserError`."""
         if isinstance(step, SkipMachine):
             return preview(step)
+        if isinstance(step, ClusterStep):
+            reason = cluster.apply(self.session, step, self.progress)
+            state = ChangeState.FAILED if reason else ChangeState.SENT
+            return replace(preview(step), state=state, reason=reason)
         machine = self.session.machines[step.machine]
         reason = ""
         progress = self.progress if step.what else SILENT
@@ -94,8 +99,6 @@ class Applier:
                     machine.run(tasks.Configure(step.settings, step.replaces))
                 case SendCloudConfig():
                     reason = self._try_cloud_config(step)
-                case JoinKubernetes():
-                    kubernetes.join(self.session.fleet, machine, step)
                 case SendCopy():
                     copies.send(self.session.fleet, machine, self.apps[step.app], self.progress)
                 case SendDirectory():

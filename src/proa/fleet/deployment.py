@@ -13,6 +13,7 @@ from proa.fleet import (
     access,
     applications,
     apply,
+    cluster,
     copies,
     desired,
     maps,
@@ -105,7 +106,11 @@ def run(
             )
             readable = {name: app for name, (_, app) in apps.items() if app}
             applier = Applier(machines, work, progress, directories, readable)
-            return plan.make(wanted, machines.states, machines.unreachable), applier
+            for_cluster = cluster.plan(machines, wanted)
+            if for_cluster.warning:
+                warn(for_cluster.warning)
+            made = plan.make(wanted, machines.states, machines.unreachable, for_cluster.steps)
+            return made, applier
 
         if new_signing:
             signing.require_offline_keys(fleet)
@@ -160,7 +165,8 @@ def _has_missed(name: str, summary: Summary) -> bool:
 
 def _catch_up_count(fleet: Fleet, states: Iterable[State], summary: Summary) -> None:
     """Let a directory count as current once the machines match it, even if nothing was sent."""
-    if all(change.state in (ChangeState.SENT, ChangeState.ISOLATED) for change in summary.changes):
+    has_documents = (ChangeState.SENT, ChangeState.ISOLATED, ChangeState.FAILED)
+    if all(change.state in has_documents for change in summary.changes):
         with fleet.changing():
             fleet.deployed = max(fleet.deployed, *(state.deployed for state in states))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 
 from proa.client.http import Client
-from proa.fleet import access
+from proa.fleet import access, cluster
 from proa.fleet.directory import Fleet
 from proa.server.accounts import tokens
 from proa.server.model import Trust
@@ -41,6 +41,7 @@ def enrol(fleet: Fleet, machine: Machine, machine_id: str) -> None:
         server.call(machines.label_machine, machine_id, {SERVER_LABEL: role})
         for earlier in server.call(inventory.list_machines, query=name).machines:
             if earlier.alias == name and earlier.id != machine_id:
+                cluster.expel(server, [earlier.id])
                 server.call(machines.remove_machines, [earlier.id])
 
 

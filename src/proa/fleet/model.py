@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import TYPE_CHECKING
 
 from proa.wire.tasks import Directory, Settings, Task
+
+if TYPE_CHECKING:  # the server's libraries are slow to import
+    from proa.server.store.clusters import ClusterMachine
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,6 +55,19 @@ class Desired:
         return next(iter(self.settings))
 
 
+@dataclass(frozen=True, kw_only=True)
+class Registration:
+    """What the update server knows about the fleet's cluster."""
+
+    exists: bool = False
+    authority: str = ""
+    """The certificate of its authority. A server of release 0.3.0 does not send it."""
+    tokens: frozenset[str] = frozenset()
+    """The IDs of its join tokens."""
+    machines: tuple[ClusterMachine, ...] = ()
+    is_private: bool = False
+
+
 @dataclass(frozen=True)
 class RunTask:
     """Give a machine a task that needs nothing else. Without ``what``, no line is printed."""
@@ -85,14 +102,59 @@ class SendCloudConfig:
     what = "cloud-config.yaml"
 
 
-@dataclass(frozen=True)
-class JoinKubernetes:
+@dataclass(frozen=True, kw_only=True)
+class JoinCluster:
     """Get a join token from the update server, and give it to a machine."""
 
     machine: str
-    version: str
-    replaces_version: bool
-    what = "the settings for Kubernetes"
+    is_private: bool = True
+    """Whether the cluster uses the private network. One that began with Kubernetes does not."""
+    size: int = 1
+    """How many members form the cluster, if the server has to create it."""
+    kubernetes: str = ""
+    replaces_version: bool = False
+    waits: bool = True
+    """False if the cluster cannot work before later steps."""
+
+    @property
+    def what(self) -> str:
+        return "the settings for Kubernetes" if self.kubernetes else "the settings for the cluster"
+
+
+@dataclass(frozen=True)
+class ChangeCluster:
+    """Let a member remove a machine, or change the number of members."""
+
+    machine: str
+    what: str
+    task: Task
+
+
+@dataclass(frozen=True)
+class DeleteCluster:
+    """Let the update server forget a cluster that is lost, or no longer needed."""
+
+    machine: str
+    what = "the end of the cluster"
+
+
+@dataclass(frozen=True)
+class LeaveCluster:
+    """Take a machine out of a cluster that the update server does not know."""
+
+    machine: str
+    what = "the removal of the old cluster's settings"
+
+
+ClusterStep = JoinCluster | ChangeCluster | DeleteCluster | LeaveCluster
+
+
+@dataclass(frozen=True)
+class ClusterPlan:
+    """The steps for the cluster in their order, and why others are not possible now."""
+
+    steps: tuple[ClusterStep, ...] = ()
+    warning: str = ""
 
 
 @dataclass(frozen=True)
@@ -150,13 +212,7 @@ class RecordRevision:
 
 
 MachineStep = (
-    RunTask
-    | SendSettings
-    | SendCloudConfig
-    | JoinKubernetes
-    | SendDirectory
-    | SendCopy
-    | SkipMachine
+    RunTask | SendSettings | SendCloudConfig | ClusterStep | SendDirectory | SendCopy | SkipMachine
 )
 Step = MachineStep | ConnectMachines | DeployApp | RecordRevision
 

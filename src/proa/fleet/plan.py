@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 
 from proa.fleet import plan_apps, plan_cluster, plan_network
 from proa.fleet.model import (
+    ClusterStep,
     Desired,
     MachineStep,
     Plan,
@@ -32,7 +33,12 @@ _DIRECTORIES = {
 }
 
 
-def make(desired: Desired, states: Mapping[str, State], unreachable: Mapping[str, str]) -> Plan:
+def make(
+    desired: Desired,
+    states: Mapping[str, State],
+    unreachable: Mapping[str, str],
+    for_cluster: Iterable[ClusterStep] = (),
+) -> Plan:
     """Return the plan of `proa deploy`, or raise :class:`UserError` if nothing may change.
 
     Each machine either has a state, or a reason in ``unreachable``.
@@ -49,7 +55,7 @@ def make(desired: Desired, states: Mapping[str, State], unreachable: Mapping[str
             steps += configure(desired, name, states[name])
             steps += _cloud_config(desired, name, states[name])
     steps += plan_network.steps(desired, states)
-    steps += plan_cluster.steps(desired, states, states)
+    steps += for_cluster
     apps = plan_apps.make(desired, states)
     steps += apps.steps
     if first := states.get(desired.first):

@@ -3,17 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Collection
+from dataclasses import replace
 
-from proa.fleet import directory, maps, plan_network, session
+from proa.fleet import access, cluster, desired, directory, maps, plan_network, session
 from proa.fleet.directory import Fleet
+from proa.fleet.first_machine import inputs
+from proa.fleet.session import Session
 from proa.progress import Progress
 from proa.wire.errors import ErrorKind, UserError
 
 
-def remove_machines(fleet: Fleet, names: Collection[str], progress: Progress) -> set[str]:
-    """Remove machines from the private network and the fleet's file. Return those that it knew.
+def remove_machines(
+    fleet: Fleet, names: Collection[str], progress: Progress, ids: Collection[str] = ()
+) -> set[str]:
+    """Remove machines from the network, the cluster and the fleet's file. Return those it knew.
 
-    The first machine can only be replaced.
+    ``ids`` are their machine IDs, as far as they are known. The first machine can only be replaced.
     """
     leaving = {*names} - {fleet.first}
     listed = leaving & fleet.machines.keys()
@@ -35,5 +40,26 @@ def remove_machines(fleet: Fleet, names: Collection[str], progress: Progress) ->
                 hint="when `proa ssh` reaches one of them, repeat this command for each name",
                 kind=ErrorKind.UNREACHABLE,
             )
+        has_cluster = any(state.cluster.joined_through for state in machines.states.values())
+        if has_cluster:
+            addresses = (peer.address for name, peer in known.machines.items() if name in leaving)
+            with access.api(fleet) as server:
+                cluster.expel(server, {*ids, *addresses})
         directory.forget_machines(leaving)
+        if has_cluster:
+            _leave_cluster(machines, listed, progress)
     return listed | change.machines.keys()
+
+
+def _leave_cluster(machines: Session, names: Collection[str], progress: Progress) -> None:
+    with progress.announce("Removing it from the cluster"):
+        for name in names:
+            cluster.dismiss(machines, name)
+    fleet = machines.fleet = directory.load()
+    wanted = desired.read(fleet, inputs.collect(fleet.directory), {})
+    # The recipe may have changes that are not deployed yet.
+    running = {state.cluster.kubernetes for state in machines.states.values()} - {""}
+    failures = cluster.update(machines, replace(wanted, kubernetes=tuple(running)), progress)
+    for name, failure in failures.items():
+        problem, _, hint = failure.partition("\n  ")
+        raise UserError(f"{name} {problem}", hint=hint or "`proa deploy` finishes the removal")

@@ -9,9 +9,9 @@ from collections.abc import Iterable
 
 from proa.fleet import (
     access,
+    cluster,
     desired,
     enrolment,
-    kubernetes,
     network,
     plan,
     plan_cluster,
@@ -22,7 +22,7 @@ from proa.fleet.apply import Applier
 from proa.fleet.candidate import Candidate
 from proa.fleet.directory import AUTOMATIC, LOOPBACK_PORT, Fleet
 from proa.fleet.first_machine import addresses, environment, signing
-from proa.fleet.model import Desired, MachineStep, RunTask, SendDirectory
+from proa.fleet.model import Desired, MachineStep, SendDirectory
 from proa.fleet.session import Session
 from proa.progress import Report, ignore, within
 from proa.server.accounts import tokens
@@ -33,13 +33,14 @@ from proa.wire.tasks import Directory
 
 
 def further_machine(candidate: Candidate, name: str) -> None:
-    """Point a machine to the update server, enrol it, and let it join Kubernetes."""
+    """Point a machine to the update server, enrol it, and let it join the cluster."""
     with session.opened(candidate.fleet) as machines:
         _enrol(candidate, machines, name)
         watchers.refresh(machines, candidate.progress.warn)
         if reason := machines.isolated.get(name):
             problem, _, hint = reason.partition("\n  ")
             raise UserError(f"{name} {problem}", hint=hint or None, kind=ErrorKind.UNREACHABLE)
+        _join_cluster(candidate, machines, name)
 
 
 def first_machine(candidate: Candidate) -> set[str]:
@@ -59,8 +60,6 @@ def first_machine(candidate: Candidate) -> set[str]:
             _apply(candidate, machines, steps, step.report)
             access.log_in(fleet, first)
             access.wait_for_server(fleet)
-        if candidate.inputs.recipe.kubernetes:
-            kubernetes.forget_if_lost(machines, candidate.progress)
         _enrol(candidate, machines, fleet.first)
         if candidate.options.signing:
             choose_signing(candidate, candidate.options.signing)
@@ -75,6 +74,7 @@ def first_machine(candidate: Candidate) -> set[str]:
         present = {fleet.first, *(name for name in others if _follows(candidate, machines, name))}
         for name, reason in machines.isolated.items():
             candidate.progress.warn(f"warning: {name} {reason}")
+        _join_cluster(candidate, machines, fleet.first)
         return present
 
 
@@ -104,8 +104,6 @@ def _enrol(candidate: Candidate, machines: Session, name: str) -> None:
         _apply(candidate, machines, plan.configure(wanted, name, state), step.report)
         enrolment.enrol(fleet, machine, state.machine_id)
         _join_network(candidate, machines, name)
-        if wanted.kubernetes and name not in machines.isolated:
-            _join_kubernetes(candidate, machines, wanted, name, step.report)
 
 
 def _join_network(candidate: Candidate, machines: Session, name: str) -> None:
@@ -115,28 +113,27 @@ def _join_network(candidate: Candidate, machines: Session, name: str) -> None:
     network.add(machines, name, address, candidate.progress.warn)
 
 
-def _join_kubernetes(
-    candidate: Candidate, machines: Session, wanted: Desired, name: str, report: Report
-) -> None:
-    fleet = candidate.fleet
-    for other in fleet.machines.keys() - machines.states.keys() - machines.unreachable.keys():
-        try:
-            machines.connect(other)
-        except UserError as error:  # it only does not count as a control plane
-            machines.unreachable[other] = error.message
-    if fleet.first not in machines.states:
-        machines.connect(fleet.first)
-    later = "; the next `proa deploy` does that"
-    for step in plan_cluster.steps(wanted, machines.states, [name]):
-        try:
-            _apply(candidate, machines, [step], report)
-        except UserError as error:
-            if not isinstance(step, RunTask):
-                raise
-            report(f"warning: cannot add control planes now: {error.message}{later}")
-    is_unknown = not machines.states[fleet.first].cluster.control_planes
-    if is_unknown and name != fleet.first and len(fleet.machines) >= plan_cluster.CONTROL_PLANES:
-        report(f"warning: Kubernetes does not answer yet, so no control plane was added{later}")
+def _join_cluster(candidate: Candidate, machines: Session, name: str) -> None:
+    """Bring the cluster up to date. Raise :class:`UserError` if that fails for this machine."""
+    wanted = _desired(candidate)
+    if not plan_cluster.is_relevant(wanted, machines.states):
+        return
+    with candidate.progress.step(f"Adding {name} to the cluster") as step:
+        failures = cluster.update(machines, wanted, within(step.report))
+        for other in sorted(failures.keys() - {name}):
+            step.report(f"warning: {other} {failures[other]}")
+        if name in failures:
+            problem, _, hint = failures[name].partition("\n  ")
+            raise UserError(f"{name} {problem}", hint=hint or "correct that, and run `proa deploy`")
+        if name not in machines.states or not machines.states[name].cluster.is_configured:
+            step.text = f"{name} is not in the cluster yet; `proa deploy` adds it"
+    first = machines.states.get(wanted.first)
+    has_three = len(wanted.settings) >= plan_cluster.MEMBERS and name != wanted.first
+    if wanted.kubernetes and has_three and not (first and first.cluster.control_planes):
+        candidate.progress.warn(
+            "warning: Kubernetes does not answer yet, so no control plane was added;"
+            " the next `proa deploy` does that"
+        )
 
 
 def _follows(candidate: Candidate, machines: Session, name: str) -> bool:

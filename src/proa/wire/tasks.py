@@ -120,8 +120,22 @@ class ClusterState:
     """A machine's part in a cluster, and in Kubernetes."""
 
     is_configured: bool = False
+    is_owners: bool = False
+    """Whether the owner has declared the cluster, or another etcd. Then a fleet leaves it alone."""
     joined_through: str = ""
     """The server's URL, if it has joined as a part of the fleet and not by itself."""
+    token: str = ""
+    """The ID of the join token with which it renews its certificate."""
+    authority: str = field(default="", repr=False)
+    name: str = ""
+    """Its name in the cluster, once it has joined."""
+    is_member: bool = False
+    members: tuple[str, ...] = ()
+    size: int = 0
+    """How many members there should be. Only a member with a quorum knows this and the next two."""
+    machines: tuple[str, ...] = ()
+    is_used: bool = True
+    """Whether etcd has keys, services or settings of the owner."""
     kubernetes: str = ""
     """The minor version that it runs or waits for."""
     is_node: bool = False
@@ -270,20 +284,41 @@ class CheckPeers(Task):
     seconds: int
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, kw_only=True)
 class JoinCluster(Task):
-    """Join the fleet's cluster, and run a minor version of Kubernetes."""
+    """Join the fleet's cluster, or use a new token for it. Maybe also run Kubernetes."""
 
     join: str = field(repr=False)
     server_url: str
-    kubernetes: str
-    replaces_version: bool
+    is_private: bool = False
+    """Whether to join with the address in the private network."""
+    members: tuple[str, ...] = ()
+    """The addresses of the members, one of which it must reach."""
+    kubernetes: str = ""
+    """The minor version."""
+    replaces_version: bool = False
     """Whether it waits for a version that the recipe no longer has."""
+    waits: bool = False
+    """Whether to wait until etcd lists the machine."""
+
+
+@dataclass(frozen=True)
+class LeaveCluster(Task):
+    """Leave the fleet's cluster. Return the directory that keeps etcd's data, or ""."""
+
+
+@dataclass(frozen=True)
+class RemoveFromCluster(Task):
+    """Remove another machine, by its name in the cluster."""
+
+    name: str
+    restores: bool = False
+    """Whether to continue as the only member if there is no quorum."""
 
 
 @dataclass(frozen=True)
 class ResizeCluster(Task):
-    """Set the number of control planes."""
+    """Set the number of members. With 1, this machine stays a member."""
 
     size: int
 

@@ -11,7 +11,6 @@ from proa.fleet.model import (
     DeployApp,
     Desired,
     DesiredApp,
-    JoinKubernetes,
     RecordRevision,
     RunTask,
     SendCloudConfig,
@@ -22,7 +21,7 @@ from proa.fleet.model import (
 )
 from proa.wire import tasks
 from proa.wire.errors import ErrorKind, UserError
-from proa.wire.tasks import AppState, ClusterState, Directory, ServerState, Settings, State
+from proa.wire.tasks import AppState, Directory, ServerState, Settings, State
 
 URL = "https://192.0.2.10:7762"
 DOCUMENT = b"#cloud-config\n"
@@ -31,7 +30,6 @@ SHOP = DesiredApp(
 )
 RUNNING = AppState(revision=2, source_hash="b", source_revision=2, user="ann@laptop")
 COLLEAGUES = AppState(revision=3, source_hash="c", source_revision=3, user="bob@desk")
-NODE = ClusterState(is_configured=True, joined_through=URL, kubernetes="1.34", is_node=True)
 
 
 def settings(name):
@@ -215,53 +213,3 @@ def test_an_application_waits_until_all_its_machines_answer():
     assert steps(with_shop(source_hash="new"), states) == [SkipMachine("web-2", "no route")]
     made = plan.make(with_shop(source_hash="new"), states, {"web-2": "no route"})
     assert "web-2 cannot be reached" in made.skipped[0]
-
-
-# --- Kubernetes ---
-
-
-def cluster(count, control_planes):
-    states = machines(count, cluster=NODE)
-    first = replace(NODE, control_planes=control_planes)
-    return {**states, "web-1": replace(states["web-1"], cluster=first)}
-
-
-GROW = RunTask("web-1", "the setting for three control planes", tasks.ResizeCluster(3))
-
-
-@pytest.mark.parametrize(
-    ("count", "control_planes", "expected"),
-    [(2, 1, []), (3, 1, [GROW]), (4, 1, [GROW]), (9, 1, [GROW]), (4, 3, []), (6, 5, [])],
-)
-def test_each_fleet_of_three_or_more_gets_three_control_planes(count, control_planes, expected):
-    desired = directory(count, kubernetes=("1.34",))
-    assert steps(desired, cluster(count, control_planes)) == expected
-
-
-def test_a_machine_whose_installation_has_failed_joins_before_the_cluster_grows():
-    states = cluster(3, 1)
-    states["web-3"] = replace(states["web-3"], cluster=ClusterState())
-    desired = directory(3, kubernetes=("1.34", "1.35"))
-    assert steps(desired, states) == [JoinKubernetes("web-3", "1.34", False), GROW]
-    del states["web-3"]
-    assert steps(desired, states) == [SkipMachine("web-3", "no route")]
-
-
-def test_a_cluster_starts_only_with_all_its_control_planes():
-    desired = directory(4, kubernetes=("1.34",))
-    assert "without web-3" in rejection(desired, machines(2)).message
-    assert "needs 4 GB" in rejection(desired, machines(3, memory=2 << 30)).message
-    joining = [step for step in steps(desired, machines(3)) if isinstance(step, JoinKubernetes)]
-    assert [step.machine for step in joining] == ["web-1", "web-2", "web-3"]
-
-
-def test_only_a_version_that_does_not_run_yet_can_be_replaced():
-    desired = directory(1, kubernetes=("1.35",), apps=())
-    assert '["1.34", "1.35"]' in rejection(desired, machines(1, cluster=NODE)).hint
-    waiting = machines(1, cluster=replace(NODE, is_node=False))
-    assert steps(desired, waiting) == [JoinKubernetes("web-1", "1.35", True)]
-
-
-def test_the_owners_own_cluster_is_left_alone():
-    states = machines(3, cluster=ClusterState(is_configured=True, control_planes=1))
-    assert steps(directory(3, kubernetes=("1.34",)), states) == []

@@ -28,6 +28,7 @@ _LINES = {
     ChangeState.UNDONE: "✗ {machine}  has not kept {what}: {reason}",
     ChangeState.UNREACHABLE: "✗ {machine}  was skipped: {reason}",
     ChangeState.ISOLATED: "✗ {machine}  {reason}",
+    ChangeState.FAILED: "✗ {machine}  lacks {what}: {reason}",
 }
 
 
@@ -108,4 +109,6 @@ def _exit_status(summary: Summary, of_apps: int) -> int:
     if ChangeState.UNDONE in states:
         return app_output.UNDONE
     is_incomplete = states & {ChangeState.UNREACHABLE, ChangeState.ISOLATED}
-    return of_apps or (ErrorKind.UNREACHABLE.exit_status if is_incomplete else 0)
+    if is_incomplete:
+        return of_apps or ErrorKind.UNREACHABLE.exit_status
+    return of_apps or (ErrorKind.FAILED.exit_status if ChangeState.FAILED in states else 0)

@@ -266,16 +266,17 @@ def _remove(server: target.Target, args: argparse.Namespace) -> None:
         server.changed([], f"Removed {args.machines[0]}.")
         return
     if is_in_fleet:
-        _remove_from_fleet([machine.alias for machine in removed])
+        ids = [machine.id for machine in removed]
+        _remove_from_fleet([machine.alias for machine in removed], ids)
     server.changed(
         removed, f"Removed {', '.join(machine.alias or machine.id for machine in removed)}."
     )
 
 
-def _remove_from_fleet(names: list[str]) -> set[str]:
+def _remove_from_fleet(names: list[str], ids: Sequence[str] = ()) -> set[str]:
     from proa.fleet import directory, removal
 
-    return removal.remove_machines(directory.load(), names, progress.TERMINAL)
+    return removal.remove_machines(directory.load(), names, progress.TERMINAL, ids)
 
 
 def _remove_missing(server: target.Target, args: argparse.Namespace) -> None:

@@ -10,6 +10,7 @@ client for it. ``agent`` (proa-cluster.service) runs the ``tasks`` on every mach
     app_trial   what a declared application means for a push
     app_images  what the machines share about new images
     app_health  which applications a reboot would leave without a healthy copy
+    overview    what a fleet's workstation needs to know about the cluster
     summary     what the cluster reports to the update server
     upgrade     prepare etcd's data for a new version (proa-etcd-data.service)
 

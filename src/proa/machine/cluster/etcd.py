@@ -230,6 +230,12 @@ class Etcd:
         by_key = dict(_entry(item) for item in answer.get("kvs", ()))
         return by_key, int(answer["header"]["revision"])
 
+    async def first_keys(self, limit: int) -> list[str]:
+        """Return the first of all keys."""
+        everything = {"key": _encoded("\0"), "range_end": _encoded("\0"), "keys_only": True}
+        answer = await self.call("/v3/kv/range", {**everything, "limit": str(limit)})
+        return [_entry(item)[0] for item in answer.get("kvs", ())]
+
     async def fingerprint(self, prefix: str) -> str:
         """Return a short text that changes whenever a key that starts with ``prefix`` does."""
         newest = {"sort_target": "MOD", "sort_order": "DESCEND", "limit": "1", "keys_only": True}

@@ -6,7 +6,7 @@
     cloud_config   the trial of a new cloud-config
     enrolment      the first contact with the update server
     network        join the fleet's private network, and merge its map
-    cluster        join the fleet's cluster, and add control planes
+    cluster        join and leave the fleet's cluster, and change its members
     apps           what a fleet's deployments need besides ``machine.apps``
     first_machine  the files and units of the update server and the autopilot
     webhooks       the test message to a new webhook, and the messages about the first machine

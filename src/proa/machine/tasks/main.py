@@ -86,6 +86,10 @@ def perform(system: System, task: tasks.Task, upload: Upload) -> object:
             return network.check_peers(system, task)
         case tasks.JoinCluster():
             cluster.join(system, task)
+        case tasks.LeaveCluster():
+            return cluster.leave(system)
+        case tasks.RemoveFromCluster():
+            cluster.remove(system, task)
         case tasks.ResizeCluster():
             cluster.resize(system, task)
         case tasks.RecordSource():
