@@ -1,7 +1,14 @@
 """A fleet's cluster grows and shrinks with the fleet. Each test needs the ones before it."""
 
+import json
+import shlex
+from datetime import UTC, datetime, timedelta
+
 import pytest
 
+from proa.machine.system.etcd_settings import CERTIFICATE
+from proa.server.cluster import authority
+from proa.server.model import Authority
 from proa.testbed.machines import machine
 from support import lab_fleet
 from support.fleet_cluster import CONTAINER, problems, resolve_in_container, roles, write_hello
@@ -11,6 +18,12 @@ pytestmark = pytest.mark.machine
 lab = lab_fleet.fixture("web-1")
 
 UNITS = "systemctl is-active etcd proa-cluster"
+READ_CLUSTER = """
+import json, sqlite3
+query = "SELECT certificate, key, m.name, address, public_key FROM cluster, cluster_machine m"
+database = sqlite3.connect("file:/var/lib/proa-server/server.db?mode=ro", uri=True)
+print(json.dumps(database.execute(query).fetchall()))
+"""
 
 
 def test_one_machine_runs_nothing_of_a_cluster(lab):
@@ -52,6 +65,27 @@ def test_the_third_machine_brings_three_members(lab):
     lab.add("web-3")
     assert roles(lab, "web-3") == ({"web-1", "web-2", "web-3"}, set())
     assert problems(lab) == []
+
+
+def expire_certificates(lab):
+    """Give each machine the certificate that it would have got eight days ago."""
+    rows = json.loads(lab.on("web-1", f"python3 -c {shlex.quote(READ_CLUSTER)}"))
+    then = datetime.now(UTC) - timedelta(days=8)
+    for certificate, key, name, address, public_key in rows:
+        old = authority.issue(Authority(certificate, key), public_key, name, address, then)
+        lab.on(name, f"echo '{old}' > {CERTIFICATE}; touch -d '8 days ago' {CERTIFICATE}; sync")
+
+
+def test_the_cluster_returns_with_a_first_machine_that_was_down_for_eight_days(lab):
+    expire_certificates(lab)
+    lab.cut_power("web-1")
+    for name in ("web-2", "web-3"):
+        lab.on(name, "systemctl restart --no-block etcd proa-cluster")
+    assert lab.run("proa ssh web-2 proactl cluster status").returncode
+    lab.power_on("web-1")
+    for name in ("web-1", "web-2", "web-3"):
+        lab.wait_for(f"proa ssh {name} proactl cluster status", "3 members, healthy", 120)
+    lab.wait_for("proa status | grep -ci cluster", "0", 60)
 
 
 def test_a_dead_member_is_removed_with_its_turn_and_two_machines_keep_one_member(lab):

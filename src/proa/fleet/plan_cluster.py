@@ -176,10 +176,10 @@ class _Cluster:
     @property
     def is_needless(self) -> bool:
         """Whether one machine is left, and nothing of the owner's depends on the cluster."""
-        if len(self.desired.settings) > 1 or self.desired.kubernetes or self.has_kubernetes:
+        if len(self.desired.settings) > 1 or self.desired.kubernetes:
             return False
         last = self.inside.get(self.desired.first)
-        if last is None or not last.size:
+        if last is None or not last.size or last.kubernetes:
             return False
         return not last.is_used and {*last.machines} - self.gone == {last.name}
 
