@@ -164,8 +164,12 @@ def handover(situation: Situation, steps: Iterable[AppStep], now: float) -> Flee
         if step.treatment is Treatment.STAY or copy.moved_to == step.to:
             continue
         time = copy.moved_at or int(now) * situation.is_dead
-        epoch = max(entry.epoch for entry in (copy, *copies.values())) + 1
+        # A dead source may have committed a move with the next epoch, and told nobody.
+        epoch = max(entry.epoch for entry in (copy, *copies.values())) + 2
         entries = {situation.source: replace(copy, epoch=epoch, moved_to=step.to, moved_at=time)}
+        if step.treatment is Treatment.RESTORE:
+            absent = {name: entry for name, entry in copies.items() if not entry.runs}
+            entries = {name: replace(e, epoch=epoch) for name, e in absent.items()} | entries
         if step.treatment is Treatment.RESTORE and copy.moved_to:
             # An earlier attempt had another destination, which must not finish its restore.
             earlier = copies.get(copy.moved_to, Copy())

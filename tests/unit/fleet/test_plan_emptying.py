@@ -7,6 +7,7 @@ import pytest
 
 from proa.fleet import plan_emptying
 from proa.fleet.plan_emptying import Situation, Treatment
+from proa.machine.apps.move import protocol
 from proa.wire import fleet_map
 from proa.wire.app_backups import Reason, Snapshot
 from proa.wire.fleet_map import Copy, FleetMap, Peer, Share
@@ -80,6 +81,17 @@ def test_the_backup_with_the_newest_data_of_the_machine_is_chosen(backups, chose
     listed = [Snapshot(id="", machine=m, time=t, revision=1, reason=r) for m, t, r in backups]
     backup = plan_emptying.choose_backup(dead, "app", listed)
     assert (backup and backup.time) == chosen
+
+
+def test_a_move_that_the_dead_machine_has_committed_unseen_does_not_open_later():
+    dead = situation({"a": DATA}, {"b": 0, "c": 0})
+    move = protocol.propose(dead.known, "app", "a", "c")
+    known = fleet_map.merge(dead.known, protocol.reserve(dead.known, move))
+    dead = replace(dead, known=known)
+    handed_over = fleet_map.merge(known, plan_emptying.handover(dead, plan_emptying.make(dead), 1))
+    returned = fleet_map.merge(handed_over, protocol.commit(known, move))
+    assert protocol.decision(returned, move, is_source=False) is protocol.Decision.ABORTED
+    assert returned.apps["app"]["a"].moved_to == "b"
 
 
 @pytest.mark.parametrize("seed", range(40))
