@@ -97,7 +97,7 @@ def run(fleet: Fleet, source: str, destination: str, owner: Owner, progress: Pro
 
 def check_before_removal(fleet: Fleet, names: Collection[str], progress: Progress) -> None:
     """Raise :class:`UserError` if a machine is up, and would take an application with it."""
-    for name in sorted(fleet.machines.keys() & names - {fleet.first}):
+    for name in sorted(fleet.machines.keys() & {*names} - {fleet.first}):
         own = {
             app: {*entry.machines} for app, entry in fleet.apps.items() if name in entry.machines
         }
