@@ -23,4 +23,7 @@ def check(shared: Tour, step: Step) -> None:
     print(*result.evidence, sep="\n")
     if not result.ok:
         print("console:", *tour.serial_tail(shared), sep="\n")
+        if shared.provider:
+            journal = shared.provider.run("proa ssh web-1 sudo journalctl --boot --lines 400")
+            print("journal of web-1:", journal.stdout, sep="\n")
     assert result.ok, result.error
