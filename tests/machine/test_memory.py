@@ -127,6 +127,7 @@ def unharmed(lab):
             began = time.monotonic()
             try:
                 with guest.shell(stage.site.ssh_key) as shell:
+                    shell.connect_timeout = SLOWEST_SECONDS  # the default suits only a boot
                     shell.run("true")
             except ShellError as error:
                 failures.append(error)

@@ -84,7 +84,7 @@ class Shell:
         self._options = options(directory, key)
         self._port = port
         self._network_is_up = network_is_up
-        self._connect_timeout = _FIRST_TIMEOUT
+        self.connect_timeout = _FIRST_TIMEOUT
         self._master: subprocess.Popen[bytes] | None = None
 
     def run(
@@ -150,11 +150,11 @@ class Shell:
             return
         self.close()
         if not self._network_is_up():
-            self._connect_timeout = _FIRST_TIMEOUT
+            self.connect_timeout = _FIRST_TIMEOUT
             raise ShellError(command, 255, "its network is not up")
         started = time.monotonic()
         self._master = subprocess.Popen(
-            self._ssh("-o", f"ConnectTimeout={self._connect_timeout}", "-M", "-N"),
+            self._ssh("-o", f"ConnectTimeout={self.connect_timeout}", "-M", "-N"),
             cwd=self._directory,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.DEVNULL,
@@ -166,12 +166,12 @@ class Shell:
             if time.monotonic() > end or self._master.poll() is not None:
                 status = self._master.poll()
                 self.close()
-                if time.monotonic() - started > self._connect_timeout:
+                if time.monotonic() - started > self.connect_timeout:
                     # On a busy host, sshd may take longer to respond.
-                    self._connect_timeout *= 2
+                    self.connect_timeout *= 2
                 raise ShellError(command, None if status is None else 255, "cannot log in with ssh")
             time.sleep(0.05)
-        self._connect_timeout = _FIRST_TIMEOUT
+        self.connect_timeout = _FIRST_TIMEOUT
 
     def __enter__(self) -> Shell:
         return self
