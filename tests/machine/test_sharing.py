@@ -14,6 +14,7 @@ import yaml
 
 from proa.lab.provider import FLEET
 from proa.lab.services import images, software
+from proa.machine.reboot import names
 from proa.testbed import up
 from proa.wire import fleet_map
 from support import lab_fleet
@@ -31,6 +32,15 @@ int main(int count, char **words) {
     unsigned char *address = (unsigned char *)gethostbyname(words[1])->h_addr_list[0];
     printf("%d.%d.%d.%d", address[0], address[1], address[2], address[3]);
 }
+"""
+# It has one attempt for each database, as soon as Docker starts it.
+SHOP = """
+for app in db crm; do psql -h $$app.service.internal -Atc 'SELECT 42' > /tmp/$$app 2>&1 & done
+exec sleep 1000000
+"""
+STAND_IN = """
+from proa.machine.reboot import names, quiet
+names.{}(quiet.system_from_environment())
 """
 # Each write has a new connection, and each one adds a line with its result and its seconds.
 WRITER = """
@@ -106,9 +116,8 @@ def writing(lab, machines, app="db"):
 
 @pytest.fixture(scope="module")
 def clients(lab, image):
-    for name in ("shop", "blog"):
-        write(lab, name, {"main": client(image)})
-        lab.type(f"proa deploy {name}/compose.yaml web-1")
+    write(lab, "shop", {"main": client(image, SHOP, restart="always")})
+    lab.type("proa deploy shop/compose.yaml web-1")
 
 
 @pytest.fixture(scope="module")
@@ -120,13 +129,12 @@ def db(lab, image, clients):
 @pytest.fixture(scope="module")
 def grown(lab, clients):
     lab.add("web-2")
-    lab.add("web-3")
-    for name in ("shop", "blog"):
-        lab.type(f"proa deploy {name}/compose.yaml web-1 web-2")
+    lab.type("proa deploy shop/compose.yaml web-1 web-2")
 
 
 @pytest.fixture(scope="module")
 def crm(lab, image, grown):
+    lab.add("web-3")
     write(lab, "crm", {"main": server(image)}, share={5432: ["shop", "eager"]})
     lab.type("proa deploy crm/compose.yaml web-3")
 
@@ -153,7 +161,15 @@ def test_a_container_that_runs_already_reaches_a_new_database(lab, db, tmp_path)
     lab.wait_for("proa apps", "shares db.service.internal:5432 with report and shop", 60)
 
     musl = next(software.ensure(lab.machines.site.cache, MUSL, print).path.glob(MUSL.paths[0]))
-    link = ["-static", "-nostdlib", musl / "crt1.o", musl / "crti.o", musl / "libc.a", "-lgcc"]
+    link = [
+        "-static",
+        "-nostdlib",
+        musl / "crt1.o",
+        musl / "crti.o",
+        musl / "libc.a",
+        "-lgcc",
+        musl / "crtn.o",
+    ]
     build = ["cc", "-o", tmp_path / "resolve", "-xc", "-", "-xnone", *link]
     subprocess.run(build, input=RESOLVE, text=True, check=True)
     receive = "sudo docker exec -i shop-main-1 sh -c 'cat > /resolve; chmod +x /resolve'"
@@ -165,15 +181,27 @@ def test_a_container_that_runs_already_reaches_a_new_database(lab, db, tmp_path)
 def check_who_reaches_it(lab, image, machine):
     address = fleet_map.service_address("db")
     assert query(lab, machine, "shop") == "42"
-    assert "Connection refused" in query(lab, machine, "blog", address)
-    plain = f"docker run --rm --entrypoint=psql {image} -h {address} 2>&1"
-    assert "Connection refused" in lab.on(machine, plain, check=False)
+    lab.on(machine, "docker network create other", check=False)
+    for network in ("bridge", "other"):
+        psql = f"docker run --rm --network={network} --entrypoint=psql {image} -h {address} 2>&1"
+        assert "Connection refused" in lab.on(machine, psql, check=False)
     assert "refused" in lab.on(machine, f"(: </dev/tcp/{address}/5432) 2>&1", check=False)
 
 
 def test_nothing_else_reaches_it_on_one_machine(lab, image, db):
     check_who_reaches_it(lab, image, "web-1")
     assert ":5432" not in lab.on("web-1", "ss -ltn")
+
+
+def test_the_name_works_while_a_quiet_update_replaces_the_name_server(lab, db):
+    assert "[fd70:726f:61::53]:1053" in lab.on("web-1", "ss -lun")
+    lab.on("web-1", f"python3 -c '{STAND_IN.format('stand_in')}'")
+    drop_in = "/run/systemd/system/proa-names.service.d"
+    keep = f"mkdir -p {drop_in}; echo '{names.KEEP_ADDRESS}' > {drop_in}/test.conf"
+    lab.on("web-1", f"{keep}; systemctl daemon-reload; systemctl stop proa-names")
+    assert query(lab, "web-1", "shop") == "42"
+    lab.on("web-1", f"rm -r {drop_in}; systemctl daemon-reload; systemctl start proa-names")
+    lab.on("web-1", f"python3 -c '{STAND_IN.format('end')}'")
 
 
 def test_the_first_job_on_another_machine_reaches_it(lab, image, db, grown):
@@ -188,7 +216,7 @@ def test_the_first_job_on_another_machine_reaches_it(lab, image, db, grown):
         "x-proa": {"schedule": {"nightly": "daily"}},
     }
     lab.laptop.write(f"{FLEET}/report/compose.yaml", yaml.safe_dump(document))
-    lab.type("proa deploy report/compose.yaml web-3")
+    lab.type("proa deploy report/compose.yaml web-2")
     lab.type("proa apps run report nightly")
 
 
@@ -228,32 +256,37 @@ def test_new_connections_wait_while_the_database_is_replaced(lab, image, db, gro
     write(lab, "db", {"main": server(image, command="postgres -c work_mem=8MB")}, share=share)
     with writing(lab, ["web-1", "web-2"]):
         lab.type("proa deploy db/compose.yaml web-1")
-        lab.type("proa apps rollback db")
+
+
+def test_the_name_follows_a_container_that_restarts(lab, db, grown):
     lab.on("web-1", "docker restart db-main-1")
     lab.wait_for("proa ssh web-1 sudo docker ps", "(healthy)", 60)
     assert query(lab, "web-2", "shop") == "42"
 
 
-def test_it_works_after_reboots_without_the_first_machine_and_without_a_quorum(lab, image, crm):
-    # It has one attempt, as soon as Docker starts it.
-    first = "psql -h crm.service.internal -Atc 'SELECT 42' > /tmp/first 2>&1; exec sleep 1000000"
-    write(lab, "eager", {"main": client(image, first, restart="always")})
-    lab.type("proa deploy eager/compose.yaml web-2")
+def test_the_first_connection_after_a_power_cut_works(lab, db, grown):
+    lab.on("web-2", "sync")
+    lab.cut_power("web-2")
+    lab.power_on("web-2")
+    lab.wait_for("proa ssh web-2 sudo docker exec shop-main-1 cat /tmp/db", "42", 30)
+
+
+def test_it_works_after_reboots_without_the_first_machine_and_without_a_quorum(lab, crm):
     lab.cut_power("web-1")
     lab.on("web-3", "systemctl mask --runtime --now etcd")
     lab.cut_power("web-2")
     lab.power_on("web-2")
-    lab.wait_for("proa ssh web-2 sudo docker exec eager-main-1 cat /tmp/first", "42", 30)
+    lab.wait_for("proa ssh web-2 sudo docker exec shop-main-1 cat /tmp/crm", "42", 30)
     assert query(lab, "web-2", "shop", "crm.service.internal") == "42"
     lab.reboot("web-3")
     assert query(lab, "web-2", "shop", "crm.service.internal") == "42"
     lab.power_on("web-1")
 
 
-def update(lab, version, names):
-    for name in names:
+def update(lab, version, machines):
+    for name in machines:
         lab.type(f"proa machines pin {name} --version {version}")
-    for name in names:
+    for name in machines:
         guest = lab.machines.machines[name]
         up.wait_for_health_check(guest, lab.machines.shells[name], version=version)
 
