@@ -39,7 +39,7 @@ from proa.machine.apps.schedule import record as schedule
 from proa.machine.apps.store import Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.apps.web import certificate_requests, proxy
-from proa.machine.fleet import exchange, trigger
+from proa.machine.fleet import exchange, share_routes, trigger
 from proa.machine.fleet import store as map_store
 from proa.machine.system import docker
 from proa.wire.apps import Pin
@@ -223,6 +223,9 @@ class Destination(Side):
         # The source may resume with its own data, so this copy must leave no trace outside.
         if blind_spot := gate.blind_spot(revision):
             self.unchecked = blind_spot
+            return
+        if used := share_routes.used_by(map_store.read(app.system), app.name):
+            self.unchecked = f"it may use {used[0]} only after the move"
             return
         gate.seal(app)
         deadline = app.system.monotonic() + _OUTSIDE_SECONDS
