@@ -13,6 +13,7 @@ from proa.progress import Progress
 from proa.ssh.connection import Connection, work_directory
 from proa.wire import tasks
 from proa.wire.errors import UserError
+from proa.wire.fleet_map import WIREGUARD_PORT
 
 
 def add_machine(
@@ -69,7 +70,10 @@ def _take_over(candidate: Candidate, old: Connection) -> None:
     names = fleet.in_order()
     candidate.check(installation, names.index(name) if name else len(names), ())
     mode = _signing_mode(candidate)
-    role = [("role", f"gets its updates from {fleet.first}"), ("firewall", "open: SSH, 80, 443")]
+    role = [
+        ("role", f"gets its updates from {fleet.first}"),
+        ("firewall", f"open: SSH, 80, 443, and {WIREGUARD_PORT}/udp for the private network"),
+    ]
     if reason := installation.server.generic_kernel_reason:
         role.append(("kernel", f"generic, because {reason}; your recipe gets it if necessary"))
     candidate.confirm(installation, role)

@@ -32,15 +32,18 @@ def connect(machines: Session, warn: Report) -> Relayed:
     return relayed
 
 
-def add(machines: Session, name: str, address: str, warn: Report) -> None:
-    """Connect a machine that `proa install` has set up, if possible at a chosen ``address``."""
+def add(machines: Session, name: str, installed: Mapping[str, str], warn: Report) -> None:
+    """Connect a machine that `proa install` has set up, and check its links.
+
+    ``installed`` has the machines that get a new entry, each with the owner's address or "".
+    """
     # Of two installations that run at once, at least one sees the other here.
     machines.fleet.machines = directory.load().machines
     if len(machines.fleet.machines) == 1 and not machines.states[name].network.fleet_map.machines:
         return
     maps.ask(machines, machines.fleet.machines)
     ready = [other for other, state in machines.states.items() if other == name or state.name]
-    relayed = _send_entries(machines, ready, {name: address}, warn)
+    relayed = _send_entries(machines, ready, installed, warn)
     _check(machines, relayed, [name])
 
 

@@ -108,9 +108,11 @@ def _enrol(candidate: Candidate, machines: Session, name: str) -> None:
 
 def _join_network(candidate: Candidate, machines: Session, name: str) -> None:
     chosen = candidate.options.address
-    is_candidate = candidate.fleet.machines[name] == candidate.options.host
-    address = addresses.given(chosen) if chosen and is_candidate else ""
-    network.add(machines, name, address, candidate.progress.warn)
+    installed = {}
+    # The machines that follow a new first one keep their entries.
+    if candidate.fleet.machines[name] == candidate.options.host:
+        installed[name] = chosen and addresses.given(chosen)
+    network.add(machines, name, installed, candidate.progress.warn)
 
 
 def _join_cluster(candidate: Candidate, machines: Session, name: str) -> None:

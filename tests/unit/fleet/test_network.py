@@ -91,7 +91,7 @@ def connect(fleet, warn=print):
 def install(fleet, name, address=""):
     with session.opened(fleet) as machines:
         machines.ask([name])
-        network.add(machines, name, address, print)
+        network.add(machines, name, {name: address}, print)
         return machines.isolated
 
 

@@ -266,11 +266,17 @@ def _remove(server: target.Target, args: argparse.Namespace) -> None:
         server.changed([], f"Removed {args.machines[0]}.")
         return
     if is_in_fleet:
-        ids = [machine.id for machine in removed]
-        _remove_from_fleet([machine.alias for machine in removed], ids)
+        # A copy or an earlier installation has the name of a machine that stays.
+        gone = [machine for machine in removed if not _is_listed(server, machine.alias)]
+        _remove_from_fleet([machine.alias for machine in gone], [machine.id for machine in gone])
     server.changed(
         removed, f"Removed {', '.join(machine.alias or machine.id for machine in removed)}."
     )
+
+
+def _is_listed(server: target.Target, alias: str) -> bool:
+    listed = server.call(inventory.list_machines, query=alias, trust=Trust.SIGNED).machines
+    return any(machine.alias == alias for machine in listed)
 
 
 def _remove_from_fleet(names: list[str], ids: Sequence[str] = ()) -> set[str]:
