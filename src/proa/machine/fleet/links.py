@@ -30,7 +30,7 @@ def answers(system: System, peer: Peer, seconds: int) -> bool:
 
 
 def broken(system: System) -> dict[str, float]:
-    """Return the uptime since which each broken link is known, by the other machine's name."""
+    """Return the kernel's uptime since which each broken link is known, by name."""
     return dict(json.loads(system.text(LINKS) or "{}"))
 
 
@@ -47,7 +47,7 @@ def record(system: System, own: Peer, peers: Mapping[str, Peer], silent: Collect
     before = broken(system)
     with ThreadPoolExecutor(16) as pool:
         results = dict(zip(silent, pool.map(is_broken, silent), strict=True))
-    after = {name: before.get(name, system.uptime) for name in results if results[name]}
+    after = {name: before.get(name, system.kernel_uptime) for name in results if results[name]}
     if after != before:
         system.files.replace(system.path(LINKS), json.dumps(after))
 
@@ -55,7 +55,7 @@ def record(system: System, own: Peer, peers: Mapping[str, Peer], silent: Collect
 def problem(system: System) -> str:
     """Return a sentence about the links that stay broken, or ""."""
     known = broken(system).items()
-    names = sorted(name for name, since in known if system.uptime - since >= LASTING_SECONDS)
+    names = sorted(name for name, since in known if system.kernel_uptime - since >= LASTING_SECONDS)
     if not names:
         return ""
     return (

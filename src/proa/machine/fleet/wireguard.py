@@ -115,7 +115,10 @@ def _join(system: System, own: Peer, tunnels: Sequence[Tunnel]) -> None:
         system.output("/usr/lib/proa/update-firewall")  # before the first handshake
     if has_new_address or not _device(system):
         system.output("networkctl", "reload")
-    system.output(*_WAIT)
+    if system.run(_WAIT, 120).code != 0:
+        raise UserError(
+            f"systemd-networkd has not set up {INTERFACE}; see `networkctl status {INTERFACE}`"
+        )
     if "DEVTYPE=wireguard" in _device(system):
         netlink.set_tunnels(keys.private_key(system), tunnels, system.now())
 
