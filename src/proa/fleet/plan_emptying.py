@@ -103,7 +103,7 @@ def _for_live(situation: Situation, app: str) -> AppStep:
     source, destination = situation.source, situation.destination
     step = AppStep(app=app, treatment=Treatment.MOVE, to=destination)
     elsewhere = situation.elsewhere(app)
-    if app not in situation.running[source]:
+    if app not in situation.running[source] or situation.copy(app).moved_to:
         if elsewhere:
             return replace(step, treatment=Treatment.DROP, to=elsewhere[0])
         hint = f"to start it with the data that {source} has, deploy its file there"

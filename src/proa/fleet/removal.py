@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Collection
 from dataclasses import replace
 
@@ -11,6 +12,8 @@ from proa.fleet.first_machine import inputs
 from proa.fleet.session import Session
 from proa.progress import Progress
 from proa.wire.errors import ErrorKind, UserError
+from proa.wire.fleet_map import FleetMap
+from proa.wire.tasks import MergeMap
 
 
 def remove_machines(
@@ -51,10 +54,19 @@ def remove_machines(
     return listed | change.machines.keys()
 
 
+def _stop_applications(machines: Session, name: str) -> None:
+    """Tell a machine that still answers of its removal. The others no longer talk to it."""
+    entry = maps.merged(machines.states.values()).machines.get(name)
+    if entry and name in machines.machines:
+        with contextlib.suppress(UserError):
+            machines.machines[name].run(MergeMap(FleetMap(machines={name: entry})))
+
+
 def _leave_cluster(machines: Session, names: Collection[str], progress: Progress) -> None:
     with progress.announce("Removing it from the cluster"):
         for name in names:
             cluster.dismiss(machines, name)
+            _stop_applications(machines, name)
     fleet = machines.fleet = directory.load()
     wanted = desired.read(fleet, inputs.collect(fleet.directory), {})
     # The recipe may have changes that are not deployed yet.

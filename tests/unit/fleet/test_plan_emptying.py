@@ -35,6 +35,7 @@ def situation(copies, running, *, destination="b", deployable=("app",), listed=(
         (Copy(), {"a": 1, "b": 1}, ("drop", "b")),
         (DATA, {"a": 1, "b": 1}, ("stay", "")),
         (DATA, {"a": 0, "b": 0}, ("stay", "")),
+        (replace(DATA, moved_to="b"), {"a": 1, "b": 1}, ("drop", "b")),
         (DATA, {"b": 0}, ("restore", "b")),
         (DATA, {"b": 1}, ("drop", "b")),
         (DATA, {"b": 0, "c": 1}, ("drop", "c")),
