@@ -4,12 +4,12 @@ import json
 
 import pytest
 import yaml
-from support import lab_fleet
 
 from proa.lab.machines import shop
 from proa.lab.owner_files import DOMAIN
 from proa.lab.provider import FLEET
 from proa.lab.services import backup_server, ledger
+from support import lab_fleet
 
 pytestmark = pytest.mark.machine
 

@@ -10,9 +10,9 @@ import time
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from support import lab_fleet
 
 from proa.lab.machines import shop
+from support import lab_fleet
 
 pytestmark = pytest.mark.machine
 

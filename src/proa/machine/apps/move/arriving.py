@@ -276,7 +276,7 @@ class Destination(Side):
         self.problem = trial.restore(app, self.reporter)
         if self.is_connected and not self._rehearsed:
             self._confirm_opening()
-        if app.state().current:
+        if app.state().current == revision.number:
             self._settle_in(arrival, revision)
 
     def _confirm_opening(self) -> None:

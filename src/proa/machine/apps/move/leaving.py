@@ -22,8 +22,8 @@ from proa.machine.apps.move.sender import Sender
 from proa.machine.apps.move.side import PAUSED_SILENCE_SECONDS, Side
 from proa.machine.apps.switch import Switch
 from proa.machine.apps.web import destinations
-from proa.machine.fleet import store as map_store
 from proa.machine.fleet import exchange, trigger
+from proa.machine.fleet import store as map_store
 from proa.machine.system import docker
 from proa.machine.system.machine import size_words
 from proa.wire import app_moves

@@ -172,6 +172,7 @@ def check(app: App, offer: Offer) -> list[DataPath]:
             f"it is {app.system.architecture}, but its images and data are {offer.architecture}",
             hint="deploy the application there, and load a dump of its database",
         )
+    _check_memory(app, offer)
     _check_paths(app, offer)
     _check_names(app, revision)
     others = next_revision.other_apps(app)
@@ -183,7 +184,6 @@ def check(app: App, offer: Offer) -> list[DataPath]:
     resources.check(app, {**revision.model, "volumes": lacking}, {"services": {}})
     outdated = _outdated_data(app, offer)
     _check_space(app, offer, outdated)
-    _check_memory(app, offer)
     return outdated
 
 
@@ -210,10 +210,13 @@ def _outdated_data(app: App, offer: Offer) -> list[DataPath]:
     left = departure.read(app)
     # After a takeover from a silent machine, its data has what no backup has.
     earlier = app.revision(left.revision) if left and not left.taken_over else None
+    declared = earlier.model.get("volumes", {}).values() if earlier else ()
+    external = {volume["name"] for volume in declared if volume.get("external")}
+    needed = {place.path for place in in_the_way}
     outdated = [
         place
         for place in (_data_of(app, earlier)[0] if earlier else ())
-        if place.kind != Kind.PATH or place.path in {other.path for other in in_the_way}
+        if place.path in needed or not (place.kind == Kind.PATH or place.name in external)
         if all(status.st_ctime <= departure.since(app) for _, status in data_paths.files(place))
     ]
     for place in in_the_way:
