@@ -26,9 +26,11 @@ NO_ROUTE = "ssh: connect to host 192.0.2.10 port 22: No route to host\r\n"
 
 
 @pytest.fixture
-def deploy(fleet, hosts, capsys, monkeypatch):
+def deploy(fleet, hosts, capsys, monkeypatch, request):
     """Return the command, for two machines that have just been installed."""
     monkeypatch.setattr("proa.fleet.first_machine.inputs._own_source", lambda: {"version": b"0"})
+    if "network" not in request.fixturenames:  # its tasks take most of the time
+        monkeypatch.setattr("proa.fleet.plan_network.steps", lambda *_: ())
     for host in fleet.machines.values():
         hosts.add(host, fleet.id, fleet.cloud_config.read_text())
 
@@ -47,6 +49,12 @@ def add_line(name, line="# changed"):
         print(line, file=file)
 
 
+@pytest.fixture
+def network():
+    """Let the command also connect the machines."""
+
+
+@pytest.mark.usefixtures("network")
 def test_a_dry_run_prints_what_the_next_run_sends(deploy, hosts):
     add_line("cloud-config.yaml")
     planned = [line.split() for line in deploy("--dry-run").splitlines() if "would get" in line]

@@ -154,6 +154,13 @@ def test_a_removal_that_reaches_no_machine_fails_and_can_be_repeated(fleet, web)
     assert [warning.split()[1] for warning in warnings] == ["web-1", "web-4", "web-5", "web-6"]
 
 
+def test_a_machine_that_has_stored_a_removal_but_not_applied_it_does_so_next_time(fleet, web):
+    connect(fleet)
+    store.change(web[1].system, lambda known: plan_network.removal(known, ["web-3"]))
+    removal.remove_machines(fleet, ["web-3"], SILENT)
+    assert not web[1].admits(web[3])
+
+
 def test_a_checkout_that_lacks_a_machine_names_it_and_does_not_remove_it(fleet, web):
     connect(fleet)
     del fleet.machines["web-6"]

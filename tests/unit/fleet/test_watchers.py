@@ -30,6 +30,7 @@ def inbox():
 def deploy(fleet, hosts, capsys, monkeypatch):
     """Return a function that writes server.env, and deploys."""
     monkeypatch.setattr("proa.fleet.first_machine.inputs._own_source", lambda: {"version": b"0"})
+    monkeypatch.setattr("proa.fleet.plan_network.steps", lambda *_: ())  # they take long
 
     def run(text, status=0):
         for host in directory.load().machines.values():

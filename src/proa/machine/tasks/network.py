@@ -55,10 +55,12 @@ def create_key(system: System) -> str:
 
 def merge(system: System, task: MergeMap) -> str:
     """Make the machine match the merged map, and return that as JSON."""
-    has_changed = store.change(system, lambda _: fleet_map.valid_part(task.fleet_map))
-    if has_changed or task.repairs:
-        wireguard.apply(system)  # this also works in a release that has no other effects
-        trigger.apply(system)
+    store.change(system, lambda _: fleet_map.valid_part(task.fleet_map))
+    if task.repairs or not store.is_applied(system):
+        try:
+            wireguard.apply(system)  # this also works in a release that has no other effects
+        finally:
+            trigger.apply(system)
     return json.dumps(asdict(store.read_durable(system)))
 
 
