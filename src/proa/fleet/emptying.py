@@ -271,7 +271,7 @@ def _drop(
 
 
 def _check_is_healthy(machines: Session, step: AppStep) -> None:
-    """Raise :class:`UserError` unless the copy that remains works."""
+    """Raise :class:`UserError` unless the copy that takes over works."""
     rows = json.loads(machines.machines[step.to].output(["proactl", "apps", "--json"]))
     if not any(row["name"] == step.app and row["health"] == AppHealth.HEALTHY for row in rows):
         hint = f"see `proa apps --on {step.to}`"
@@ -291,6 +291,9 @@ def _restore(machines: Session, situation: Situation, step: AppStep, owner: Owne
         schedules.after_loss([machine], step.app, owner)
         _record(machines.fleet, step.app, situation.source, step.to)
     _check_results(results)
+    if not results:
+        _check_is_healthy(machines, step)
+        owner.finished(step, f"{step.app} is restored on {step.to}", is_good=True)
 
 
 def _deploy(
