@@ -123,6 +123,7 @@ def test_a_copy_that_has_run_behind_a_partition_stops_and_the_owner_hears_of_it(
 
 
 def test_a_removed_machine_can_be_emptied_and_starts_nothing_when_it_returns(lab):
+    lab.on("web-2", "docker volume rm db_data")  # a move would not replace its later writes
     lab.type("proa apps move db web-2 && proa apps backup db")
     lab.cut_power("web-2")
     lab.type("proa machines remove web-2", "proa machines empty web-2")
