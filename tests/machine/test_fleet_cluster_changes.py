@@ -76,6 +76,7 @@ def test_an_old_machine_returns_to_the_cluster_after_a_reboot(lab):
 
 
 def test_a_new_first_machine_starts_a_new_cluster_if_the_only_member_is_lost(lab, stage):
+    lab.wait_for("proa machines pin web-2", "pinned", 60)  # or it would update at any moment
     lab.wait_for("proa backup ~/proa.backup --no-releases && echo saved", "saved", 60)
     lab.cut_power("web-1")
     lab.machines.release = releases.provide(stage.site, "1.0.0", print, RECIPE)
@@ -91,9 +92,9 @@ def test_the_last_member_continues_with_the_data_when_the_others_are_removed(lab
     lab.add("web-4")
     assert roles(lab, "web-4") == ({"web-2", "web-3", "web-4"}, set())
     lab.on("web-3", "etcdctl put greeting again")
-    lab.cut_power("web-2")
     lab.cut_power("web-4")
-    lab.type("proa machines remove web-2", "the cluster has no quorum", "start web-4")
+    lab.type("proa machines remove web-2 --force", "the cluster has no quorum", "start web-4")
+    lab.on("web-2", "test ! -e /etc/proa/cluster.conf")
     lab.type("proa machines remove web-4")
     assert roles(lab, "web-3") == ({"web-3"}, set())
     assert "again" in lab.on("web-3", "etcdctl get greeting")

@@ -86,20 +86,21 @@ def apply(machines: Session, step: ClusterStep, progress: Progress) -> str:
 def _apply(machines: Session, step: ClusterStep) -> str:
     """Apply a step, and return what the owner must know about etcd's data, or ""."""
     machine = machines.machines[step.machine]
+    kept = ""
     match step:
         case JoinCluster():
-            _join(machines, step)
+            kept = _join(machines, step)
         case ChangeCluster():
             machine.run(step.task)
         case LeaveCluster():
-            kept = printable(machine.run(tasks.LeaveCluster()))
-            if kept and machines.states[step.machine].cluster.is_used:
-                return f"{step.machine} keeps the data of the old cluster in {kept}"
+            kept = machine.run(tasks.LeaveCluster())
         case DeleteCluster():
             with access.api(machines.fleet) as server:
                 server.call(admin.delete_cluster, CLUSTER)
             if not any(state.cluster.is_member for state in machines.states.values()):
                 return "the cluster has lost all its members, and starts again empty"
+    if kept and machines.states[step.machine].cluster.is_used:
+        return f"{step.machine} keeps the data of the old cluster in {printable(kept)}"
     return ""
 
 
@@ -107,8 +108,8 @@ def _with_hint(error: UserError) -> str:
     return f"{error.message}\n  {error.hint}" if error.hint else error.message
 
 
-def _join(machines: Session, step: JoinCluster) -> None:
-    """Give a machine a join token that works once."""
+def _join(machines: Session, step: JoinCluster) -> str:
+    """Give a machine a join token that works once. Return where it keeps an old cluster's data."""
     fleet = machines.fleet
     is_first = step.machine == fleet.first
     if step.is_private and step.machine in machines.isolated:
@@ -129,13 +130,14 @@ def _join(machines: Session, step: JoinCluster) -> None:
     task = tasks.JoinCluster(
         join=invitation.join,
         server_url=fleet.url,
+        leaves=step.leaves,
         is_private=step.is_private,
         members=tuple(member.address for member in members),
         kubernetes=step.kubernetes,
         replaces_version=step.replaces_version,
         waits=step.waits,
     )
-    machines.machines[step.machine].run(task)
+    return machines.machines[step.machine].run(task)
 
 
 def _registration(server: Client) -> Registration:

@@ -107,6 +107,8 @@ class JoinCluster:
     """Get a join token from the update server, and give it to a machine."""
 
     machine: str
+    leaves: bool = False
+    """Whether it is still in a cluster that the server does not know."""
     is_private: bool = True
     """Whether the cluster uses the private network. One that began with Kubernetes does not."""
     size: int = 1
@@ -140,7 +142,7 @@ class DeleteCluster:
 
 @dataclass(frozen=True)
 class LeaveCluster:
-    """Take a machine out of a cluster that the update server does not know."""
+    """Take the last machine out of a cluster that the update server no longer knows."""
 
     machine: str
     what = "the removal of the old cluster's settings"

@@ -209,10 +209,12 @@ class _Cluster:
             yield ChangeCluster(name, "the setting for one member", tasks.ResizeCluster(1))
 
     def leaving(self) -> Iterator[ClusterStep]:
-        """Yield the steps that take machines out of a cluster that no longer exists."""
-        for name, machine in self.machines.items():
-            if self._is_foreign(machine) and not machine.is_node:
-                yield LeaveCluster(name)
+        """Yield the step for the last machine, if its cluster no longer exists."""
+        if len(self.desired.settings) == 1 and not self.desired.kubernetes:
+            yield from map(LeaveCluster, filter(self._must_leave, self.machines))
+
+    def _must_leave(self, name: str) -> bool:
+        return self._is_foreign(self.machines[name]) and not self.machines[name].is_node
 
     def joining(self, *, only_inside: bool = False) -> Iterator[ClusterStep]:
         """Yield the steps that let machines join, and that add members."""
@@ -228,6 +230,7 @@ class _Cluster:
         for position, name in enumerate(names, start=1):
             yield JoinCluster(
                 machine=name,
+                leaves=self._must_leave(name),
                 is_private=is_private,
                 size=MEMBERS if starts_with_three else 1,
                 kubernetes=min(desired.kubernetes, default=""),

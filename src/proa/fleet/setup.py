@@ -127,7 +127,7 @@ def _join_cluster(candidate: Candidate, machines: Session, name: str) -> None:
         if name in failures:
             problem, _, hint = failures[name].partition("\n  ")
             raise UserError(f"{name} {problem}", hint=hint or "correct that, and run `proa deploy`")
-        if name not in machines.states or not machines.states[name].cluster.is_configured:
+        if not (failures or machines.states.get(name, tasks.State()).cluster.is_configured):
             step.text = f"{name} is not in the cluster yet; `proa deploy` adds it"
     first = machines.states.get(wanted.first)
     has_three = len(wanted.settings) >= plan_cluster.MEMBERS and name != wanted.first

@@ -290,6 +290,8 @@ class JoinCluster(Task):
 
     join: str = field(repr=False)
     server_url: str
+    leaves: bool = False
+    """Whether to leave an earlier cluster first. The result is that of :class:`LeaveCluster`."""
     is_private: bool = False
     """Whether to join with the address in the private network."""
     members: tuple[str, ...] = ()

@@ -89,6 +89,8 @@ def words(step):
             return f"{step.machine} sizes {size}"
         case ChangeCluster(task=tasks.RemoveFromCluster(name, restores)):
             return f"{step.machine} {'restores and ' * restores}removes {name}"
+        case JoinCluster(leaves=True):
+            return f"{step.machine} rejoins"
     verbs = {JoinCluster: "joins", LeaveCluster: "leaves", DeleteCluster: "deletes"}
     return f"{step.machine} {verbs[type(step)]}"
 
@@ -176,7 +178,7 @@ def test_a_reinstalled_member_is_removed_before_it_joins():
 
 def test_a_new_first_machine_starts_a_new_cluster_if_the_only_member_is_silent():
     states = new("n") | joined("b", "a")
-    expected = ["n deletes", "b leaves", "n joins", "b joins"]
+    expected = ["n deletes", "n joins", "b rejoins"]
     assert plan(directory("nab", generation=2), states, server("ab", "a")) == expected
 
 
@@ -190,12 +192,12 @@ def test_the_remaining_members_tell_a_restored_server_about_themselves_first():
 def test_all_machines_join_a_new_cluster_if_the_backup_lacks_theirs(registration):
     states = new("n") | joined("bc", "abc", "abc")
     steps = plan(directory("nbc", generation=2), states, registration)
-    assert steps[-6:] == ["b leaves", "c leaves", "n joins", "b joins", "c joins", "n sizes 3"]
+    assert steps[-4:] == ["n joins", "b rejoins", "c rejoins", "n sizes 3"]
 
 
 def test_a_machine_that_has_missed_the_new_cluster_joins_it_later():
     states = joined("ab", "a") | joined("c", "x", authority="earlier")
-    assert plan(directory("abc"), states, server("ab", "a"))[:2] == ["c leaves", "c joins"]
+    assert plan(directory("abc"), states, server("ab", "a")) == ["c rejoins", "a sizes 3"]
 
 
 @pytest.mark.parametrize(("names", "is_deleted"), [("na", True), ("nab", True), ("nabc", False)])
@@ -268,7 +270,7 @@ def test_no_node_is_removed_or_reset_that_the_owner_has_not_removed():
     desired = directory("ab", kubernetes=KUBERNETES)
     states = joined("ab", "abc", "abc", **NODE)
     assert plan(desired, states, server("abc", "abc", "c")) == ["a removes c"]
-    assert "a leaves" not in plan(desired, states, NO_CLUSTER)
+    assert {"a leaves", "a rejoins"}.isdisjoint(plan(desired, states, NO_CLUSTER))
 
 
 def test_only_a_version_that_does_not_run_yet_can_be_replaced():

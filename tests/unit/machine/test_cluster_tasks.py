@@ -81,6 +81,21 @@ def test_a_member_that_leaves_keeps_the_data_where_no_later_cluster_uses_it(syst
     assert not cluster.read(system, is_first=False).is_configured
 
 
+def test_a_machine_takes_turns_all_the_time_while_it_changes_to_a_new_cluster(system):
+    cluster.join(system, JOIN)
+    write(system, "/var/lib/proa/cluster/joined.json", '{"name": "web-2"}')
+    strategies = set()
+
+    def run(command, timeout):
+        strategies.add(settings.read(system).reboot_strategy)
+        return system.run(command, timeout)
+
+    cluster.join(System(system.root, run=run), replace(JOIN, join="https://new/1#s", leaves=True))
+    assert strategies == {"etcd-lock"}
+    state = cluster.read(system, is_first=False)
+    assert (state.token, state.name) == ("1", "")
+
+
 @pytest.mark.parametrize(
     ("path", "text"),
     [

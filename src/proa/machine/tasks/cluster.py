@@ -109,18 +109,22 @@ def _control_planes(system: System) -> int:
 # --- Joining ---
 
 
-def join(system: System, task: JoinCluster) -> None:
-    """Apply the settings of the cluster, and keep them for later boots."""
+def join(system: System, task: JoinCluster) -> str:
+    """Apply the settings of the cluster, also for later boots. Return what :func:`leave` does."""
     if _is_owners(system):
         raise UserError("its cloud-config has just declared another cluster, which it keeps")
-    is_new = not _joined(system)
-    settings = _fleet_settings(system).get("cluster", {}) | {"join": task.join}
+    is_new = task.leaves or not _joined(system)
+    settings = {} if is_new else _fleet_settings(system).get("cluster", {})
     if is_new and task.is_private:
         settings["address"] = _private_address(system)
     if not system.path(CLUSTER_CONF).exists():
-        _check_ports(task.members)
+        _check_ports()
+    if is_new:
+        _check_members(task.members)
+    # The old settings stay meanwhile, or a staged update would start without a turn.
+    kept = _forget_cluster(system) if task.leaves else ""
     try:
-        _configure(system, settings, task)
+        _configure(system, settings | {"join": task.join}, task)
         if not is_new:
             _register_again(system)
         if task.waits:
@@ -131,6 +135,7 @@ def join(system: System, task: JoinCluster) -> None:
             leave(system)
         raise
     system.files.replace(system.path(_JOINED), task.server_url)
+    return kept
 
 
 def _private_address(system: System) -> str:
@@ -140,14 +145,16 @@ def _private_address(system: System) -> str:
     return peer.address
 
 
-def _check_ports(members: Sequence[str]) -> None:
-    """Raise :class:`UserError` unless etcd can run here, and one of the members answers."""
+def _check_ports() -> None:
     for port in _ETCD_PORTS:
         try:
             socket.create_server(("0.0.0.0", port)).close()  # noqa: S104 (it accepts nothing)
         except OSError:
             hint = "the cluster needs it for etcd, so give that program another port"
             raise UserError(f"a program uses TCP port {port}", hint=hint) from None
+
+
+def _check_members(members: Sequence[str]) -> None:
     for address in [*members] * 3:
         with contextlib.suppress(OSError), socket.create_connection((address, _ETCD_PORTS[0]), 5):
             return
@@ -228,19 +235,25 @@ def leave(system: System) -> str:
     """
     if _is_owners(system):
         return ""
-    system.output("systemctl", "stop", _AGENT, "etcd.service")
-    system.run(["systemctl", "reset-failed", _AGENT, "etcd.service"], 60)
-    kept = f"{_FORMER}/{time.strftime('%Y-%m-%dT%H%M%SZ', time.gmtime(system.now()))}"
-    for data in [*system.path(_ETCD_DATA).glob("*"), *system.path(_STATE).glob("snapshots")]:
-        system.path(kept).mkdir(mode=0o700, parents=True, exist_ok=True)
-        shutil.move(data, system.path(kept))
-    etcd_settings.remove_member(system)
+    kept = _forget_cluster(system)
     system.files.remove(system.path(CLUSTER_CONF))
     _save_fleet_settings(system, {})
     for path in (_JOINED, _DOCUMENT):
         system.files.remove(system.path(path))
-    shutil.rmtree(system.path(_STATE), ignore_errors=True)
     system.output("/usr/lib/proa/update-firewall")
+    return kept
+
+
+def _forget_cluster(system: System) -> str:
+    """Stop etcd, put its data aside, and delete this machine's key. Return where the data is."""
+    system.output("systemctl", "stop", _AGENT, "etcd.service")
+    system.run(["systemctl", "reset-failed", _AGENT, "etcd.service"], 60)
+    etcd_settings.remove_member(system)
+    kept = f"{_FORMER}/{time.strftime('%Y-%m-%dT%H%M%SZ', time.gmtime(system.now()))}"
+    for data in [*system.path(_ETCD_DATA).glob("*"), *system.path(_STATE).glob("snapshots")]:
+        system.path(kept).mkdir(mode=0o700, parents=True, exist_ok=True)
+        shutil.move(data, system.path(kept))
+    shutil.rmtree(system.path(_STATE), ignore_errors=True)
     return kept if system.path(kept).exists() else ""
 
 

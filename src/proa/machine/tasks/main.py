@@ -85,7 +85,7 @@ def perform(system: System, task: tasks.Task, upload: Upload) -> object:
         case tasks.CheckPeers():
             return network.check_peers(system, task)
         case tasks.JoinCluster():
-            cluster.join(system, task)
+            return cluster.join(system, task)
         case tasks.LeaveCluster():
             return cluster.leave(system)
         case tasks.RemoveFromCluster():
