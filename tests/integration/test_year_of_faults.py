@@ -19,7 +19,7 @@ def owner_of_small_fleet(directory, seed):
     ):
         owner = alarms.Owner(world, webhook)
         yield owner
-        print(owner.summary())
+        print(owner.summary(), *owner.mistakes(), sep="\n")
         assert owner.mistakes() == []
 
 

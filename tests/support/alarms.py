@@ -221,7 +221,7 @@ class Owner:
         self._idle(truth.bound)
         host.used, host.growth = used, 0
         truth.ends = self.world.seconds
-        self._idle(3 * DAY)  # only days show that the growth has stopped
+        self._idle(3 * DAY)  # the warning must not return
 
     def _endure(self, host: AppHost, copy: Copy) -> None:
         """Let a fault last, while something happens that makes its state unknown."""

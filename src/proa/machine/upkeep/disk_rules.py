@@ -76,10 +76,11 @@ def with_forecast(gauge: Gauge, scans: Sequence[Scan], now: float) -> Gauge:
     rate = _without_disposable(disk_forecast.growth(gauge.hours), own)
     days = disk_forecast.days_left(gauge.hours, rate, gauge.size) if rate > 0 else math.inf
     age = now - gauge.forecast_time if gauge.forecast else math.inf
+    if days > _ANNOUNCED_DAYS and _free(gauge) > 1.25 * gauge.forecast_free:
+        return replace(gauge, forecast="")  # the rate outlasts its cause by days
     if days > (_WITHDRAWN_DAYS if gauge.forecast else _ANNOUNCED_DAYS):
-        # A weekend without growth does not end it, but more space does.
-        has_ended = age > 3 * DAY or _free(gauge) > 1.25 * gauge.forecast_free
-        return replace(gauge, forecast="") if has_ended else gauge
+        # A weekend without growth does not end it.
+        return replace(gauge, forecast="") if age > 3 * DAY else gauge
     if age < DAY:
         return gauge
     when = f"in {days:.0f} days" if days >= 1.5 else "within a day"

@@ -148,3 +148,11 @@ def test_the_announcement_ends_at_once_with_more_space_and_soon_without_growth()
     assert forecasts([*uses, 2 * GB], 30 * GB)[-2:][0]
     assert not forecasts([*uses, 2 * GB], 30 * GB)[-1]
     assert not forecasts(uses + uses[-1:] * 10 * 24, 30 * GB)[-1]
+
+
+def test_the_announcement_ends_for_good_when_fast_growth_is_deleted():
+    growth = [20 * GB + 4.3 * GB * hour / 24 for hour in range(7 * 24)]
+    calm = [20 * GB] * 30 * 24
+    texts = forecasts([*calm, *growth, *calm], 80 * GB)
+    assert texts[-len(calm) - 1]
+    assert not any(texts[-len(calm) :])
