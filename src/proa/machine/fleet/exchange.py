@@ -15,7 +15,7 @@ from collections.abc import Collection, Iterator
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from dataclasses import dataclass
 
-from proa.machine.fleet import NETDEV, SOCKETS, store
+from proa.machine.fleet import HAS_CONNECTED, NETDEV, SOCKETS, store
 from proa.machine.system.machine import System
 from proa.wire import fleet_map, tasks
 from proa.wire.fleet_map import INTERFACE, MAP_PORT, NEWS_PORT, FleetMap
@@ -58,6 +58,9 @@ def fetch(system: System, seconds: float, names: Collection[str] | None = None) 
     has_changed = bool(maps) and store.change(
         system, lambda own: functools.reduce(fleet_map.merge, maps.values(), own)
     )
+    if maps and not system.path(HAS_CONNECTED).exists():
+        with contextlib.suppress(OSError):  # the disk is full, and the next call tries again
+            system.files.replace(system.path(HAS_CONNECTED), "")
     asked = frozenset(addresses if names is None else names)
     return Fetched(frozenset(maps), asked - maps.keys(), has_changed)
 

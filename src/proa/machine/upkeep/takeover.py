@@ -11,9 +11,8 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 
 from proa.machine.apps import standby
-from proa.machine.fleet import exchange, store, trigger
+from proa.machine.fleet import HAS_CONNECTED, exchange, store, trigger
 from proa.machine.system.machine import System
-from proa.wire.fleet_map import FleetMap
 
 SILENCE_SECONDS = 20
 """If no other machine is up for this long, the applications start."""
@@ -39,7 +38,7 @@ def run(system: System) -> None:
         elif system.has_job("network-online.target"):
             began = system.monotonic()
         elif system.monotonic() - began >= SILENCE_SECONDS:
-            if not (names := _up_but_cut_off(store.read(system), store.own_name(system))):
+            if not (names := _up_but_cut_off(system)):
                 _has_fetched(system)  # one may have come up meanwhile
                 print("no other machine has sent its map, so the applications start")
                 break
@@ -57,11 +56,14 @@ def _has_fetched(system: System) -> bool:
     return bool(fetched.answered)
 
 
-def _up_but_cut_off(known: FleetMap, own_name: str) -> list[str]:
+def _up_but_cut_off(system: System) -> list[str]:
     """Return the machines that answer only outside of the private network.
 
     One that answers inside, and has sent no map, has rolled back to release 0.3.0.
     """
+    if not system.path(HAS_CONNECTED).exists():  # most likely, the provider blocks WireGuard
+        return []
+    known, own_name = store.read(system), store.own_name(system)
     others = known.others(own_name)
     # Machines behind different routers can have the same address.
     own = known.machines[own_name].endpoints if own_name in known.machines else ()

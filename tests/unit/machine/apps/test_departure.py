@@ -13,7 +13,7 @@ from proa.machine.apps.data import boot, data_paths
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import proxy
-from proa.machine.fleet import NETDEV, exchange, store
+from proa.machine.fleet import HAS_CONNECTED, NETDEV, exchange, store
 from proa.machine.system.machine import Completed, System
 from proa.machine.upkeep import takeover
 from proa.wire import app_backups, health
@@ -61,6 +61,7 @@ def app(tmp_path, commands, monkeypatch):
     files = {
         "/docker/containers/1/config.v2.json": json.dumps(container),
         NETDEV: "",
+        HAS_CONNECTED: "",
         "/var/lib/proa/apps/db/data/table": "rows",
     }
     for name, text in files.items():
@@ -154,6 +155,18 @@ def test_nothing_waits_on_a_single_machine_or_without_backups(app, commands, mis
     app.system.path(missing).unlink()
     assert docker_would_start(app)
     assert not any("takeover" in command for command in commands)
+
+
+def test_a_port_that_the_provider_has_always_blocked_keeps_nothing_down(app, monkeypatch):
+    system = app.system
+    system.path(HAS_CONNECTED).unlink()
+    monkeypatch.setattr(
+        exchange, "fetch", lambda _, seconds: system.sleep(seconds) or exchange.Fetched()
+    )
+    monkeypatch.setattr(takeover, "_has_ssh", lambda address: address == "192.0.2.2")
+    standby.begin(system, ["db"])
+    takeover.run(system)
+    assert standby.reason(app) == ""
 
 
 class Forever(Exception):

@@ -9,7 +9,7 @@ from dataclasses import asdict
 
 import pytest
 
-from proa.machine.fleet import MAP, exchange, links, store
+from proa.machine.fleet import HAS_CONNECTED, MAP, exchange, links, store
 from proa.machine.system.machine import Completed, System
 from proa.wire.errors import UserError
 from proa.wire.fleet_map import Copy, FleetMap, Peer
@@ -49,6 +49,7 @@ def test_a_dead_machine_does_not_delay_the_news_of_another(system, web_2_sends):
     assert exchange.fetch(system, 60) == exchange.Fetched({"web-2"}, {"web-3"}, has_changed=True)
     assert time.monotonic() - began < 30
     assert store.read(system).copies("db")
+    assert system.path(HAS_CONNECTED).exists()
 
 
 @pytest.mark.parametrize(
