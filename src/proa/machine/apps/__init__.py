@@ -21,6 +21,8 @@ once it has its files, and an automatic update begins at the switch.
     readiness       when a new container is ready
     early_checks    when Proa runs a health check before Docker does
     startup         start the services after a boot, in order (proa-apps-start.service)
+    copies          describe this machine's applications in the fleet's map
+    sharing         connect applications with shared ports
     standby         which applications wait after a boot, because they may have moved
     departure       whether a copy has left this machine; ``retirement`` then stops it for good
     restart         restart services for the owner

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import json
 import re
 from collections.abc import Collection
 
@@ -86,9 +87,12 @@ def cut_off(system: System, worse: Collection[str], condition: Condition) -> set
     """Return the applications with ``worse`` parts whose shared port is down on another machine."""
     if not (worse and system.path(SHARES).exists()):
         return set()
-    from proa.machine.fleet import share_outages  # few machines have shared ports
-
-    outages = share_outages.find(system, {_owner(part, condition) for part in worse})
+    names = {_owner(part, condition) for part in worse} - {""}
+    result = system.run(["/usr/lib/proa/share-outages", *sorted(names)], 60)
+    if result.code != 0:
+        print(f"cannot check the shared ports of other machines: {result.output.strip()}")
+        return set()
+    outages = json.loads(result.output.splitlines()[-1])
     for name, sentence in outages.items():
         print(f"{name} does not count against this release: {sentence}")
     return set(outages)

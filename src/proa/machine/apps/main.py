@@ -19,6 +19,7 @@ from typing import IO
 
 from proa.machine.apps import (
     cancellation,
+    copies,
     data_rollback,
     declared,
     declared_state,
@@ -44,7 +45,6 @@ from proa.machine.apps.move import tasks as moves
 from proa.machine.apps.schedule import runner
 from proa.machine.apps.store import App
 from proa.machine.apps.web import certificate_requests, proxy
-from proa.machine.fleet import copies
 from proa.machine.system.machine import System, system_from_environment
 from proa.machine.system.progress import ignore
 from proa.wire import apps

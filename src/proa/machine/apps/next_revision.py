@@ -7,7 +7,16 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
-from proa.machine.apps import containers, engine, initial_files, ports, routes, source, store
+from proa.machine.apps import (
+    containers,
+    copies,
+    engine,
+    initial_files,
+    ports,
+    routes,
+    source,
+    store,
+)
 from proa.machine.apps.checks import mount_check, port_check, resources, share_check, validation
 from proa.machine.apps.data import data_paths, risk_check, volumes
 from proa.machine.apps.errors import AppError, Reporter
@@ -15,7 +24,6 @@ from proa.machine.apps.model import build_hashes
 from proa.machine.apps.schedule import services
 from proa.machine.apps.source import Source
 from proa.machine.apps.store import App, Model, Revision
-from proa.machine.fleet import copies
 from proa.machine.fleet import store as map_store
 from proa.machine.system import firewall, zone
 from proa.wire import app_settings

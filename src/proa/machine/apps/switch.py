@@ -28,6 +28,7 @@ from proa.machine.apps import (
     network,
     readiness,
     requests,
+    sharing,
     standby,
 )
 from proa.machine.apps.containers import Container
@@ -38,7 +39,6 @@ from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
 from proa.machine.apps.store import App, Model, Revision, Route
 from proa.machine.apps.web import caddy, fallback, proxy
-from proa.machine.fleet import sharing
 
 _DRAIN_SECONDS = 30
 _HOLD_FOR_JOB_SECONDS = 30

@@ -23,6 +23,7 @@ from proa.machine.apps import (
     requests,
     retirement,
     routes,
+    sharing,
     standby,
     store,
     trees,
@@ -34,7 +35,6 @@ from proa.machine.apps.errors import FAILURES, AppError, Cancelled, Reporter, Un
 from proa.machine.apps.store import App, Model, Revision
 from proa.machine.apps.switch import Switch
 from proa.machine.apps.web import proxy
-from proa.machine.fleet import sharing
 from proa.machine.health import observe
 from proa.machine.system import docker
 from proa.machine.system.machine import System
@@ -333,6 +333,7 @@ def _settle(
         reporter.progress,
         change=Change.CONFIGURATION,
         returned=returned,
+        overrides=lambda: health_keys.departed(app.system, before),
     )
 
 

@@ -14,5 +14,6 @@ client for it. ``agent`` (proa-cluster.service) runs the ``tasks`` on every mach
     summary     what the cluster reports to the update server
     upgrade     prepare etcd's data for a new version (proa-etcd-data.service)
 
+``share_outages`` finds the applications that lack a shared port because of another machine.
 etcd's settings are in ``system/etcd_settings.py``.
 """

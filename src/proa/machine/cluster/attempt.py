@@ -16,6 +16,7 @@ import sys
 from collections.abc import Mapping, Sequence
 
 from proa.machine import containers
+from proa.machine.apps import health_keys
 from proa.machine.cloudconfig import history, manual, started, trial
 from proa.machine.cloudconfig.apply import Result
 from proa.machine.cloudconfig.changes import Change, RunScript
@@ -226,6 +227,7 @@ def _settle(
             ignore,
             change=health.Change.CONFIGURATION,
             returned=returned,
+            overrides=lambda: health_keys.departed(system, before),
         )
 
     now = wait(_HEALTH_SECONDS)

@@ -165,7 +165,8 @@ async def _status(system: System, etcd: Etcd, options: argparse.Namespace) -> in
 
 def _shared_ports(system: System) -> list[dict[str, Any]]:
     """Return the ports that applications share. They need no quorum."""
-    from proa.machine.fleet import copies, share_routes, store
+    from proa.machine.apps import copies
+    from proa.machine.fleet import share_routes, store
     from proa.wire.fleet_map import service_name
 
     known = copies.current_map(system)

@@ -5,12 +5,12 @@ All of it follows from the fleet's map (:mod:`proa.wire.fleet_map`).
     store      keep the map on the disk
     exchange   send it to other machines (proa-fleet-map.socket), fetch theirs, and announce
                changes (proa-fleet-news@.service)
-    effects    make the machine match the map (proa-fleet.service); ``trigger`` starts that
+    trigger    start ``upkeep/effects.py``, which makes the machine match the map
     wireguard  the private network's interface, with its ``keys``; ``netlink`` changes its peers
     links      notice machines that are up, but do not answer in the private network
-    copies     describe this machine's applications in the map
-    sharing    connect applications with shared ports; ``share_routes`` decides where connections
-               go, and ``share_rules`` writes that for nftables
+
+For ``apps/sharing.py``, ``share_routes`` decides where connections to shared ports go, and
+``share_rules`` writes that for nftables.
 """
 
 MAP = "/var/lib/proa/fleet-map.json"

@@ -1,4 +1,4 @@
-"""Start ``effects`` in a process of its own. It imports the code that calls these functions."""
+"""Start ``upkeep/effects.py`` in a separate process, because it imports the callers."""
 
 from __future__ import annotations
 

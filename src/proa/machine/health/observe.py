@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection
 
-from proa.machine.apps import health_keys
 from proa.machine.health import checks
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
@@ -60,13 +59,15 @@ def settle(
     change: Change = Change.RELEASE,
     returned: bool = False,
     more: Callable[[], Condition] = dict,
+    overrides: Callable[[], Condition] = dict,
     only: Collection[str] = (),
 ) -> Condition:
     """Wait until nothing is worse than ``before``, waiting cannot help, or ``seconds`` are over.
 
     With ``returned``, a change was undone, and the question is whether its problems remain. A host
     that does not answer gets less time then, so that the end of its outage is not mistaken for a
-    result of the rollback. ``more`` returns additional findings. ``only`` selects some parts.
+    result of the rollback. ``more`` returns additional findings, and ``overrides`` those that
+    replace the observed ones. ``only`` selects some parts.
     """
     watch = Watch(before, seconds, change=change, returned=returned)
     started = system.uptime
@@ -76,8 +77,7 @@ def settle(
     checked = {part: was for part, was in (before or {}).items() if Kind.of(part).needs_program}
 
     def poll() -> Condition:
-        observed = watch.follow(states(system, with_workload=full))
-        observed = {**observed, **health_keys.departed(system, before or {})}
+        observed = {**watch.follow(states(system, with_workload=full)), **overrides()}
         return {part: finding for part, finding in observed.items() if part in only or not only}
 
     while True:

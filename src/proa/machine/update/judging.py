@@ -252,7 +252,13 @@ def _wait_until_settled(
     system.path(_UNTIL).write_text(str(system.uptime + seconds))
     probe = Probe(system, before or {})
     return observe.settle(
-        system, before, seconds, report, returned=returned, more=lambda: {**probe(), **more()}
+        system,
+        before,
+        seconds,
+        report,
+        returned=returned,
+        more=lambda: {**probe(), **more()},
+        overrides=lambda: health_keys.departed(system, before or {}),
     )
 
 

@@ -16,6 +16,7 @@
 
 After a boot:
 
+    effects        make the machine match the fleet's map (proa-fleet.service), also after changes
     takeover       ask the other machines whether applications have moved, before these start
 
 When space is short:

@@ -23,6 +23,6 @@ def run(system: System) -> None:
             background.start(system, "takeover")
         system.run(["systemctl", "start", "--no-block", *_UNITS], 10)
     if system.path(SHARES).exists():
-        from proa.machine.fleet import sharing  # few machines have shared ports
+        from proa.machine.apps import sharing  # few machines have shared ports
 
         sharing.repair(system)

@@ -4,8 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from proa.machine.apps import copies, sharing
 from proa.machine.apps.store import App, Revision, Route
-from proa.machine.fleet import MAP, copies, sharing, store
+from proa.machine.fleet import MAP, store
 from proa.machine.system.machine import System
 from proa.wire.fleet_map import Copy, FleetMap, Peer, Share
 

@@ -11,7 +11,8 @@ import pytest
 from proa.machine.apps import health_keys, model
 from proa.machine.apps.checks import share_check
 from proa.machine.apps.store import Revision
-from proa.machine.fleet import share_outages, share_routes, store
+from proa.machine.cluster import share_outages
+from proa.machine.fleet import share_routes, store
 from proa.machine.system import zone
 from proa.machine.system.machine import System
 from proa.wire import app_report, app_settings, fleet_map, health

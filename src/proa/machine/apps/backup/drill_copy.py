@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Collection, Mapping
 from pathlib import Path, PurePath
 
-from proa.machine.apps import compose, containers, engine, model, readiness, requests
+from proa.machine.apps import compose, containers, copies, engine, model, readiness, requests
 from proa.machine.apps.backup import isolation
 from proa.machine.apps.backup.isolation import NETWORK
 from proa.machine.apps.backup.manifest import Manifest
@@ -19,7 +19,7 @@ from proa.machine.apps.databases.servers import Engine
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.readiness import Expectation, Problem
 from proa.machine.apps.store import App, Model
-from proa.machine.fleet import copies, share_routes
+from proa.machine.fleet import share_routes
 from proa.machine.system import docker
 from proa.machine.system.machine import System
 

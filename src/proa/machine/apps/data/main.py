@@ -12,10 +12,9 @@ from __future__ import annotations
 import sys
 
 from proa.machine import fleet
-from proa.machine.apps import departure, standby, store
+from proa.machine.apps import departure, sharing, standby, store
 from proa.machine.apps.data import boot, mounts, snapshots
 from proa.machine.apps.errors import FAILURES, Reporter
-from proa.machine.fleet import sharing
 from proa.machine.system import docker
 from proa.machine.system.machine import System, system_from_environment
 from proa.machine.system.progress import ignore

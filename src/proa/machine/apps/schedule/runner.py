@@ -9,14 +9,23 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 
-from proa.machine.apps import compose, containers, images, lock, model, network, startup, tasks
+from proa.machine.apps import (
+    compose,
+    containers,
+    images,
+    lock,
+    model,
+    network,
+    sharing,
+    startup,
+    tasks,
+)
 from proa.machine.apps.backup import record as backup_record
 from proa.machine.apps.containers import Container
 from proa.machine.apps.data import boot, mounts
 from proa.machine.apps.errors import FAILURES, AppError, Reporter, Unavailable
 from proa.machine.apps.schedule import locks, record, services
 from proa.machine.apps.store import App, Revision
-from proa.machine.fleet import sharing
 from proa.machine.system import memory
 from proa.machine.system.machine import System
 from proa.wire.apps import Assignment, Outcome

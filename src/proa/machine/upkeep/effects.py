@@ -1,6 +1,6 @@
 """Make this machine match the fleet's map: the program ``/usr/lib/proa/fleet``.
 
-It can run at any time, and as often as needed. Other code starts it with ``trigger``.
+It can run at any time, and as often as needed. Other code starts it with ``fleet/trigger.py``.
 """
 
 from __future__ import annotations
@@ -9,10 +9,10 @@ import os
 import sys
 from collections.abc import Callable
 
-from proa.machine.apps import retirement
+from proa.machine.apps import copies, retirement, sharing
 from proa.machine.apps.move import record as moves
 from proa.machine.apps.web import destinations
-from proa.machine.fleet import APPLIED, copies, exchange, sharing, store, wireguard
+from proa.machine.fleet import APPLIED, exchange, store, wireguard
 from proa.machine.system import file_locks
 from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.machine import System, system_from_environment

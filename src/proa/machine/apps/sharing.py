@@ -12,9 +12,9 @@ import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 
-from proa.machine.apps import compose, containers, engine, network
+from proa.machine.apps import compose, containers, copies, engine, network
 from proa.machine.apps.store import App, Model
-from proa.machine.fleet import NETDEV, SHARES, copies, exchange, share_routes, share_rules, store
+from proa.machine.fleet import NETDEV, SHARES, exchange, share_routes, share_rules, store
 from proa.machine.fleet.share_routes import Route
 from proa.machine.system import disk, docker, file_locks, zone
 from proa.machine.system.machine import System

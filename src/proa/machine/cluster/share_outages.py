@@ -2,13 +2,17 @@
 
 A system update is not to blame for those. But a release can also break the private network, so
 each answer needs evidence that the cause is elsewhere.
+
+Verdicts run this module as the program ``/usr/lib/proa/share-outages``.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import json
 import socket
+import sys
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 
@@ -17,7 +21,7 @@ from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.fleet import share_routes, store
 from proa.machine.fleet.share_routes import Route
 from proa.machine.system.errors import MachineError
-from proa.machine.system.machine import System
+from proa.machine.system.machine import System, system_from_environment
 from proa.wire.fleet_map import MAP_PORT, FleetMap
 
 _SSH_PORT = 22
@@ -25,11 +29,17 @@ _SECONDS = 3
 _AT_ONCE = 32
 
 
+def main() -> int:
+    """Print the outages that affect the applications in the arguments, as one line of JSON."""
+    print(json.dumps(find(system_from_environment(), sys.argv[1:])))
+    return 0
+
+
 def find(system: System, apps: Collection[str]) -> dict[str, str]:
     """Return a sentence about the outage for those of the ``apps`` that one affects."""
     known = store.read(system)
     own = store.own_name(system)
-    outages = {}
+    outages: dict[str, str] = {}
     for route in share_routes.plan(known, own):
         clients = set(route.clients).intersection(apps)
         if clients and own not in route.machines and _is_down(system, known, own, route):
