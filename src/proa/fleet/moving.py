@@ -247,7 +247,7 @@ def _in_background(machine: Machine, task: Task, note: Report) -> Future[Outcome
 def _failure(moved: Moved, outcome: Outcome) -> UserError:
     lines = [*(f"│ {line}" for line in outcome.output), *outcome.hint.splitlines()]
     message = f"{moved.app} stays on {moved.source}: {outcome.reason}"
-    return UserError(printable(message), hint="\n".join(map(printable, lines)) or None)
+    return UserError(printable(message), hint="\n  ".join(map(printable, lines)) or None)
 
 
 def _record(machines: Session, moved: Moved, warn: Report) -> None:

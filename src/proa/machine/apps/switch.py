@@ -43,6 +43,8 @@ from proa.machine.apps.web import caddy, fallback, proxy
 _DRAIN_SECONDS = 30
 _HOLD_FOR_JOB_SECONDS = 30
 _START_SECONDS = 3600
+_REHEARSAL_GRACE_SECONDS = 10
+"""Requests wait meanwhile, and the machine that the application leaves could answer them."""
 _LAST_CHECK_SECONDS = 10
 """Docker begins the last health check when the time that the file allows is over."""
 
@@ -88,6 +90,7 @@ class Switch:
         self._examinations: dict[str, examination.Examination] = {}
         self._open_ports: set[tuple[str, int]] = set()
         """The containers with their shared ports that have accepted a connection."""
+        self._grace: float = readiness.GRACE_SECONDS
         self._gives_up: Callable[[], bool] = lambda: False
         self._held: dict[Route, str] | None = None
         """While requests wait: where they went before."""
@@ -129,6 +132,7 @@ class Switch:
     def rehearse(self, *, without: Collection[str], unless: Callable[[], bool]) -> None:
         """Start services until they are ready, or ``unless`` is true. They get no requests."""
         self._gives_up = unless
+        self._grace = _REHEARSAL_GRACE_SECONDS
         self._layout = network.prepare(self._app, self._revision)
         for stage in model.stages(self._revision.model):
             if not unless():
@@ -567,7 +571,7 @@ class Switch:
             own_seconds += _LAST_CHECK_SECONDS
         return Expectation(
             may_finish=model.may_finish(revision, name),
-            grace=readiness.GRACE_SECONDS if has_company else 0,
+            grace=self._grace if has_company else 0,
             # No request waits for a first start, which often has more to do.
             health_seconds=max(own_seconds, readiness.TIMEOUT * self._was_stopped),
             timeout=revision.settings.timeout,
