@@ -3,14 +3,18 @@
 import json
 import os
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
-from proa.machine.apps import containers, departure, health_keys, standby, summary, trial
+from proa.machine.apps import containers, departure, health_keys, images, standby, summary, trial
 from proa.machine.apps.backup import nightly, record
 from proa.machine.apps.containers import Container
-from proa.machine.apps.data import boot, data_paths
+from proa.machine.apps.data import boot, data_paths, protection
 from proa.machine.apps.errors import AppError, Reporter
+from proa.machine.apps.move import offer, protocol
+from proa.machine.apps.move import record as moves
+from proa.machine.apps.move import tasks as move_tasks
 from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import proxy
 from proa.machine.fleet import HAS_CONNECTED, NETDEV, exchange, store
@@ -206,3 +210,40 @@ def test_the_standby_ends_unless_a_live_machine_rejects_this_one(
         with pytest.raises(Forever):
             takeover.run(system)
         assert "web-2 is up, but does not answer" in standby.reason(app)
+
+
+def test_the_recovery_of_a_move_does_not_start_a_copy_on_standby(app, monkeypatch):
+    leaving = protocol.propose(FleetMap(), "db", OWN, "web-2")
+    moves.save(app, moves.Record(move=leaving, is_source=True))
+    app.change_state(trial=1)
+    boot.hold(app.system)
+    monkeypatch.setattr(trial, "restore", lambda *_: pytest.fail("it has started"))
+    move_tasks.recover(app.system, QUIET)
+    assert (moves.read(app), app.state().trial) == (None, 1)
+
+
+@pytest.mark.parametrize(("end", "is_kept"), [("abort", False), ("empty", True), ("remove", True)])
+def test_a_destination_keeps_the_data_of_a_source_that_is_lost(app, monkeypatch, end, is_kept):
+    monkeypatch.setattr(images, "release", lambda *_: None)
+    app.change_state(current=0)
+    arriving = protocol.propose(FleetMap(), "db", "web-2", OWN)
+    promised = moves.Record(move=arriving, is_source=False, has_promised=True, is_first_stay=True)
+    moves.save(app, replace(promised, paths=(str(app.data),)))
+    if end == "remove":
+        move_tasks.give_up(app, QUIET)
+    else:
+        merge(app, protocol.abort(FleetMap(), arriving))
+        if end == "empty":
+            merge(app, FleetMap(apps={"db": {"web-2": Copy(moved_to=OWN, moved_at=1)}}))
+        move_tasks.recover(app.system, QUIET)
+    assert moves.read(app) is None
+    assert (app.data / "table").exists() == is_kept
+
+
+@pytest.mark.parametrize(("leave", "is_outdated"), [(move, True), (remove_machine, False)])
+def test_a_move_back_deletes_only_data_that_has_moved(app, monkeypatch, leave, is_outdated):
+    monkeypatch.setattr(data_paths, "inspect", lambda _: [])
+    monkeypatch.setattr(protection, "other_writer", lambda *_: "")
+    leave(app)
+    trial.recover(app.system, QUIET)
+    assert bool(offer._outdated_data(app, SimpleNamespace(places=[]))) == is_outdated

@@ -317,10 +317,19 @@ class Destination(Side):
         if self.app.state().trial:
             trial.restore(self.app, self.reporter)
 
+    def _may_be_last_copy(self, arrival: Record) -> bool:
+        """Return whether the owner has ended the move, because its source is lost."""
+        move, known = arrival.move, map_store.read(self.app.system)
+        is_open = protocol.decision(known, move, is_source=False) is protocol.Decision.OPEN
+        return is_open or bool(protocol.entry(known, move.app, move.source).moved_at)
+
     def _discard(self) -> None:
         app = self.app
         arrival = record.require(app)
-        record.change(app, has_promised=False)
+        if arrival.has_promised and self._may_be_last_copy(arrival):
+            arrival = replace(arrival, paths=(), volumes=(), is_first_stay=False)
+            self.reporter.note(f"the data of {app.name} from {arrival.move.source} stays here")
+        record.save(app, replace(arrival, has_promised=False))
         self._suspend()
         for path in arrival.paths:
             receiver.clear(Path(path))

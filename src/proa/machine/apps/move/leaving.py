@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 from pathlib import Path
 
-from proa.machine.apps import cancellation, containers, model, tasks, trial
+from proa.machine.apps import cancellation, containers, model, standby, tasks, trial
 from proa.machine.apps.data import volumes
 from proa.machine.apps.errors import FAILURES, AppError
 from proa.machine.apps.move import offer, protocol, record
@@ -229,7 +229,7 @@ class Source(Side):
                 self.channel.send("decision", map=asdict(map_store.read(self.app.system)))
 
     def _resume(self) -> None:
-        if self.app.state().trial:
+        if self.app.state().trial and not standby.reason(self.app):  # or a recovery starts it later
             self.reporter.progress("starting it again")
             if problem := trial.restore(self.app, self.reporter):
                 self.reporter.note(f"{self.app.name} does not work here either: {problem}")

@@ -208,8 +208,8 @@ def _outdated_data(app: App, offer: Offer) -> list[DataPath]:
     """Return what an earlier move has left here, and reject any other data that is in the way."""
     in_the_way = list(_existing(app, offer))
     left = departure.read(app)
-    # After a takeover from a silent machine, its data has what no backup has.
-    earlier = app.revision(left.revision) if left and not left.taken_over else None
+    # The data of a machine that was silent or removed has what no backup has.
+    earlier = app.revision(left.revision) if left and left.to and not left.taken_over else None
     declared = earlier.model.get("volumes", {}).values() if earlier else ()
     external = {volume["name"] for volume in declared if volume.get("external")}
     needed = {place.path for place in in_the_way}

@@ -108,7 +108,7 @@ def check_settled(app: App) -> None:
 
 
 def give_up(app: App, reporter: Reporter) -> bool:
-    """Delete a copy that waits for the decision of its source. Return whether there was one."""
+    """Remove a copy that waits for the decision of its source. Return whether there was one."""
     if not record.awaited_source(app):
         return False
     if error := Destination(app, reporter).run(Step.DISCARD):
