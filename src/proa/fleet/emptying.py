@@ -79,6 +79,7 @@ def run(fleet: Fleet, source: str, destination: str, owner: Owner, progress: Pro
         if situation.is_dead:
             if time.monotonic() - began > _PING_SECONDS:  # it may have returned meanwhile
                 _check_is_gone(machines, situation)
+            _check_is_unchanged(machines, situation, steps)
             _hand_over(machines, situation, steps, progress)
         for step in steps:
             try:
@@ -98,14 +99,16 @@ def run(fleet: Fleet, source: str, destination: str, owner: Owner, progress: Pro
 def check_before_removal(fleet: Fleet, names: Collection[str], progress: Progress) -> None:
     """Raise :class:`UserError` if a machine is up, and would take an application with it."""
     for name in sorted(fleet.machines.keys() & {*names} - {fleet.first}):
-        own = {
-            app: {*entry.machines} for app, entry in fleet.apps.items() if name in entry.machines
-        }
-        if not (apps := ", ".join(sorted(app for app in own if own[app] <= {*names}))):
-            continue
         command = f"proa machines empty {name}"
         with session.opened(fleet) as machines, progress.announce(f"Asking whether {name} is up"):
             maps.ask(machines, fleet.machines.keys() - {*names})
+            known = maps.merged(machines.states.values())
+            # The directory may be outdated, and release 0.3.0 writes no entries.
+            places = [(app, {*entry.machines}) for app, entry in fleet.apps.items()]
+            places += [(app, {*known.copies(app)}) for app in known.apps]
+            lost = {app for app, own in places if name in own and own <= {*names}}
+            if not (apps := ", ".join(sorted(lost))):
+                continue
             if _witnesses(machines, name):
                 raise UserError(
                     f"{name} is up, and no other machine runs {apps}",
@@ -174,6 +177,15 @@ def _check_is_gone(machines: Session, situation: Situation) -> None:
     if witnesses := _witnesses(machines, source):
         message = f"{source} does not answer this computer, but it answers {', '.join(witnesses)}"
         raise UserError(message, hint=hint, kind=ErrorKind.WRONG_STATE)
+
+
+def _check_is_unchanged(machines: Session, situation: Situation, steps: Sequence[AppStep]) -> None:
+    """Raise :class:`UserError` if another command has taken over an application of the plan."""
+    now = replace(situation, known=maps.relay(machines).fleet_map)
+    for step in steps:
+        if (taker := now.copy(step.app).moved_to) != situation.copy(step.app).moved_to:
+            message = f"another command has given {step.app} to {taker} meanwhile"
+            raise UserError(message, hint="when that has ended, repeat this command")
 
 
 def _witnesses(machines: Session, name: str) -> list[str]:
@@ -284,8 +296,16 @@ def _restore(machines: Session, situation: Situation, step: AppStep, owner: Owne
     results = []
     # This waits for a restore that an interrupted command has begun, which must not be replaced.
     if not tasks.inspect([machine], step.app, owner)[0].previous:
-        options = backups.RestoreOptions(step.repository, step.backup.id, is_confirmed=True)
-        results.append(backups.restore(machine, step.app, options, owner)[0])
+        # On a machine that has never had the application, any data in its place is another's.
+        is_own = step.to in situation.known.apps.get(step.app, {})
+        options = backups.RestoreOptions(step.repository, step.backup.id, is_confirmed=is_own)
+        try:
+            results.append(backups.restore(machine, step.app, options, owner)[0])
+        except UserError as error:
+            if error.kind is not ErrorKind.WOULD_LOSE_DATA:
+                raise
+            hint = f"use another machine, or run `proa apps restore {step.app} --on {step.to}`"
+            raise UserError(f"{step.to} has other data in its place", hint=hint) from None
     maps.relay(machines)  # the next application may need its port
     if not results or results[0].outcome.verdict is not None:  # it has the data, even if it fails
         schedules.after_loss([machine], step.app, owner)

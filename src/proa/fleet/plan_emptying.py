@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from enum import StrEnum
 
+from proa.wire import app_moves
 from proa.wire.app_backups import Reason, Snapshot
 from proa.wire.fleet_map import Copy, FleetMap
 
@@ -130,16 +131,18 @@ def _for_dead(situation: Situation, app: str) -> AppStep:
         hint = f"deploy its file to {destination}, and repeat this command"
         return step.staying("this computer has not deployed it, so it may lack its secrets", hint)
     others = situation.known.others(situation.source)
-    if copy.moved_to in others and copy.moved_to not in situation.running:
-        hint = f"if that is lost too, run `proa machines remove {copy.moved_to}`, and repeat this"
-        return step.staying(f"it has moved to {copy.moved_to}, which does not answer", hint)
+    for name in (app_moves.successor(situation.known, app, situation.source), copy.moved_to):
+        if name in others and name not in situation.running:
+            hint = f"if that is lost too, run `proa machines remove {name}`, and repeat this"
+            return step.staying(f"it has moved to {name}, which does not answer", hint)
     return step
 
 
 def choose_backup(situation: Situation, app: str, backups: Sequence[Snapshot]) -> Snapshot | None:
-    """Return the backup with the newest data of the source, which may be from before a move."""
+    """Return the backup with the newest data of the source, also from before or after a move."""
     copies = situation.known.apps.get(app, {})
-    holders = {situation.source} | {name for name, copy in copies.items() if copy.moved_to}
+    moves = ((name, copy.moved_to) for name, copy in copies.items() if copy.moved_to)
+    holders = {situation.source}.union(*moves)
 
     def machine(backup: Snapshot) -> str:
         return backup.machine.lower().partition(".")[0]

@@ -3,19 +3,23 @@
 import json
 import time
 from dataclasses import asdict, dataclass, field
+from types import SimpleNamespace
 
 import pytest
 
 from proa import paths
+from proa.cli.common import progress
 from proa.cli.main import main
+from proa.cli.watching import machine_empty, machines
 from proa.deploy import reachability
 from proa.deploy.vault import Vault
-from proa.fleet import directory, session
-from proa.fleet.directory import FleetApp
+from proa.fleet import directory, emptying, session
+from proa.fleet.directory import FleetApp, FleetServer
 from proa.ssh.errors import Unreachable
 from proa.wire import fleet_map, tasks
 from proa.wire.app_backups import PASSWORD, Snapshot
 from proa.wire.apps import Action, Outcome
+from proa.wire.errors import UserError
 from proa.wire.fleet_map import Copy, FleetMap
 
 REPOSITORY = "rest:http://backups.example.org"
@@ -35,6 +39,7 @@ class Survivor:
     running: set[str] = field(default_factory=set)
     restores: list[str] = field(default_factory=list)
     is_interrupted: bool = False
+    has_other_data: bool = False
 
     def state(self):
         apps = dict.fromkeys(self.running, tasks.AppState(revision=1))
@@ -51,6 +56,8 @@ class Survivor:
         backups = (
             Snapshot(id="1a", time=time.time() - 7200, machine="web-1", revision=1, reason=""),
         )
+        if task.action is Action.RESTORE and self.has_other_data and not task.confirmed:
+            return Outcome(name=task.name, verdict=None, snapshots=backups, question="/srv/data")
         if task.action is Action.RESTORE:
             assert self.known.apps[task.name]["web-1"].moved_to == "web-2"
             self.restores.append(task.snapshot)
@@ -133,3 +140,36 @@ def test_an_application_without_backups_stays_and_may_start_again(survivor, caps
         ("shop", "restore"),
     ]
     assert survivor.known.apps["notes"]["web-1"].runs
+
+
+def test_it_does_not_replace_the_data_of_another_application(survivor, capsys):
+    survivor.has_other_data = True
+    assert main([*EMPTY, "--yes"]) == 1
+    assert "web-2 has other data in its place" in capsys.readouterr().out
+    assert not survivor.restores
+
+
+def test_it_restores_nothing_that_another_owner_has_taken_over_meanwhile(survivor, monkeypatch):
+    taken = FleetMap(apps={"shop": {"web-1": Copy(epoch=2, moved_to="web-3", moved_at=1)}})
+
+    def confirm(*_):
+        survivor.known = fleet_map.merge(survivor.known, taken)
+
+    monkeypatch.setattr(machine_empty._Owner, "confirm", confirm)
+    assert main(EMPTY) == 1
+    assert (survivor.known, survivor.restores) == (taken, [])
+
+
+def test_an_outdated_directory_does_not_let_the_only_copy_be_removed(survivor, fleet):
+    survivor.reaches_it = True
+    fleet.server = FleetServer("web-2", "192.0.2.11", "certificate", 1)
+    fleet.apps["shop"].machines = ["web-2"]
+    with pytest.raises(UserError, match="web-1 is up, and no other machine runs shop"):
+        emptying.check_before_removal(fleet, ["web-1"], progress.TERMINAL)
+
+
+@pytest.mark.parametrize(("word", "name"), [("1", "web-1"), ("2", ""), ("web-1", "")])
+def test_an_id_stands_for_a_name_in_a_removal_unless_a_namesake_stays(word, name):
+    aliases = {"1": "web-1", "2": "web-2", "3": "web-2"}
+    page = SimpleNamespace(machines=[SimpleNamespace(id=i, alias=a) for i, a in aliases.items()])
+    assert machines._only_alias(SimpleNamespace(call=lambda *_, **__: page), word) == name

@@ -136,3 +136,15 @@ def test_interrupted_attempts_with_any_destinations_end_with_one_writer(seed):
         assert len(running | known.copies("app").keys()) <= 1
     assert len(running) == 1
     assert known.apps["app"]["a"].moved_to in running
+
+
+def test_nothing_is_restored_while_a_later_machine_may_still_run_it():
+    copies = {"a": replace(DATA, moved_to="b"), "b": replace(DATA, moved_to="c"), "c": DATA}
+    (step,) = plan_emptying.make(situation(copies, {"b": 0}))
+    assert step.reason == "it has moved to c, which does not answer"
+
+
+def test_the_backups_of_a_lost_successor_count():
+    dead = situation({"a": replace(DATA, moved_to="c"), "c": DATA}, {"b": 0})
+    listed = [Snapshot(id=m, machine=m, time=t, revision=1, reason="") for t, m in enumerate("ac")]
+    assert plan_emptying.choose_backup(dead, "app", listed).id == "c"

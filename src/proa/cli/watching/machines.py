@@ -255,7 +255,8 @@ def _remove(server: target.Target, args: argparse.Namespace) -> None:
     if is_in_fleet and not args.force:
         from proa.fleet import directory, emptying
 
-        emptying.check_before_removal(directory.load(), args.machines, progress.TERMINAL)
+        names = [_only_alias(server, word) or word for word in args.machines]
+        emptying.check_before_removal(directory.load(), names, progress.TERMINAL)
     try:
         removed = server.call(machines.remove_machines, args.machines)
     except UserError as error:
@@ -267,16 +268,24 @@ def _remove(server: target.Target, args: argparse.Namespace) -> None:
         return
     if is_in_fleet:
         # A copy or an earlier installation has the name of a machine that stays.
-        gone = [machine for machine in removed if not _is_listed(server, machine.alias)]
+        gone = [machine for machine in removed if not _ids(server, machine.alias)]
         _remove_from_fleet([machine.alias for machine in gone], [machine.id for machine in gone])
     server.changed(
         removed, f"Removed {', '.join(machine.alias or machine.id for machine in removed)}."
     )
 
 
-def _is_listed(server: target.Target, alias: str) -> bool:
+def _ids(server: target.Target, alias: str) -> set[str]:
     listed = server.call(inventory.list_machines, query=alias, trust=Trust.SIGNED).machines
-    return any(machine.alias == alias for machine in listed)
+    return {machine.id for machine in listed if machine.alias == alias}
+
+
+def _only_alias(server: target.Target, machine_id: str) -> str:
+    """Return the name of the machine with an ID, or "" if another one also has that name."""
+    for machine in server.call(inventory.list_machines, query=machine_id).machines:
+        if machine.id == machine_id and _ids(server, machine.alias) <= {machine_id}:
+            return machine.alias
+    return ""
 
 
 def _remove_from_fleet(names: list[str], ids: Sequence[str] = ()) -> set[str]:
