@@ -7,11 +7,11 @@ import re
 
 from proa.machine.system.machine import System
 
-# Container engines and Kubernetes give these links the same addresses on many machines, and
-# only a fleet's machines reach its private network.
+# Container engines, Kubernetes and the name server give these links the same addresses on many
+# machines, and only a fleet's machines reach its private network.
 _INTERNAL = re.compile(
     r"lo$|br-[0-9a-f]{12}$|docker|podman|lxcbr|virbr|veth|v[ez]-|cni|flannel|cali|cilium|kube-"
-    r"|proa0$"
+    r"|names$|proa0$"
 )
 
 

@@ -14,10 +14,13 @@ from proa.machine.system.errors import Code, MachineError
 from proa.machine.system.lingering import User
 from proa.machine.system.machine import System
 from proa.wire.findings import Condition, Finding, Role, State
+from proa.wire.fleet_map import PROXY_PORT
 from proa.wire.record import dataclass
 
 _FIRST_HIGH = 10000
 """Programs that choose a port at random take one of these."""
+_FOR_PEERS = ("container proa-proxy", f"{PROXY_PORT}/tcp")
+"""The proxy closes this port when its fleet shrinks to one machine, and in release 0.3.0."""
 _SESSION = re.compile(r"/session-[^/]*\.scope")
 _USER_UNIT = re.compile(r"/user@(\d+)\.service/(?:[^/]+\.slice/)*([^/]+\.service)")
 _UNIT = re.compile(r"(?:/[^/]+\.slice)+/([^/]+\.service)")
@@ -83,7 +86,8 @@ def findings(
 def _owned(
     listener: Listener, parent: str, owner: Finding, is_of_release: bool
 ) -> tuple[str, Finding]:
-    role = Role.PERMANENT if listener.steady else Role.TEMPORARY
+    is_steady = listener.steady and (parent, listener.port) != _FOR_PEERS
+    role = Role.PERMANENT if is_steady else Role.TEMPORARY
     name = owner.label or parent
     if is_of_release:  # a release may change the ports of its own services
         label = f"any port of {name}"

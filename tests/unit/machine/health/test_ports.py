@@ -6,6 +6,7 @@ from proa.machine.health import ports, sockets
 from proa.machine.health.sockets import Listener
 from proa.machine.system.lingering import User
 from proa.wire import health
+from proa.wire.fleet_map import PROXY_PORT
 from support.observed import Host, id_of
 
 WEB = "/system.slice/web.service"
@@ -66,6 +67,16 @@ def test_a_port_of_the_workload_must_listen_again(host, before, after, closed):
     host.listeners = [after] if after else []
     problems = list(health.judge(recorded, host.condition()).worse.values())
     assert problems == ([f"nothing listens on {closed}"] if closed else [])
+
+
+@pytest.mark.parametrize(("closed", "is_worse"), [(PROXY_PORT, False), (443, True)])
+def test_an_earlier_release_need_not_open_the_port_for_other_proxies(host, closed, is_worse):
+    host.container("proa-proxy")
+    group = f"/system.slice/docker-{id_of('proa-proxy')}.scope"
+    host.listeners = [listener(port, group) for port in (80, 443, PROXY_PORT)]
+    recorded = host.condition()
+    host.listeners.remove(listener(closed, group))
+    assert bool(health.judge(recorded, host.condition()).worse) == is_worse
 
 
 def test_ports_that_cannot_be_listed_are_a_problem(host):
