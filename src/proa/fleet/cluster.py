@@ -118,7 +118,7 @@ def _join(machines: Session, step: JoinCluster) -> str:
     url = f"https://127.0.0.1:{PORT}" if is_first and step.is_private else fleet.url
     with access.api(fleet) as server:
         registration = _registration(server)
-        if registration.exists:
+        if registration.has_cluster:
             invitation = server.call(admin.invite, CLUSTER, uses=1, url=url)
         elif not is_first:
             raise UserError(f"{fleet.first} has not started the cluster")
@@ -145,7 +145,7 @@ def _registration(server: Client) -> Registration:
         if cluster.name == CLUSTER:
             addresses = (ip_address(machine.address) for machine in cluster.machines)
             return Registration(
-                exists=True,
+                has_cluster=True,
                 authority=cluster.authority,
                 tokens=frozenset(token.id for token in cluster.tokens),
                 machines=tuple(cluster.machines),

@@ -59,7 +59,7 @@ class Desired:
 class Registration:
     """What the update server knows about the fleet's cluster."""
 
-    exists: bool = False
+    has_cluster: bool = False
     authority: str = ""
     """The certificate of its authority. A server of release 0.3.0 does not send it."""
     tokens: frozenset[str] = frozenset()

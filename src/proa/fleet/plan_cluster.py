@@ -117,7 +117,7 @@ class _Cluster:
 
     def _is_foreign(self, machine: ClusterState) -> bool:
         """Return whether a machine is in an earlier cluster, or in one that a backup lacks."""
-        is_known = self.server.exists and self.server.authority in ("", machine.authority)
+        is_known = self.server.has_cluster and self.server.authority in ("", machine.authority)
         return bool(machine.authority) and not is_known
 
     @property

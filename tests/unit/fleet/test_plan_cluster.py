@@ -71,7 +71,7 @@ def server(names, members, expelled="", **changes):
         for n in names
     )
     tokens = frozenset(f"token-{name}" for name in names)
-    known = Registration(exists=True, authority="ours", tokens=tokens, machines=machines)
+    known = Registration(has_cluster=True, authority="ours", tokens=tokens, machines=machines)
     return replace(known, **{"is_private": True} | changes)
 
 
