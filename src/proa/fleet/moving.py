@@ -222,9 +222,10 @@ class _Move:
         domains = tuple(name for name in dict.fromkeys(names) if not is_local(name))
         host = self._machines[moved.destination].host
         addresses = [*sorted(reachability.resolve(host)), *arrived.addresses]
+        way_back = f"`proa apps move {moved.app} {moved.source}` moves it back"
         return replace(
             moved,
-            problem=arrived.problem and f"does not work: {arrived.problem}",
+            problem=arrived.problem and f"does not work: {arrived.problem}; {way_back}",
             domains=domains,
             records=tuple(r for name in domains for r in reachability.records(name, [addresses])),
         )

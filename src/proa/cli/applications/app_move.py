@@ -75,10 +75,6 @@ def show(moved: Moved) -> None:
         lines.append(f"  It would copy {data}.")
     elif moved.data:
         lines.append(f"  {moved.source} keeps an outdated copy of {data} until you delete it.")
-    if not moved.ok:
-        lines.append(
-            f"  To return with its present data: proa apps move {moved.app} {moved.source}"
-        )
     if moved.records:
         lines.append(f"  In DNS, replace the addresses of {moved.source} with:")
         lines += [f"    {record}" for record in moved.records]
