@@ -7,6 +7,7 @@ starts their tasks, and holds the requests on all machines while the application
 from __future__ import annotations
 
 import contextlib
+import json
 import secrets
 import threading
 import time
@@ -24,6 +25,7 @@ from proa.ssh.errors import Unreachable
 from proa.ssh.machines import Machine
 from proa.ssh.remote_hold import RemoteHold
 from proa.wire import app_moves
+from proa.wire.app_report import AppHealth
 from proa.wire.app_settings import is_local
 from proa.wire.apps import Action, Outcome, Stage, Task
 from proa.wire.delays import Delays
@@ -102,6 +104,8 @@ def move(
             holds = app_moves.holds(known, app)
             maps.ask(machines, [name for name, _ in holds])
             moved = _Move(machines, moved, holds, listener).run()
+        else:
+            moved = replace(moved, problem=_problem(machines.machines[destination], app, listener))
         if not dry_run:
             _record(machines, moved, listener.note)
     return replace(moved, seconds=time.monotonic() - began)
@@ -130,6 +134,16 @@ def _check_machine(machines: Session, name: str) -> None:
         raise Unreachable(machines.unreachable.get(name, f"{name} is unknown"), hint=hint)
     if machines.machines[name].is_earlier_release:
         raise UserError(f"the release of {name} is too old for a move", hint=tasks.UPDATE_HINT)
+
+
+def _problem(machine: Machine, app: str, listener: Listener) -> str:
+    """Return why an application does not work on the machine that it has moved to, or ""."""
+    tasks.inspect([machine], app, listener)  # like any task, it ends an interrupted move
+    rows = json.loads(machine.output(["proactl", "apps", "list", "--json"]))
+    row = next((row for row in rows if row["name"] == app), {"health": "missing", "detail": ""})
+    if row["health"] == AppHealth.HEALTHY:
+        return ""
+    return f"is {row['health']} there: {row['detail']}".removesuffix(": ")
 
 
 class _Move:
