@@ -20,6 +20,7 @@ from proa.machine.apps import (
 from proa.machine.apps.backup import record
 from proa.machine.apps.data import mounts, snapshots
 from proa.machine.apps.early_checks import EarlyChecks
+from proa.machine.apps.move import record as moves
 from proa.machine.apps.schedule import record as schedule
 from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import certificates, moved
@@ -102,7 +103,10 @@ def _view(app: App, change: lock.Holder | None) -> AppView:
     current = app.current()
     declaration_problem = declared_state.problem(app)
     update_problem = updates.problem(app)
-    if (left := departure.read(app)) and not change:
+    if source := moves.awaited_source(app):
+        health = AppHealth.CHANGING
+        problem = f"it starts here if {source} commits its move"
+    elif (left := departure.read(app)) and not change:
         health = AppHealth.MOVED
         problem = f"{left.describe()}; {left.warning() or 'its old data stays here'}"
         problem = "; ".join(filter(None, (problem, moved.describe(app))))
