@@ -169,7 +169,10 @@ def _shared_ports(system: System) -> list[dict[str, Any]]:
     from proa.machine.fleet import share_routes, store
     from proa.wire.fleet_map import service_name
 
-    known = copies.current_map(system)
+    try:
+        known = copies.current_map(system)
+    except PermissionError:  # only root can read the applications
+        known = store.read(system)
     ports: dict[tuple[str, int], dict[str, Any]] = {}
     for app, by_machine in share_routes.providers(known, store.own_name(system)).items():
         for machine, copy in by_machine.items():

@@ -6,6 +6,7 @@ import pytest
 
 from proa.machine.apps import copies, sharing
 from proa.machine.apps.store import App, Revision, Route
+from proa.machine.commands import cluster
 from proa.machine.fleet import MAP, store
 from proa.machine.system.machine import System
 from proa.wire.fleet_map import Copy, FleetMap, Peer, Share
@@ -90,3 +91,13 @@ def test_a_machine_without_fleet_and_shared_ports_keeps_no_map_and_runs_no_progr
     assert not system.path(MAP).exists()
     assert sorted(path.name for path in app.directory.iterdir()) == ["revisions", "state.json"]
     assert copies.current_map(system).copies("shop").keys() == {store.WITHOUT_FLEET}
+
+
+def test_the_status_of_the_cluster_needs_no_access_to_the_applications(system, monkeypatch):
+    def denied(_):
+        raise PermissionError
+
+    deploy(system, "db", share={"db:5432": "shop"})
+    copies.publish(system)
+    monkeypatch.setattr(copies, "all_apps", denied)
+    assert [port["port"] for port in cluster._shared_ports(system)] == [5432]
