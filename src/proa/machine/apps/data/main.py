@@ -12,7 +12,7 @@ from __future__ import annotations
 import sys
 
 from proa.machine import fleet
-from proa.machine.apps import departure, sharing, standby, store
+from proa.machine.apps import departure, standby, store
 from proa.machine.apps.data import boot, mounts, snapshots
 from proa.machine.apps.errors import FAILURES, Reporter
 from proa.machine.system import docker
@@ -26,7 +26,9 @@ def main() -> int:
     try:
         if sys.argv[1:] == ["hold"]:
             boot.hold(system)
-            if not docker.has_process(system):
+            if _may_share(system) and not docker.has_process(system):
+                from proa.machine.apps import sharing  # Docker waits for ``hold``
+
                 sharing.apply(system)
             if system.path(fleet.NETDEV).exists():
                 _draining(system, "hold")
@@ -45,6 +47,16 @@ def main() -> int:
         _log(str(error))
         return 1
     return 0
+
+
+def _may_share(system: System) -> bool:
+    """Return whether this machine can have anything to do with a shared port."""
+    if system.path(fleet.MAP).exists():
+        return True
+    revisions = (
+        app.revision(app.state().current or app.state().trial) for app in store.all_apps(system)
+    )
+    return any(revision and revision.settings.share for revision in revisions)
 
 
 def _draining(system: System, command: str) -> None:
