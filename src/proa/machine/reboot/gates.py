@@ -158,8 +158,9 @@ def blocker(system: System, config: Config, reboot: Reboot) -> Wait | None:
     """Return why this machine must not reboot now. An operator's request skips window and users."""
     if reboot.waits_for_trial and first_boot.is_unfinished(system):
         return Wait(first_boot.REASON, 5, from_blocker=True)
-    if read(system, apps.BUSY).get("is_move"):
-        return Wait("an application is being moved", 5, from_blocker=True)
+    with contextlib.suppress(PermissionError):  # every user may ask for the status
+        if read(system, apps.BUSY).get("is_move"):
+            return Wait("an application is being moved", 5, from_blocker=True)
     if reboot.waits_for_trial and system.path(apps.BUSY).exists():
         return Wait("an application is being changed", 5, from_blocker=True)
     if system.path(apps.TURN).exists():  # a machine has only one place in the queue
