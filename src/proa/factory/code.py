@@ -19,10 +19,10 @@ _IMPORT = re.compile(r"import (proa[\w.]*)")
 _QUOTED = re.compile(r'"(proa\.\w+\.[\w.]+)"')  # "proa.install" is a kernel argument
 
 _UNUSED_IMPORTS = {
-    "proa.cli.common.target": "proa.fleet",
-    "proa.cli.watching.machines": "proa.fleet",
+    "proa.cli.common.target": ("proa.fleet",),
+    "proa.cli.watching.machines": ("proa.fleet", "proa.cli.watching.machine_empty"),
 }
-"""Modules, and a package that each imports only in a fleet's directory."""
+"""Modules, and what each imports only in a fleet's directory."""
 
 
 def of_machine() -> set[Path]:

@@ -84,6 +84,7 @@ def test_the_server_has_all_that_its_code_imports(packages):
     assert missing(code.of_server(), available, {*packages, *recipe.SERVER_PACKAGES}) == {
         ("proa.cli.common.target", "proa.fleet"),
         ("proa.cli.watching.machines", "proa.fleet"),  # only in a fleet's directory
+        ("proa.cli.watching.machines", "proa.cli"),  # machine_empty, likewise
     }
 
 

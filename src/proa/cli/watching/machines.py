@@ -198,9 +198,12 @@ def _has_filters(args: argparse.Namespace) -> bool:
 
 def run(args: argparse.Namespace) -> int:
     if args.action == "empty":
-        from proa.cli.watching import machine_empty  # the other actions need no SSH
+        if not paths.fleet_file():  # a first machine lacks the following module
+            hint = "run it on your computer, in the directory that has proa-fleet.json"
+            raise UserError("empty needs a fleet's directory", hint=hint, kind=ErrorKind.USAGE)
+        from proa.cli.watching.machine_empty import run as empty
 
-        return machine_empty.run(args)
+        return empty(args)
     with target.connect(args, create=False, reading=not args.action) as server:
         if args.action:
             _change(server, args)

@@ -16,7 +16,8 @@
 
 After a boot:
 
-    effects        make the machine match the fleet's map (proa-fleet.service), also after changes
+    effects        make the machine match the fleet's map (proa-fleet.service), also when another
+                   machine announces a change (proa-fleet-news@.service)
     takeover       ask the other machines whether applications have moved, before these start
 
 When space is short:
