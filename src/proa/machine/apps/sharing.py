@@ -23,6 +23,7 @@ from proa.wire.fleet_map import SERVICE_ADDRESSES, SHARING_ADDRESSES, FleetMap
 
 _RECORD = "sharing.json"
 _RULES = "/run/proa/shares.nft"
+_ORDER = "/run/proa/shares.iptables"
 _CLUSTER_LISTENER = "/etc/systemd/resolved.conf.d/20-proa-cluster.conf"
 _INTERFACE_NAME = re.compile(r"[\w.-]{1,15}", re.ASCII)
 _ASK_SECONDS = 3
@@ -131,9 +132,10 @@ def apply(system: System) -> None:
 
 
 def repair(system: System) -> None:
-    """Load the rules again if somebody has removed them."""
-    if not (_has_table(system) and _passes_docker(system)):
-        apply(system)
+    """Restore the rules if somebody has removed them, or if Docker has put its own first."""
+    with _locked(system):
+        if (loaded := _loaded(system)).routes:
+            _load(system, loaded, loaded)
 
 
 def _locked(system: System) -> contextlib.AbstractContextManager[object]:
@@ -204,6 +206,7 @@ def _load(system: System, wanted: _Loaded, before: _Loaded) -> None:
     for check, insert in zip(*map(_docker_exceptions, ("--check", "--insert")), strict=True):
         if system.run(check, 60).code != 0:
             system.run(insert, 60)  # the chain exists from just before Docker's first start
+    _put_exceptions_first(system)
     system.files.replace(system.path(SHARES), json.dumps(asdict(wanted)))
 
 
@@ -220,8 +223,13 @@ def _has_table(system: System) -> bool:
     return system.run(["nft", "list", "table", *share_rules.TABLE.split()], 60).code == 0
 
 
-def _passes_docker(system: System) -> bool:
-    return all(system.run(check, 60).code == 0 for check in _docker_exceptions("--check"))
+def _put_exceptions_first(system: System) -> None:
+    """If containers outlive a restart, Docker 26 isolates its networks before DOCKER-USER."""
+    rules = system.run(["iptables", "--wait", "--list-rules", "FORWARD"], 60).output
+    if 0 <= rules.find("-j DOCKER-ISOLATION") < rules.find("-j DOCKER-USER"):
+        moved = "*filter\n-D FORWARD -j DOCKER-USER\n-I FORWARD -j DOCKER-USER\nCOMMIT\n"
+        system.files.replace(system.path(_ORDER), moved)
+        system.output("iptables-restore", "--wait", "--noflush", str(system.path(_ORDER)))
 
 
 def _end_connections(system: System, before: Sequence[Route], after: Sequence[Route]) -> None:

@@ -37,7 +37,13 @@ def main() -> int:
         elif sys.argv[1:] == ["start"]:
             from proa.machine.apps import startup  # Docker waits for ``hold``
 
-            startup.run(system, _log)
+            try:
+                if system.path(fleet.SHARES).exists():
+                    from proa.machine.apps import sharing
+
+                    sharing.repair(system)
+            finally:
+                startup.run(system, _log)
         else:
             for sentence in snapshots.expire(system, only_if_critical=True):
                 _log(sentence)
