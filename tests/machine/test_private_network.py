@@ -125,6 +125,7 @@ def test_a_removed_machine_loses_access_also_to_one_that_was_not_told(lab):
     assert not reaches(lab, "web-3", known["web-1"]["address"], 3)
     key = known["web-3"]["public_key"]
     show = f"{wireguard.DIRECTORY}/wg show proa0 peers"
+    assert key not in lab.on("web-1", show)
     lab.on("web-2", "systemctl start --no-block proa-upkeep")
     wait_until(lambda: key not in lab.on("web-2", show), 100)
     lab.type("proa deploy", "web-3  was removed from the fleet", status=None, directory="outdated")
