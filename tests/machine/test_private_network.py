@@ -142,5 +142,5 @@ def test_a_copied_disk_does_not_use_the_key_of_its_original(lab):
     lab.power_on("web-2", wait=False)
     up.wait_for_boot(lab.machines.machines["web-2"], lab.machines.shells["web-2"], print)
     lab.power_on("copy", wait=False)
-    wait_until(lambda: list(copy.root.glob(f"{KEY[1:]}.of-*")), 120)
+    wait_until(lambda: list(copy.root.glob(f"{KEY[1:]}.of-*")), 90)
     assert not (copy.root / KEY[1:]).exists()

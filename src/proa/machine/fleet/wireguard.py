@@ -62,11 +62,14 @@ table {_TABLE} {{
 
 def apply(system: System) -> None:
     """Create, change or remove the interface."""
-    if system.identity_is_held and system.path(NETDEV).exists():
-        message = "this machine may be a copy, so it stays out of the private network"
-        raise UserError(message, hint="see `proactl identity` on it")
     with file_locks.acquire(system.run_dir / "wireguard.lock"):
         known = store.read(system)
+        if known.machines:  # also without the interface, because programs still use the addresses
+            system.files.replace(system.path(_RULES_FILE), _RULES)
+            system.output("nft", "-f", str(system.path(_RULES_FILE)))
+        if system.identity_is_held and system.path(NETDEV).exists():
+            message = "this machine may be a copy, so it stays out of the private network"
+            raise UserError(message, hint="see `proactl identity` on it")
         name = store.own_name(system)
         own = known.machines.get(name)
         if own is None or own.is_removed or own.public_key != keys.public_key(system):
@@ -106,8 +109,6 @@ def network_file(address: str) -> str:
 
 
 def _join(system: System, own: Peer, tunnels: Sequence[Tunnel]) -> None:
-    system.files.replace(system.path(_RULES_FILE), _RULES)
-    system.output("nft", "-f", str(system.path(_RULES_FILE)))
     is_new = not system.path(NETDEV).exists()
     has_new_address = _write(system, NETWORK, network_file(own.address))
     _write(system, NETDEV, netdev_file(tunnels))

@@ -46,6 +46,8 @@ def check(system: System) -> None:
     record = evidence.load(system.root)
     if record is None or not system.identity_is_held:
         return
+    if system.path(_LINK_DOWN).exists():  # the evidence may have come after networkd's start
+        system.run(["ip", "link", "set", INTERFACE, "down"], 60)
     old = neighbours.recorded(system)
     current = neighbours.links(system.output("ip", "-json", "address"))
     member = bool(identity_files.memberships(system))
@@ -117,7 +119,6 @@ def hold(system: System) -> list[str]:
     if system.path(fleet.NETDEV).exists():
         # The other machines would send the original's traffic to whichever has answered last.
         _write(system, _LINK_DOWN, "[Link]\nActivationPolicy=manual\n")
-        system.run(["ip", "link", "set", INTERFACE, "down"], 60)  # it may not exist yet
     system.output("systemctl", "daemon-reload")
     return units
 
