@@ -11,8 +11,9 @@ import socket
 from concurrent.futures import ThreadPoolExecutor
 
 from proa.machine.apps import standby
-from proa.machine.fleet import HAS_CONNECTED, exchange, store, trigger
+from proa.machine.fleet import HAS_CONNECTED, MAP, exchange, store, trigger
 from proa.machine.system.machine import System
+from proa.wire.errors import UserError
 
 SILENCE_SECONDS = 20
 """If no other machine is up for this long, the applications start."""
@@ -21,6 +22,7 @@ _FETCH_SECONDS = 4
 _CONNECT_SECONDS = 3
 _SSH_PORT = 22
 _AT_ONCE = 32
+_NO_MAP = f"it may have moved, so it waits: {MAP} is damaged; delete it, and run `proa deploy`"
 _PROBLEM = (
     "it may have moved, so it waits: {} is up, but does not answer in the private network;"
     " `proa apps restart --force` starts it anyway"
@@ -31,6 +33,9 @@ def run(system: System) -> None:
     """Ask the other machines until the applications on standby may start."""
     began = system.monotonic()
     while (waiting := standby.read(system)).apps:
+        if not _has_map(system):  # the minutely run tries again
+            standby.explain(system, _NO_MAP)
+            return
         if not store.read(system).others(store.own_name(system)) or _has_fetched(system):
             break
         if waiting.problem:  # it stays, or a removed machine would start when the others reboot
@@ -47,6 +52,13 @@ def run(system: System) -> None:
             print(f"{', '.join(waiting.apps)}: {problem}", flush=True)
     standby.end(system, waiting.apps)
     system.run(["systemctl", "start", "--no-block", "proa-apps-data.service"], 60)
+
+
+def _has_map(system: System) -> bool:
+    try:
+        return bool(store.read(system).machines)
+    except UserError:
+        return False
 
 
 def _has_fetched(system: System) -> bool:

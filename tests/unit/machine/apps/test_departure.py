@@ -17,7 +17,7 @@ from proa.machine.apps.move import record as moves
 from proa.machine.apps.move import tasks as move_tasks
 from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import proxy
-from proa.machine.fleet import HAS_CONNECTED, NETDEV, exchange, store
+from proa.machine.fleet import HAS_CONNECTED, MAP, NETDEV, exchange, store
 from proa.machine.system.machine import Completed, System
 from proa.machine.upkeep import takeover
 from proa.wire import app_backups, health
@@ -171,6 +171,15 @@ def test_a_port_that_the_provider_has_always_blocked_keeps_nothing_down(app, mon
     standby.begin(system, ["db"])
     takeover.run(system)
     assert standby.reason(app) == ""
+
+
+def test_with_a_damaged_map_it_waits_until_a_new_one_has_come(app):
+    app.system.path(MAP).write_text("{")
+    assert not docker_would_start(app)
+    for _ in ("damaged", "deleted"):
+        takeover.run(app.system)
+        assert "is damaged" in standby.reason(app)
+        app.system.path(MAP).unlink(missing_ok=True)
 
 
 class Forever(Exception):

@@ -17,6 +17,7 @@ from proa.machine.apps.store import App, LastStop, Model
 from proa.machine.fleet import NETDEV
 from proa.machine.system import disk, docker
 from proa.machine.system.machine import System
+from proa.wire.errors import UserError
 
 WAITING = "/run/proa/apps-waiting"
 """Exists while an application waits for a mount or for other machines, or is to be retired."""
@@ -64,7 +65,10 @@ def _may_have_left(app: App) -> bool:
     from proa.machine.fleet import store as map_store
     from proa.wire import app_backups
 
-    known = map_store.read(app.system)
+    try:
+        known = map_store.read(app.system)
+    except UserError:  # it is damaged, so anything may have left
+        return app.current() is not None
     others = known.others(map_store.own_name(app.system)).keys()
     if not others or (current := app.current()) is None or departure.is_due(app):
         return False
@@ -86,7 +90,10 @@ def must_not_run(app: App) -> bool:
 
         if moves.awaited_source(app):
             return True
-    return departure.read(app) is not None or bool(standby.reason(app))
+    try:
+        return bool(standby.reason(app)) or departure.read(app) is not None
+    except UserError:  # the map is damaged
+        return True
 
 
 def lacks_data(app: App) -> bool:
