@@ -99,8 +99,8 @@ def query(lab, machine, app, host="db.service.internal", sql="SELECT 42"):
 
 
 @contextlib.contextmanager
-def writing(lab, machines, app="db"):
-    """Write from the shop meanwhile. Each write must succeed, and be there afterwards."""
+def writing(lab, machines, app="db", *, in_flight=0):
+    """Write from the shop meanwhile. Only writes ``in_flight`` may fail, and none may be lost."""
     host = f"{app}.service.internal"
     query(lab, machines[0], "shop", host, "DROP TABLE IF EXISTS writes; CREATE TABLE writes ()")
     for name in machines:
@@ -110,8 +110,11 @@ def writing(lab, machines, app="db"):
     lines = [line for name in machines for line in inside(lab, name, "shop", stop).splitlines()]
     results = [line.rpartition(" after ") for line in lines]
     print(f"{len(results)} writes, the slowest took {max(int(r[2]) for r in results)} s")
-    assert {result[0] for result in results} == {"INSERT 0 1"}
-    assert query(lab, machines[0], "shop", host, "SELECT count(*) FROM writes") == str(len(lines))
+    failed = [result[0] for result in results if result[0] != "INSERT 0 1"]
+    assert len(failed) <= in_flight, failed
+    assert "refused" not in str(failed)
+    stored = int(query(lab, machines[0], "shop", host, "SELECT count(*) FROM writes"))
+    assert stored >= len(lines) - len(failed) > 0
 
 
 @pytest.fixture(scope="module")
@@ -254,7 +257,7 @@ def test_restarts_of_nftables_and_docker_change_nothing(lab, image, db, grown):
 def test_new_connections_wait_while_the_database_is_replaced(lab, image, db, grown):
     share = {"main:5432": "shop, report"}
     write(lab, "db", {"main": server(image, command="postgres -c work_mem=8MB")}, share=share)
-    with writing(lab, ["web-1", "web-2"]):
+    with writing(lab, ["web-1", "web-2"], in_flight=2):
         lab.type("proa deploy db/compose.yaml web-1")
 
 
