@@ -42,7 +42,6 @@ from proa.lab.tours.cluster import wait_for
 from proa.testbed.machines.shell import ShellError
 from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
-from proa.wire.fleet_map import INTERFACE
 
 ROUNDS = 9
 ROUND_SECONDS = 4
@@ -140,17 +139,16 @@ def network(_: argparse.Namespace) -> None:
     with started("web-1", "web-2") as lab:
         program = images.Image(IPERF, ("iperf3", "--server"), stop_signal="SIGKILL")
         services = {"iperf": {"image": lab.hosting.registry.push(program, "iperf:3")}}
-        share = {"share": {5201: "sender"}}
+        share = {"share": {"iperf:5201": "sender"}}
         deploy(lab, "receiver", {"services": services, "x-proa": share}, "web-2")
         deploy(lab, "sender", {"services": services}, "web-1")
-        send = f"proactl apps exec sender iperf iperf3 {_SEND} receiver.service.internal"
+        send = f"docker exec sender-iperf-1 iperf3 {_SEND} receiver.service.internal"
         plain, private = [], []
         for _ in range(ROUNDS):
             plain.append(megabits(send_through_plain_wireguard()))
             private.append(megabits(lab.on("web-1", send)))
-        is_kernel = "DEVTYPE=wireguard" in lab.on("web-1", f"cat /sys/class/net/{INTERFACE}/uevent")
-        version = lab.on("web-1", f"{wireguard.DIRECTORY}/wireguard-go --version").splitlines()[0]
-    print(f"\nMbit/s in each round, with {'the WireGuard of the kernel' if is_kernel else version}")
+        is_in_kernel = wireguard.is_in_kernel(lab.machines.emulator)
+    print(f"\nMbit/s in each round, with {'the kernel module' if is_in_kernel else 'wireguard-go'}")
     print(f"{'plain WireGuard':<28}{row(plain, decimals=0)}")
     print(f"{'container to shared port':<28}{row(private, decimals=0)}")
     ratio = statistics.median(private) / statistics.median(plain)
