@@ -92,7 +92,9 @@ def test_all_three_requests_judge_a_redirect_alike(
     server.location = location
     assert ask_guard(tmp_path, server) == problem
 
-    monkeypatch.setattr(requests, "_connect", lambda s, *address: socket.socket.connect(s, address))
+    monkeypatch.setattr(
+        requests, "_connect", lambda s, host, port, _: socket.socket.connect(s, (host, port))
+    )
     revision = revision_for(server)
     status, fault = requests.visit("127.0.0.1", revision, revision.routes[0], "/")
     assert (fault or (f"answers with status {status}" if status >= 500 else "")) == problem
