@@ -269,7 +269,8 @@ def _record(machines: Session, moved: Moved, warn: Report) -> None:
     """Tell the directory, this computer, the other machines and the autopilot."""
     fleet = machines.fleet
     machines.ask([name for name in (moved.source, moved.destination) if name])
-    follow(fleet, maps.relay(machines, warn=warn).fleet_map, ignore)
+    relayed = maps.relay(machines, warn=lambda text: warn(text.removeprefix("warning: ")))
+    follow(fleet, relayed.fleet_map, ignore)
     if not moved.source:
         return
     inventory.remember(moved.app, [fleet.address(moved.source)], is_removed=True)
