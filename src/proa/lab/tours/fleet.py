@@ -123,6 +123,8 @@ def lose_machine(tour: Tour) -> list[str]:
     lab = _lab(tour)
     with _visiting(tour) as visitors:
         start = time.monotonic()
+        # Its network namespace outlasts it, and would refuse connections. A dead server is silent.
+        lab.partition(FIRST, SECOND, THIRD, fleet.LAPTOP)
         lab.cut_power(FIRST)
         death = _Period(start, time.monotonic())
         time.sleep(_OUTAGE_SECONDS)
