@@ -273,7 +273,9 @@ def _drop(
         source = machines.machines[situation.source]
         _check_is_healthy(machines, step)
         schedules.before_removal([source], [other.address for other in others], step.app, owner)
-        _hand_over(machines, situation, [step], progress)
+        # With the change, the copy loses the shared ports that its requests in progress need.
+        with source.holding(step.app):
+            _hand_over(machines, situation, [step], progress)
         # A machine retires what has left before it does any task.
         if tasks.inspect([source], step.app, owner)[0].previous:
             hint = f"run `proa apps remove {step.app} --on {source.name}`"
