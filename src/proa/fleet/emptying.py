@@ -339,10 +339,10 @@ def _deploy(
 
 def _check_results(results: Sequence[Result]) -> None:
     for result in results:
-        if problem := result.outcome.problem or result.outcome.reason * (
-            not result.outcome.is_good
-        ):
-            raise UserError(f"{result.outcome.name} does not work on {result.machine}: {problem}")
+        outcome = result.outcome
+        if outcome.problem or not outcome.is_good:
+            problem = outcome.problem or outcome.reason
+            raise UserError(f"{outcome.name} does not work on {result.machine}: {problem}")
 
 
 def _record(fleet: Fleet, app: str, source: str, destination: str) -> None:
