@@ -62,7 +62,7 @@ import itertools, socket
 from proa.machine.reboot import names, quiet
 
 SERVER = ("169.254.53.1", 53)
-QUERY = b"\1\0\0\1\0\0\0\0\0\0\4kept\7service\10internal\0\0\1\0\1"  # without its ID
+QUERY = b"\1\0\0\1\0\0\0\0\0\0\4open\7service\10internal\0\0\1\0\1"  # without its ID
 ADDRESS = socket.inet_aton("192.0.2.7")
 ids = itertools.count()
 
@@ -205,9 +205,9 @@ def test_containers_resolve_names_while_a_quiet_update_stops_the_services(
 def test_clients_that_keep_their_socket_resolve_names_throughout_a_quiet_update(
     machines: Cluster,
 ) -> None:
-    key = "/proa/services/kept/web-1:80"
+    key = "/proa/services/open/web-1:80"  # the zone may still have the names of other tests
     machines.run("web-1", f"""etcdctl put {key} '{{"address": "192.0.2.7", "port": 80}}'""")
-    wait_for(machines, "web-1", "192.0.2.7", "getent hosts kept.service.internal")
+    wait_for(machines, "web-1", "192.0.2.7", "getent hosts open.service.internal")
     answers = machines.shells["web-1"].run("sudo python3 -", stdin=_WITH_KEPT_SOCKETS.encode())
     machines.run("web-1", f"etcdctl del {key}")
     assert answers.splitlines() == [
