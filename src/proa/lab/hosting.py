@@ -153,7 +153,6 @@ def _make_workstation(home: Path, machines: Cluster, authority: Authority) -> Wo
     environment = {
         "HOME": str(home),
         "PATH": f"{home}/bin:{os.environ['PATH']}",
-        "PROA_CACHE": str(machines.site.cache),
         "PYTHONIOENCODING": "utf-8",
         "PYTHONPATH": str(paths.PACKAGE.parent),
         "PYTHONPYCACHEPREFIX": sys.pycache_prefix or "",
