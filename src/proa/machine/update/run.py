@@ -265,6 +265,8 @@ class _Updater:
         if step:
             self._store.change(lambda state: state.allowing(self._offered))
             downgrade.record(self._system, step)
+        activity = progress.Activity("downloading", self._offered, size=release.size)
+        progress.publish(self._system, activity)
         packages = {package.name for package in release.manifest.packages}
         extensions.fetch(self._system, offer, self._timeouts, self._report, packages)
         self._report(f"downloading {download}")

@@ -48,6 +48,8 @@ class Server:
     """True if a timer has started the request, not the owner."""
     leaving: bool = False
     """True for the last request before a shutdown."""
+    only_health: bool = False
+    """True to send the health without an update check, which could end a download's offer."""
     version: str = ""
     """The version that the owner has chosen from a repository without a server."""
 
@@ -133,7 +135,7 @@ class Server:
             )
 
     def _ask(self, store: Store, observed: Observation | None) -> omaha.AppResponse:
-        """Send a request. With an observation, it is an update check."""
+        """Send a request. With an observation, it is an update check, unless ``only_health``."""
         if static.base_of(self.config.server):
             running = self.running.version
             return static.answer(self.system, self.config, running, self.timeouts, self.version)
@@ -233,10 +235,13 @@ class Server:
             leaving=self.leaving,
             window_in=windows.seconds_until_open(system, self.config.reboot_windows),
         )
-        if observed and not self.leaving:
-            app = dataclasses.replace(app, figures=figure_upload.pending(system))
+        if observed:
+            app = _with_health(app, observed)
+        if observed and not self.only_health:
+            figures = "" if self.leaving else figure_upload.pending(system)
+            app = dataclasses.replace(app, ping=True, update_check=True, figures=figures)
         return omaha.Request(
-            apps=(_as_check(app, observed) if observed else app,),
+            apps=(app,),
             os_sp=f"{version}_{system.hardware}",
             install_source="scheduler" if self.scheduled else "ondemandupdate",
         )
@@ -250,11 +255,9 @@ def _has_left(system: System) -> bool:
     return state not in ("running", "degraded")
 
 
-def _as_check(app: omaha.AppRequest, observed: Observation) -> omaha.AppRequest:
+def _with_health(app: omaha.AppRequest, observed: Observation) -> omaha.AppRequest:
     return dataclasses.replace(
         app,
-        ping=True,
-        update_check=True,
         worse=observed.worse,
         health=observed.health,
         health_problem=health.listed(observed.problems),

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from proa.machine.apps import health_keys
 from proa.machine.disks import status as disks
-from proa.machine.system.machine import System
-from proa.machine.update import settings, watch
+from proa.machine.system.machine import System, running
+from proa.machine.update import progress, settings, watch
+from proa.machine.update.observation import Observation
 from proa.machine.update.state import Store
 
 _BOOT_SECONDS = 120
@@ -22,6 +23,21 @@ def run(system: System) -> None:
     has_new_disks = disks.alarm(system).trouble != observed.delivered_disks
     if has_server and (observed.digest != observed.delivered or has_new_disks):
         system.run(["systemctl", "start", "--no-block", "proa-update-soon.service"], 60)
+        if progress.read(system).operation in ("downloading", "verifying"):
+            _send_health(system, observed)
+
+
+def _send_health(system: System, observed: Observation) -> None:
+    """Send the health from here, because the next update check waits for the download."""
+    from proa.machine.update import probe, static  # rarely needed
+    from proa.machine.update.server import Server
+
+    config = settings.read(system)
+    if not static.base_of(config.server):
+        server = Server(
+            system, config, running(system), probe.TIMEOUTS, scheduled=True, only_health=True
+        )
+        server.answer(Store(system), observed)
 
 
 def _is_booting(system: System) -> bool:

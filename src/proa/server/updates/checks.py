@@ -293,7 +293,7 @@ class _Batch:
         if machine.enrolment_problem not in ("", refusal):
             self._log_later(machine, f"cannot enrol: {machine.enrolment_problem}")
         machine = self._with_status(machine, self._add_events(machine, app))
-        if app.update_check:
+        if app.update_check or app.health:
             machine = self._with_health(machine, app)
         elif before and before.missing and not machine.missing:
             machine = machine._replace(health_digest="")  # its last report is outdated

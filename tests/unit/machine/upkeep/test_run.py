@@ -8,10 +8,11 @@ from dataclasses import replace
 
 import pytest
 
-from proa.machine.system import disk_alarm
-from proa.machine.update import observation
+from proa.machine.system import disk_alarm, downloads
+from proa.machine.update import observation, progress
 from proa.machine.update.state import Check, Store
 from proa.machine.upkeep import main, report
+from proa.wire import omaha
 from proa.wire.disk_trouble import DiskTrouble
 from support.machine import Machine, make_release
 
@@ -59,3 +60,30 @@ def test_a_check_is_brought_forward_until_the_server_has_the_news(tmp_path):
     deliver()
     disk_alarm.save(system, disk_alarm.Alarm(DiskTrouble.FULL, "the disk is full"))
     assert asks_for_check()
+
+
+def test_news_does_not_wait_for_a_download(tmp_path, monkeypatch):
+    def post(_url, body, *_):
+        sent.extend(omaha.load_request(body).apps)
+        answer = omaha.AppResponse(omaha.DEFAULT_APP_ID, trust="signed")
+        return omaha.dump_response(omaha.Response("proa", (answer,)))
+
+    sent = []
+    monkeypatch.setattr(downloads, "post", post)
+    machine = Machine(tmp_path, "uefi", make_release("1.0.0"))
+    system = machine.system()
+    system.sleep(3600)
+    system.path("/etc/proa").mkdir(parents=True, exist_ok=True)
+    system.path("/etc/proa/update.conf").write_text("SERVER=http://127.0.0.1:9/v1/update/\n")
+    Store(system).record_check(Check(time=0, code=0, result="", offered=""))
+    machine.failed_units = "web.service loaded failed failed Web\n"
+    with progress.lock(system):
+        progress.publish(system, progress.Activity("checking"))
+        report.run(system)
+        assert not sent
+        progress.publish(system, progress.Activity("downloading", "1.1.0"))
+        report.run(system)
+        report.run(system)
+    (request,) = sent
+    assert (request.health, request.update_check) == ("unhealthy", False)
+    assert "web.service" in request.health_report

@@ -11,6 +11,7 @@ from datetime import timedelta
 import pytest
 
 from proa.cli.main import main, parse
+from proa.server.model import Status
 from proa.server.monitoring import notifications, problems, status, timeline, why
 from proa.server.monitoring.issue import Issue, IssueKind, Level
 from proa.server.monitoring.problems import apps as app_problems
@@ -22,6 +23,7 @@ from proa.wire import health_report
 from proa.wire.app_report import AppEvent, AppHealth, AppWarning, ReportedApp, WarningKind
 from proa.wire.disk_trouble import DiskTrouble
 from proa.wire.health_report import HealthReport, ReportedPart
+from proa.wire.omaha import Event, EventResult, EventType
 from support.fleet import START, app
 
 SHOP = ReportedApp(name="shop", revision=4, health=AppHealth.HEALTHY)
@@ -349,3 +351,16 @@ def test_an_outage_that_spreads_through_a_large_fleet_gets_few_messages():
     sent, _ = messages([*map(on, numbers), *map(on, reversed(numbers)), []], seconds=1)
     assert all(sent[:10]) and sent[-1][0].has_ended
     assert sum(map(len, sent)) < 30
+
+
+def test_an_outage_during_a_download_gets_its_message_and_keeps_the_offer(owner):
+    owner.server.point("alpha", "1.1.0")
+    owner.report("web-2", SHOP)
+    started = Event(EventType.DOWNLOAD_STARTED, EventResult.SUCCESS)
+    owner.check("web-2", update_check=False, events=(started,))
+    before = owner.server.stored("web-2")
+    assert before.status is Status.DOWNLOADING
+    messages = owner.report("web-2", FULL, update_check=False)
+    assert messages == ["shop is down on web-2: the disk is full."]
+    after = owner.server.stored("web-2")
+    assert (after.status, after.stage, after.due) == (before.status, before.stage, before.due)
