@@ -191,10 +191,11 @@ def test_the_next_machine_makes_up_for_what_the_last_one_has_missed(machine):
 
 def test_a_schedule_without_a_machine_runs_nowhere_and_becomes_a_problem(machine):
     record.forget(machine.app)
-    machine.now = time.time()
     assert [machine.after(0), machine.after(20), record.problem(machine.app)] == [0, 0, ""]
     assert machine.after(11) == 0
     assert "choose one with `proa apps schedule shop --on MACHINE`" in record.problem(machine.app)
+    os.utime(machine.app.directory / "state.json", (machine.now, machine.now))  # a restart
+    assert record.problem(machine.app)
 
 
 def test_a_job_that_is_held_up_for_hours_is_a_problem_but_not_after_a_boot(machine):

@@ -164,10 +164,10 @@ def problem(app: App) -> str:
     """Return which jobs have failed since their last success or are overdue, or why none runs."""
     if not schedule_of(app):
         return ""
-    if read(app).assignment is None:
-        age = app.system.now() - (app.directory / "state.json").stat().st_mtime
-        return _unassigned(app) if age > _UNASSIGNED_SECONDS else ""
     now = app.system.now()
+    if (record := read(app)).assignment is None:
+        since = min((job.covered for job in record.jobs.values()), default=now)
+        return _unassigned(app) if now - since > _UNASSIGNED_SECONDS else ""
     late = now - _OVERDUE_SECONDS if app.system.uptime > _OVERDUE_SECONDS else 0
     return "; ".join(
         f"{job.name} {job.failure or 'is overdue'}"
