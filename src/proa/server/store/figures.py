@@ -6,6 +6,7 @@ A machine's hours are packed into about a kilobyte, so a large fleet stays small
 from __future__ import annotations
 
 import struct
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from typing import NamedTuple
 
@@ -87,6 +88,24 @@ def save(
             changes[name] = f"CASE WHEN {old} > {new} THEN {old} ELSE {new} END"
         rows = [{"app": app, "hour": hour} | use._asdict() for (app, hour), use in usages.items()]
         tables.combine(db, app_figures, changes, rows)
+
+
+def existing(db: Connection, keys: Collection[tuple[str, int]]) -> set[tuple[str, int]]:
+    """Return those pairs of an application and an hour that have figures."""
+    app, hour = app_figures.c.app, app_figures.c.hour
+    hours = {key[1] for key in keys}
+    return {
+        (row[0], row[1])
+        for chunk in machines.chunks({key[0] for key in keys})
+        for row in db.execute(sa.select(app, hour).where(app.in_(chunk), hour.in_(hours)))
+    }.intersection(keys)
+
+
+def apps_by_hour(db: Connection, hours: Collection[int]) -> Counter[int]:
+    """Return how many applications have figures in each of these hours."""
+    hour = app_figures.c.hour
+    query = sa.select(hour, sa.func.count()).where(hour.in_(hours)).group_by(hour)
+    return Counter({row[0]: row[1] for row in db.execute(query)})
 
 
 def fullest(db: Connection, since: int, limit: int) -> list[tuple[str, StoredFigures]]:

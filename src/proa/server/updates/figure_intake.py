@@ -17,6 +17,12 @@ from proa.wire.figures import HOUR, WEEK, Usage
 LARGE_FLEET = 1000
 """In a larger fleet, machines send their figures once an hour, instead of with each check."""
 
+CROWDED = 100
+"""If an hour has so many applications, only a machine's first figures of that hour add more.
+
+Otherwise, a machine could add rows for new names every minute.
+"""
+
 _AHEAD = 5
 """By how many minutes a machine's clock may be fast."""
 
@@ -30,6 +36,7 @@ class FigureIntake:
         self._stored = store.of_machines(db, senders)
         self._changed: dict[str, StoredFigures] = {}
         self._usages: dict[tuple[str, int], Usage] = {}
+        self._admitted: set[tuple[str, int]] = set()
 
     @functools.cached_property
     def pause(self) -> int:
@@ -47,9 +54,12 @@ class FigureIntake:
         if after == stored.minute:
             for period in periods:
                 if max(stored.minute, self._now - WEEK) < period.minute <= self._now + _AHEAD:
+                    hour = period.minute // HOUR
+                    if hour > stored.minute // HOUR:
+                        self._admitted.update((name, hour) for name in period.apps)
                     stored = stored.plus(period)
                     for name, usage in period.apps.items():
-                        self._count((name, period.minute // HOUR), usage)
+                        self._count((name, hour), usage)
         if stored is not before:
             self._stored[machine_id] = self._changed[machine_id] = stored
         return stored.minute
@@ -57,7 +67,17 @@ class FigureIntake:
     def _count(self, key: tuple[str, int], usage: Usage) -> None:
         self._usages[key] = self._usages[key].plus(usage) if key in self._usages else usage
 
+    def _drop_from_crowded_hours(self) -> None:
+        later = self._usages.keys() - self._admitted
+        if new := later - store.existing(self._db, later):
+            sizes = store.apps_by_hour(self._db, {hour for _, hour in new})
+            for name, hour in sorted(new):
+                sizes[hour] += 1
+                if sizes[hour] > CROWDED:
+                    del self._usages[name, hour]
+
     def save(self) -> None:
+        self._drop_from_crowded_hours()
         for (name, _), usage in list(self._usages.items()):
             self._count((name, TOTAL), usage._replace(microseconds=0, memory=0))
         store.save(self._db, self._changed.values(), self._usages)

@@ -205,3 +205,26 @@ def test_damaged_figures_never_fail_a_check(server):
 def test_no_machine_overflows_the_counters_within_ten_years():
     (loaded,) = figures.load(figures.dump(0, [period(1, requests=10**30)]))[1]
     assert loaded.apps["shop"].requests * 520 * WEEK < 1 << 63
+
+
+@pytest.mark.parametrize("at_once", [1, HOUR])
+def test_invented_names_add_few_rows_and_displace_no_application(server, at_once):
+    def invented(minute):
+        apps = {f"app-{minute}-{number}": Usage(1, 1) for number in range(figures.MAX_APPS)}
+        return period(minute)._replace(apps=apps)
+
+    start, after = now(server) // HOUR * HOUR - HOUR, 0
+    for first in range(start, start + HOUR, at_once):
+        after = send(
+            server, "a", after, *map(invented, range(first, first + at_once))
+        ).figures_after
+    assert rows(server)[1] <= 2 * (figure_intake.CROWDED + figures.MAX_APPS)
+    after = send(server, "b", 0, period(start + 1)).figures_after
+    send(server, "b", after, period(start + 2))
+    assert requests(server) == 20
+
+
+def test_a_new_application_has_figures_at_once(server):
+    after = send(server, "a", 0, period(now(server) - 1, app="wiki")).figures_after
+    send(server, "a", after, period(now(server)))
+    assert requests(server) == 10
