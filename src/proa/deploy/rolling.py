@@ -10,6 +10,7 @@ from dataclasses import replace
 from proa.deploy import certificates, images, tasks
 from proa.deploy.bundle import Bundle
 from proa.deploy.tasks import Dialog, Listener, Result, perform
+from proa.progress import ignore
 from proa.ssh.errors import Lost
 from proa.ssh.machines import Machine
 from proa.wire import apps
@@ -58,6 +59,8 @@ def deploy(
                 return [rejected]
         task = replace(sync_revision(task, answers), certificates=certificates.collected(answers))
         images.check_architectures(machines, task, bundle, listener)
+        pairs = zip(machines, answers, strict=True)
+        keys_to_check = {machine.name for machine, answer in pairs if answer.has_deploy_keys}
 
         def deploy_to(machine: Machine, earlier: Sequence[Result]) -> Result:
             delay = certificates.delay(len(earlier))
@@ -68,9 +71,37 @@ def deploy(
                     own, revision=earlier[0].outcome.revision, keys=earlier[0].outcome.keys
                 )
                 own = images.share(machine, own, machines, earlier, listener)
+            keys_to_check.discard(machine.name)
             return perform(machine, own, listener, bundle)
 
-        return _in_turn(machines, deploy_to, listener)
+        def revoke_on_the_rest() -> None:
+            for machine in machines:
+                if machine.name in keys_to_check:
+                    own = replace(task, replaces=running[machine.name])
+                    _revoke_keys(machine, own, bundle, listener)
+
+        try:
+            results = _in_turn(machines, deploy_to, listener)
+        except UserError as error:
+            if error.kind is not ErrorKind.INTERRUPTED:
+                revoke_on_the_rest()
+            raise
+        revoke_on_the_rest()
+        return results
+
+
+def _revoke_keys(machine: Machine, task: Task, bundle: Bundle, listener: Listener) -> None:
+    """Revoke removed deploy keys on a machine that a failed deployment has not reached."""
+    task = replace(task, action=Action.REVOKE, user=task.user or tasks.user())
+    try:
+        with tasks.waiting(machine, listener) as progress:
+            reason = machine.perform(task, progress, ignore, bundle.archive).reason
+    except UserError as error:
+        if error.kind is ErrorKind.INTERRUPTED:
+            raise
+        reason = error.message
+    if reason:
+        listener.note(f"{machine.name} may keep deploy keys that you have removed: {reason}")
 
 
 def send_secrets(

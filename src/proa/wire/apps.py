@@ -64,6 +64,7 @@ class Action(StrEnum):
     CANCEL = "cancel"  # end the change of the application that runs now
     RESTART = "restart"
     UPDATE = "update"  # deploy the newest images of its tags
+    REVOKE = "revoke"  # revoke the deploy keys that the files lack, and deploy nothing
     RUN = "run"  # run a scheduled job now
     SCHEDULE = "schedule"  # record which machine runs the scheduled jobs
     MOVE = "move"  # give the application to `peer`
@@ -283,6 +284,8 @@ class Outcome:
     """The proxy names it at ``app_settings.HEALTH_PATH`` of the application's domains."""
     has_paths: bool = False
     """For an inspection: whether the release knows paths in a domain, and trusted proxies."""
+    has_deploy_keys: bool = False
+    """For an inspection: whether the application has any on this machine."""
     images: Mapping[str, Pin] = field(default_factory=dict)
     remembered: Mapping[str, Any] = field(default_factory=dict)
     keys: Mapping[str, str] = field(default_factory=dict, repr=False)

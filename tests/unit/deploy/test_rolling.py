@@ -32,6 +32,8 @@ class Machine:
     reservation: object = field(default_factory=threading.Lock)
     meanwhile: object = lambda: None
     is_earlier_release: bool = False
+    has_deploy_keys: bool = False
+    revocation: Task | None = None
 
     @property
     def facts(self):
@@ -46,7 +48,18 @@ class Machine:
     def perform(self, task, _progress, _note, _archive=None):
         previous = self.current
         if task.action is Action.INSPECT:
-            return Outcome(name=task.name, revision=previous, previous=previous, keys=self.keys)
+            return Outcome(
+                name=task.name,
+                revision=previous,
+                previous=previous,
+                keys=self.keys,
+                has_deploy_keys=self.has_deploy_keys,
+            )
+        if task.action is Action.REVOKE:
+            if isinstance(self.fault, BaseException):
+                raise self.fault
+            self.revocation = task
+            return Outcome(name=task.name)
         if task.action is Action.PLAN:
             assert task.architectures == ("amd64", "arm64")
             return Outcome(name=task.name, verdict=self.fault or Verdict.GOOD)
@@ -158,3 +171,23 @@ def test_an_image_that_lacks_an_architecture_changes_no_machine():
     with pytest.raises(UserError, match="nothing was deployed"):
         run(*machines)
     assert not any(machine.deployed for machine in machines)
+
+
+@pytest.mark.parametrize("fault", [None, Verdict.BAD, Lost("lost")])
+def test_a_failed_deployment_revokes_keys_on_the_machines_that_it_has_not_reached(
+    fault, monkeypatch
+):
+    notes = []
+    monkeypatch.setattr(Listener, "note", notes.append)
+    machines = (
+        Machine("a", has_deploy_keys=True, fault=fault),
+        Machine("b", has_deploy_keys=True, fault=fault and Lost("no answer")),
+        Machine("c", 3, has_deploy_keys=True),
+        Machine("d"),
+    )
+    with contextlib.suppress(Lost):
+        run(*machines)
+    revoked = {m.name: m.revocation.replaces for m in machines if m.revocation}
+    assert revoked == ({"c": 3} if fault else {})
+    warning = "b may keep deploy keys that you have removed: no answer"
+    assert notes == ([warning] if fault else [])

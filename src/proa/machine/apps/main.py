@@ -75,6 +75,7 @@ _TITLES = {
     Action.UNDO: "rollback",
     Action.ROLLBACK_WITH_DATA: "data rollback",
     Action.REMOVE: "removal",
+    Action.REVOKE: "key revocation",
     Action.RECEIVE: "move",
 }
 _TRY_AGAIN = 75
@@ -169,7 +170,7 @@ def serve(system: System, client: Client) -> Outcome:
 def _turn(app: App, task: Task, reporter: Reporter) -> contextlib.AbstractContextManager[None]:
     """Wait until a task can begin. The result holds the lock if the task needs it throughout."""
     if task.action not in _WITHOUT_LOCK:
-        job_seconds = 0 if task.action is Action.CERTIFY else None
+        job_seconds = 0 if task.action in (Action.CERTIFY, Action.REVOKE) else None
         return lock.exclusive(app.system, _holder(task), reporter, job_seconds=job_seconds)
     if task.action is Action.BACKUP:
         lock.wait_until_free(app.system, reporter)
@@ -228,6 +229,9 @@ def _perform(app: App, task: Task, stream: IO[bytes], reporter: Reporter) -> Out
         case Action.DEPLOY:
             with tasks.received(app, task, stream) as unpacked:
                 return tasks.deploy(app, task, unpacked, reporter)
+        case Action.REVOKE:
+            with tasks.received(app, task, stream) as unpacked:
+                return tasks.revoke_keys(app, task, unpacked, reporter)
         case Action.SECRETS:
             with tasks.received(app, task, stream) as unpacked:
                 files = secret_files.in_upload(app, task, unpacked)

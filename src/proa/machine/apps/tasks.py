@@ -60,6 +60,7 @@ def inspect(app: App) -> Outcome:
         keys=app.keys(),
         certificates=certificate_requests.copies(app),
         has_paths=True,
+        has_deploy_keys=bool(state.deploy_keys),
     )
 
 
@@ -204,6 +205,14 @@ def _deploy(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome
     )
     outcome = _with_problem(app, outcome)
     return completed(app, replace(outcome, changes=revision.changes), revision)
+
+
+def revoke_keys(app: App, task: Task, unpacked: Path, reporter: Reporter) -> Outcome:
+    """Revoke the deploy keys that a deployment of the files would revoke."""
+    project = next_revision.read_project(app, task, unpacked, reporter)
+    deploy_keys.keep_only(app, next_revision.read_settings(app, task, project).deploy_keys)
+    current = app.state().current
+    return Outcome(name=app.name, revision=current, previous=current)
 
 
 def update(app: App, pins: Mapping[str, Pin], user: str, reporter: Reporter) -> Outcome:

@@ -1,11 +1,12 @@
 """A deploy key is a plain public key, and names only its own applications."""
 
+import contextlib
 import random
 from types import SimpleNamespace
 
 import pytest
 
-from proa.machine.apps import deploy_keys, images, next_revision, tasks, trial
+from proa.machine.apps import deploy_keys, images, main, next_revision, tasks, trial
 from proa.machine.apps.errors import AppError, Reporter
 from proa.machine.apps.store import App, Revision
 from proa.machine.system.machine import System
@@ -111,3 +112,13 @@ def test_a_key_goes_with_the_deployment_that_is_undone(shop, monkeypatch, target
     monkeypatch.setattr(trial, "restore", lambda *_: "")
     tasks.undo(shop, Task(action=Action.UNDO, name="shop", revision=target), QUIET)
     assert admitted(shop) == keys
+
+
+def test_a_revocation_removes_keys_and_changes_nothing_else(shop, tmp_path, monkeypatch):
+    project = SimpleNamespace(x_proa={"deploy_keys": [OTHER, KEY.replace("GKJl", "BBBB")]})
+    monkeypatch.setattr(tasks, "received", lambda *_: contextlib.nullcontext(tmp_path))
+    monkeypatch.setattr(next_revision, "read_project", lambda *_: project)
+    assert tasks.inspect(shop).has_deploy_keys
+    outcome = main._perform(shop, Task(action=Action.REVOKE, name="shop", replaces=2), None, QUIET)
+    assert outcome.is_good and not outcome.has_switched
+    assert (admitted(shop), shop.state().current) == ((OTHER,), 2)
