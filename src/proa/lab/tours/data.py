@@ -18,7 +18,7 @@ from proa.lab.machines import cluster
 from proa.lab.services import images, ledger
 from proa.lab.tours import actions, deploy
 from proa.lab.tours.deploy import hosting_of
-from proa.lab.tours.tour import Step, StepFailed, Tour, expect
+from proa.lab.tours.tour import Step, Tour, expect, requesting
 
 NAME = "web-1"
 DOMAIN = "ledger.example.org"
@@ -146,7 +146,7 @@ def upgrade(tour: Tour) -> list[str]:
 def undo_upgrade(tour: Tour) -> list[str]:
     client = _client(tour)
     evidence = _type(tour, _ROLL_BACK, "is kept as a snapshot", status=_UNCONFIRMED)
-    with _asking():
+    with requesting(DOMAIN):
         earlier = client.entries()
         with ledger.Writer(client.server) as writer:
             latest = client.add()
@@ -167,7 +167,7 @@ def undo_upgrade(tour: Tour) -> list[str]:
 
 def undo_rollback(tour: Tour) -> list[str]:
     evidence = _type(tour, f"{_ROLL_BACK} --to 4 --yes", "back at revision 4, with its data")
-    with _asking():
+    with requesting(DOMAIN):
         entries = _expect_entries(_client(tour), _remembered(tour))
     return [
         *evidence,
@@ -185,19 +185,10 @@ def _client(tour: Tour) -> ledger.Client:
 
 
 @contextlib.contextmanager
-def _asking() -> Iterator[None]:
-    """Fail the step if a request to the ledger fails."""
-    try:
-        yield
-    except OSError as error:
-        raise StepFailed(f"https://{DOMAIN}: {error}") from None
-
-
-@contextlib.contextmanager
 def _writing(tour: Tour, evidence: list[str]) -> Iterator[None]:
     """Add entries meanwhile. Then check that no request has failed, and that no entry is lost."""
     client = _client(tour)
-    with _asking():
+    with requesting(DOMAIN):
         earlier = client.entries()
         with ledger.Writer(client.server) as writer:
             time.sleep(1)

@@ -20,7 +20,7 @@ from proa.lab.owner_files import DOMAIN
 from proa.lab.services import ledger
 from proa.lab.services.ledger.client import Failure
 from proa.lab.tours.cluster import wait_for
-from proa.lab.tours.tour import Step, StepFailed, Tour, expect, transcript
+from proa.lab.tours.tour import Step, StepFailed, Tour, expect, requesting, transcript
 from proa.testbed import up
 from proa.wire import manifest, pe
 from proa.wire.fleet_map import WIREGUARD_PORT
@@ -75,7 +75,7 @@ def deploy(tour: Tour) -> list[str]:
         *_type(tour, f"proa deploy db/compose.yaml {FIRST}", "revision 1 is good"),
         *_type(tour, f"proa deploy shop/compose.yaml {' '.join(NAMES)} --domain {DOMAIN}"),
     ]
-    with _asking():
+    with requesting(DOMAIN):
         for name in NAMES:
             shop.client(lab, [name]).wait()
         shop.client(lab, [SECOND]).fill(_MEGABYTES)
@@ -180,15 +180,6 @@ def _last_reboot(lab: LabFleet, name: str) -> _Period:
 
 
 @contextlib.contextmanager
-def _asking() -> Iterator[None]:
-    """Fail the step if a request to the shop fails."""
-    try:
-        yield
-    except OSError as error:
-        raise StepFailed(f"https://{DOMAIN}: {error}") from None
-
-
-@contextlib.contextmanager
 def _visiting(tour: Tour) -> Iterator[dict[str, ledger.Writer]]:
     """Write to the shop meanwhile. Yield the visitors, by the machine that each one tries first."""
     lab = _lab(tour)
@@ -219,7 +210,7 @@ def _judge(
         counts += " others"
     evidence = [f"{counts}; the slowest took {slowest:.1f} s"]
     expect(not unexcused, "\n".join([*evidence, *unexcused[:20]]))
-    with _asking():
+    with requesting(DOMAIN):
         client = shop.client(lab, [SECOND])
         client.check()
         lost = acknowledged - client.entries()

@@ -192,6 +192,15 @@ def serial_tail(tour: Tour, lines: int = 40) -> list[str]:
     return tour.machine.serial_since().splitlines()[-lines:]
 
 
+@contextlib.contextmanager
+def requesting(domain: str) -> Iterator[None]:
+    """Fail the step if a request to a domain fails."""
+    try:
+        yield
+    except OSError as error:
+        raise StepFailed(f"https://{domain}: {error}") from None
+
+
 def expect(holds: bool, otherwise: str) -> None:
     """Fail the step unless the condition holds."""
     if not holds:
