@@ -59,7 +59,7 @@ def candidates(known: FleetMap, machine: str, app: str) -> list[str]:
 def decide(known: FleetMap, machine: str, app: str, answers: Mapping[str, int]) -> Destinations:
     """Return the destinations of an application that is not held."""
     if known.apps.get(app, {}).get(machine, Copy()).moved_to:
-        address = moved.successor(known, machine, app)
+        address = moved.forwarding_address(known, app, machine)
         return Destinations(peers=(address,), successor=address) if address else Destinations()
     found = {peer: answers.get(peer, Answer.WORKS) for peer in candidates(known, machine, app)}
     best = min((*found.values(), Answer.UNREACHABLE))

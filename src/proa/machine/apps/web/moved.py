@@ -10,6 +10,7 @@ from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import dns_proof, relay
 from proa.machine.fleet import store as map_store
 from proa.machine.system import disk
+from proa.wire import app_moves
 from proa.wire.app_settings import HEALTH_PATH
 from proa.wire.apps import known_fields
 from proa.wire.fleet_map import Copy, FleetMap
@@ -30,16 +31,12 @@ class Record:
     has_ended: bool = False
 
 
-def successor(known: FleetMap, machine: str, app: str) -> str:
+def forwarding_address(known: FleetMap, app: str, machine: str) -> str:
     """Return the address of the machine that has taken over from one, or "" if there is none."""
     others = known.others(machine)
     running = sorted(known.copies(app).keys() & others.keys())
-    entries = known.apps.get(app, {})
-    name = machine
-    for _ in entries:
-        name = entries.get(name, Copy()).moved_to
-        if name in running:
-            return others[name].address
+    if (name := app_moves.successor(known, app, machine)) in running:
+        return others[name].address
     return others[running[0]].address if running else ""
 
 
@@ -73,9 +70,10 @@ def review(app: App) -> bool:
     """End the forwarding if visitors no longer need it. Return whether it has just ended."""
     if (revision := forwarded(app)) is None:
         return False
-    known, name = map_store.read(app.system), map_store.own_name(app.system)
+    known = map_store.read(app.system)
+    name = map_store.own_name(app.system)
     target = f"{HEALTH_PATH}?{relay.UNLESS}={known.machines[name].address}"
-    is_unused = not successor(known, name, app.name) or all(
+    is_unused = not forwarding_address(known, app.name, name) or all(
         dns_proof.all_answer(domain, target) for domain in {r.domain for r in revision.routes}
     )
     previous = _read(app)
