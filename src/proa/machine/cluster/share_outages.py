@@ -10,22 +10,21 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import itertools
 import json
-import socket
 import sys
 from collections.abc import Collection, Iterable
 from concurrent.futures import ThreadPoolExecutor
 
 from proa.machine.cluster import access, app_health, machines
 from proa.machine.cluster.etcd import Etcd, EtcdError
-from proa.machine.fleet import share_routes, store
+from proa.machine.fleet import links, share_routes, store
 from proa.machine.fleet.share_routes import Route
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System, system_from_environment
 from proa.wire.fleet_map import MAP_PORT, FleetMap
 
-_SSH_PORT = 22
-_SECONDS = 3
+_ETCD_SECONDS = 9
 _AT_ONCE = 32
 
 
@@ -53,11 +52,10 @@ def _is_down(system: System, known: FleetMap, own: str, route: Route) -> bool:
     peers = [others[name] for name in route.machines]
     if _any_accepts((peer.address for peer in peers), MAP_PORT):
         with contextlib.suppress(MachineError, EtcdError, OSError):
-            return asyncio.run(asyncio.wait_for(_is_unhealthy(system, route), 3 * _SECONDS))
+            return asyncio.run(asyncio.wait_for(_is_unhealthy(system, route), _ETCD_SECONDS))
         return False
-    # Machines behind different routers can have the same address.
-    public = {address for peer in peers for address in peer.endpoints}
-    if not _any_accepts(public.difference(known.machines[own].endpoints), _SSH_PORT):
+    outside = (links.outside_addresses(peer, known.machines[own]) for peer in peers)
+    if not _any_accepts(itertools.chain(*outside), links.SSH_PORT):
         return True
     return _any_accepts((peer.address for peer in others.values()), MAP_PORT)
 
@@ -70,10 +68,5 @@ async def _is_unhealthy(system: System, route: Route) -> bool:
 
 
 def _any_accepts(addresses: Iterable[str], port: int) -> bool:
-    def accepts(address: str) -> bool:
-        with contextlib.suppress(OSError), socket.create_connection((address, port), _SECONDS):
-            return True
-        return False
-
     with ThreadPoolExecutor(_AT_ONCE) as pool:
-        return any(pool.map(accepts, addresses))
+        return any(pool.map(lambda address: links.accepts(address, port), addresses))

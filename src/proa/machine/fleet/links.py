@@ -7,6 +7,7 @@ because its machines only need to reach one of its members.
 from __future__ import annotations
 
 import json
+import socket
 from collections.abc import Collection, Mapping
 from concurrent.futures import ThreadPoolExecutor
 
@@ -15,8 +16,10 @@ from proa.machine.system.machine import System
 from proa.wire.fleet_map import INTERFACE, WIREGUARD_PORT, Peer
 
 LASTING_SECONDS = 300
+SSH_PORT = 22
 
 _PING_SECONDS = 3
+_CONNECT_SECONDS = 3
 
 
 def answers(system: System, peer: Peer, seconds: int) -> bool:
@@ -29,6 +32,21 @@ def answers(system: System, peer: Peer, seconds: int) -> bool:
     return True
 
 
+def accepts(address: str, port: int) -> bool:
+    """Return whether a TCP port accepts a connection."""
+    try:
+        socket.create_connection((address, port), _CONNECT_SECONDS).close()
+    except OSError:
+        return False
+    return True
+
+
+def outside_addresses(peer: Peer, own: Peer | None) -> list[str]:
+    """Return the addresses at which another machine may answer outside of the private network."""
+    # Machines behind different routers can have the same address.
+    return [address for address in peer.endpoints if not (own and address in own.endpoints)]
+
+
 def broken(system: System) -> dict[str, float]:
     """Return the kernel's uptime since which each broken link is known, by name."""
     return dict(json.loads(system.text(LINKS) or "{}"))
@@ -38,8 +56,7 @@ def record(system: System, own: Peer, peers: Mapping[str, Peer], silent: Collect
     """Test the links to the machines that have sent no map. All other links count as working."""
 
     def is_broken(name: str) -> bool:
-        # Machines behind different routers can have the same address.
-        outside = [address for address in peers[name].endpoints if address not in own.endpoints]
+        outside = outside_addresses(peers[name], own)
         return not answers(system, peers[name], _PING_SECONDS) and any(
             _ping(system, _PING_SECONDS, address) for address in outside[:3]
         )

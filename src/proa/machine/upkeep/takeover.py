@@ -7,11 +7,10 @@ machine, a broken private network looks the same, so in both cases its applicati
 from __future__ import annotations
 
 import itertools
-import socket
 from concurrent.futures import ThreadPoolExecutor
 
 from proa.machine.apps import standby
-from proa.machine.fleet import HAS_CONNECTED, MAP, exchange, store, trigger
+from proa.machine.fleet import HAS_CONNECTED, MAP, exchange, links, store, trigger
 from proa.machine.system.machine import System
 from proa.wire.errors import UserError
 
@@ -19,8 +18,6 @@ SILENCE_SECONDS = 20
 """If no other machine is up for this long, the applications start."""
 
 _FETCH_SECONDS = 4
-_CONNECT_SECONDS = 3
-_SSH_PORT = 22
 _AT_ONCE = 32
 _NO_MAP = f"it may have moved, so it waits: {MAP} is damaged; delete it, and run `proa deploy`"
 _PROBLEM = (
@@ -75,22 +72,16 @@ def _up_but_cut_off(system: System) -> list[str]:
     """
     if not system.path(HAS_CONNECTED).exists():  # most likely, the provider blocks WireGuard
         return []
-    known, own_name = store.read(system), store.own_name(system)
-    others = known.others(own_name)
-    # Machines behind different routers can have the same address.
-    own = known.machines[own_name].endpoints if own_name in known.machines else ()
+    known = store.read(system)
+    own = store.own_name(system)
+    others = known.others(own)
+
+    def has_ssh(address: str) -> bool:
+        return links.accepts(address, links.SSH_PORT)
 
     def is_cut_off(name: str) -> bool:
-        public = (address for address in others[name].endpoints if address not in own)
-        return any(map(_has_ssh, public)) and not _has_ssh(others[name].address)
+        outside = links.outside_addresses(others[name], known.machines.get(own))
+        return any(map(has_ssh, outside)) and not has_ssh(others[name].address)
 
     with ThreadPoolExecutor(_AT_ONCE) as pool:
         return list(itertools.compress(others, pool.map(is_cut_off, others)))
-
-
-def _has_ssh(address: str) -> bool:
-    try:
-        socket.create_connection((address, _SSH_PORT), _CONNECT_SECONDS).close()
-    except OSError:
-        return False
-    return True

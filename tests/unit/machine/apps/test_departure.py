@@ -17,7 +17,7 @@ from proa.machine.apps.move import record as moves
 from proa.machine.apps.move import tasks as move_tasks
 from proa.machine.apps.store import App, Revision
 from proa.machine.apps.web import proxy
-from proa.machine.fleet import HAS_CONNECTED, MAP, NETDEV, exchange, store
+from proa.machine.fleet import HAS_CONNECTED, MAP, NETDEV, exchange, links, store
 from proa.machine.system.machine import Completed, System
 from proa.machine.upkeep import takeover
 from proa.wire import app_backups, health
@@ -167,7 +167,7 @@ def test_a_port_that_the_provider_has_always_blocked_keeps_nothing_down(app, mon
     monkeypatch.setattr(
         exchange, "fetch", lambda _, seconds: system.sleep(seconds) or exchange.Fetched()
     )
-    monkeypatch.setattr(takeover, "_has_ssh", lambda address: address == "192.0.2.2")
+    monkeypatch.setattr(links, "accepts", lambda address, _: address == "192.0.2.2")
     standby.begin(system, ["db"])
     takeover.run(system)
     assert standby.reason(app) == ""
@@ -210,7 +210,7 @@ def test_the_standby_ends_unless_a_live_machine_rejects_this_one(
 
     monkeypatch.setattr(exchange, "fetch", fetch)
     # A reboot of the other machine must not end the wait.
-    monkeypatch.setattr(takeover, "_has_ssh", lambda a: a in with_ssh and system.monotonic() < 60)
+    monkeypatch.setattr(links, "accepts", lambda a, _: a in with_ssh and system.monotonic() < 60)
     standby.begin(system, ["db"])
     if starts:
         takeover.run(system)

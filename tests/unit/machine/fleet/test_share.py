@@ -12,7 +12,7 @@ from proa.machine.apps import health_keys, model
 from proa.machine.apps.checks import share_check
 from proa.machine.apps.store import Revision
 from proa.machine.cluster import share_outages
-from proa.machine.fleet import share_routes, store
+from proa.machine.fleet import links, share_routes, store
 from proa.machine.system import zone
 from proa.machine.system.machine import System
 from proa.wire import app_report, app_settings, fleet_map, health
@@ -177,10 +177,7 @@ def test_all_machines_choose_one_running_copy_and_admit_only_its_clients(seed):
 def test_an_update_is_excused_only_by_an_outage_elsewhere(
     tmp_path, monkeypatch, listening, is_elsewhere
 ):
-    def accepts(addresses, port):
-        return any((address, port) in listening for address in addresses)
-
-    monkeypatch.setattr(share_outages, "_any_accepts", accepts)
+    monkeypatch.setattr(links, "accepts", lambda *target: target in listening)
     monkeypatch.setattr(store, "own_name", lambda _: "b")
     system = System(root=tmp_path)
     store.change(system, lambda _: FLEET)
