@@ -166,8 +166,10 @@ class _Move:
         self._stack = contextlib.ExitStack()
 
     def run(self) -> Moved:
-        moved, listener = self._moved, self._listener
-        source, destination = self._machines[moved.source], self._machines[moved.destination]
+        moved = self._moved
+        listener = self._listener
+        source = self._machines[moved.source]
+        destination = self._machines[moved.destination]
         tasks.inspect([source, destination], moved.app, listener)  # it waits for other changes
         task = Task(
             action=Action.MOVE,

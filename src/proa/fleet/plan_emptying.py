@@ -101,7 +101,8 @@ def _in_order(situation: Situation, apps: Collection[str]) -> list[str]:
 
 
 def _for_live(situation: Situation, app: str) -> AppStep:
-    source, destination = situation.source, situation.destination
+    source = situation.source
+    destination = situation.destination
     step = AppStep(app=app, treatment=Treatment.MOVE, to=destination)
     elsewhere = situation.elsewhere(app)
     if app not in situation.running[source] or situation.copy(app).moved_to:

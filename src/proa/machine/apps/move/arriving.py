@@ -170,7 +170,8 @@ class Destination(Side):
             receiver.clear(Path(place.path))
 
     def _keep_settings(self, revision: Revision) -> None:
-        app, offered = self.app, self.offered
+        app = self.app
+        offered = self.offered
         app.add_keys(offered.keys)
         for name in offer.FILES:
             if name in offered.files:
@@ -184,7 +185,8 @@ class Destination(Side):
 
     def _create_volumes(self, revision: Revision) -> Revision:
         """Create the containers, and save the revision with its unnamed volumes."""
-        app, places = self.app, self.offered.places
+        app = self.app
+        places = self.offered.places
         named = [place.name for place in places if place.kind == Kind.VOLUME]
         record.change(app, volumes=tuple(named))
         revision = mounts.recorded(app, restore.create_containers(app, revision, places), ())
@@ -218,7 +220,8 @@ class Destination(Side):
     # --- While requests wait --------------------------------------------------------------------
 
     def _rehearse(self) -> None:
-        app, revision = self.app, self._revision
+        app = self.app
+        revision = self._revision
         self.channel.tolerate_silence(PAUSED_SILENCE_SECONDS)
         # The source may resume with its own data, so this copy must leave no trace outside.
         if blind_spot := gate.blind_spot(revision):
@@ -319,7 +322,8 @@ class Destination(Side):
 
     def _may_be_last_copy(self, arrival: Record) -> bool:
         """Return whether the owner has ended the move, because its source is lost."""
-        move, known = arrival.move, map_store.read(self.app.system)
+        move = arrival.move
+        known = map_store.read(self.app.system)
         is_open = protocol.decision(known, move, is_source=False) is protocol.Decision.OPEN
         return is_open or bool(protocol.entry(known, move.app, move.source).moved_at)
 
