@@ -6,6 +6,7 @@ changes last. So a repeated command finds whatever an interruption has left.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
 import json
 import time
@@ -34,9 +35,11 @@ from proa.fleet.session import Session
 from proa.progress import Progress
 from proa.wire.app_report import AppHealth
 from proa.wire.errors import ErrorKind, UserError
-from proa.wire.tasks import CheckPeers
+from proa.wire.tasks import CheckPeers, ReserveApp
 
 _PING_SECONDS = 5
+_RESERVATION = "lost-applications"
+"""It stands for all applications of dead machines. Deployments reserve their real names."""
 
 
 @dataclass(frozen=True)
@@ -65,7 +68,7 @@ class Owner(Dialog, Protocol):
 def run(fleet: Fleet, source: str, destination: str, owner: Owner, progress: Progress) -> Emptying:
     """Empty a machine. Without a ``destination``, the fleet must have only one other machine."""
     destination = _destination(fleet, source, destination)
-    with session.opened(fleet) as machines:
+    with session.opened(fleet) as machines, contextlib.ExitStack() as stack:
         with progress.announce("Asking the machines"):
             maps.ask(machines, fleet.machines)
             situation = _situation(machines, source, destination)
@@ -77,6 +80,7 @@ def run(fleet: Fleet, source: str, destination: str, owner: Owner, progress: Pro
         if not owner.approve(plan):
             return plan
         if situation.is_dead:
+            _reserve(machines, stack, owner)
             if time.monotonic() - began > _PING_SECONDS:  # it may have returned meanwhile
                 _check_is_gone(machines, situation)
             _check_is_unchanged(machines, situation, steps)
@@ -179,12 +183,26 @@ def _check_is_gone(machines: Session, situation: Situation) -> None:
         raise UserError(message, hint=hint, kind=ErrorKind.WRONG_STATE)
 
 
+def _reserve(machines: Session, stack: contextlib.ExitStack, owner: Owner) -> None:
+    """Wait until no other command empties a dead machine, and let later ones wait."""
+    task = ReserveApp(_RESERVATION, tasks.user())
+    for name in sorted(machines.states):  # in one order, so that two never wait for each other
+        machine = machines.machines[name]
+        with tasks.waiting(machine, owner) as progress:
+            stack.enter_context(machine.reserved(task, progress))
+
+
 def _check_is_unchanged(machines: Session, situation: Situation, steps: Sequence[AppStep]) -> None:
     """Raise :class:`UserError` if another command has taken over an application of the plan."""
-    now = replace(situation, known=maps.relay(machines).fleet_map)
+    machines.ask(list(machines.states))
+    now = _situation(machines, situation.source, situation.destination)
     for step in steps:
-        if (taker := now.copy(step.app).moved_to) != situation.copy(step.app).moved_to:
-            message = f"another command has given {step.app} to {taker} meanwhile"
+        # On the step's own machine, the restore of an interrupted command may have finished.
+        takers = {*now.elsewhere(step.app)} - {*situation.elsewhere(step.app), step.to}
+        if (moved_to := now.copy(step.app).moved_to) != situation.copy(step.app).moved_to:
+            takers.add(moved_to or situation.source)
+        if takers:
+            message = f"another command has given {step.app} to {min(takers)} meanwhile"
             raise UserError(message, hint="when that has ended, repeat this command")
 
 

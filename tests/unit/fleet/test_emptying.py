@@ -1,7 +1,9 @@
 """`proa machines empty` for a dead machine. tests/machine/test_fleet_rescue.py has real ones."""
 
+import contextlib
 import json
 import time
+from collections.abc import Callable
 from dataclasses import asdict, dataclass, field
 from types import SimpleNamespace
 
@@ -40,6 +42,16 @@ class Survivor:
     restores: list[str] = field(default_factory=list)
     is_interrupted: bool = False
     has_other_data: bool = False
+    while_waiting: Callable[[], None] = lambda: None
+    """What another command does before this one gets its reservation."""
+    is_reserved: bool = False
+
+    @contextlib.contextmanager
+    def reserved(self, *_):
+        self.while_waiting()
+        self.is_reserved = True
+        yield
+        self.is_reserved = False
 
     def state(self):
         apps = dict.fromkeys(self.running, tasks.AppState(revision=1))
@@ -60,6 +72,7 @@ class Survivor:
             return Outcome(name=task.name, verdict=None, snapshots=backups, question="/srv/data")
         if task.action is Action.RESTORE:
             assert self.known.apps[task.name]["web-1"].moved_to == "web-2"
+            assert self.is_reserved
             self.restores.append(task.snapshot)
             self.running.add(task.name)
             copy = Copy(has_data=True, domains=("shop.example.org",))
@@ -158,6 +171,31 @@ def test_it_restores_nothing_that_another_owner_has_taken_over_meanwhile(survivo
     monkeypatch.setattr(machine_empty._Owner, "confirm", confirm)
     assert main(EMPTY) == 1
     assert (survivor.known, survivor.restores) == (taken, [])
+
+
+def test_it_waits_for_a_restore_on_another_machine_and_then_starts_no_second_one(
+    survivor, fleet, monkeypatch, capsys
+):
+    handed_over = Copy(epoch=2, moved_to="web-3", moved_at=1, has_data=True)
+    survivor.known = before = FleetMap(apps={"shop": {"web-1": handed_over}})
+    third = Survivor(fleet.id, before, name="web-3")
+    third.while_waiting = lambda: third.running.add("shop")
+    fleet.machines["web-3"] = "192.0.2.12"
+    fleet.save()
+    log_in = session.Session._log_in
+    monkeypatch.setattr(
+        session.Session, "_log_in", lambda s, name: third if name == "web-3" else log_in(s, name)
+    )
+    assert main([*EMPTY, "--to", "web-2", "--yes"]) == 1
+    assert "another command has given shop to web-3" in capsys.readouterr().err
+    assert (survivor.known, survivor.restores) == (before, [])
+
+
+def test_it_accepts_a_restore_that_finishes_on_its_own_destination_meanwhile(survivor):
+    survivor.while_waiting = lambda: survivor.running.add("shop")
+    survivor.output = lambda _: json.dumps([{"name": "shop", "health": "healthy"}])
+    assert main([*EMPTY, "--yes"]) == 0
+    assert not survivor.restores
 
 
 def test_an_outdated_directory_does_not_let_the_only_copy_be_removed(survivor, fleet):
