@@ -4,11 +4,12 @@ import json
 import os
 from dataclasses import replace
 from types import SimpleNamespace
+from unittest.mock import MagicMock
 
 import pytest
 
 from proa.machine.apps import containers, departure, health_keys, images, standby, summary, trial
-from proa.machine.apps.backup import nightly, record
+from proa.machine.apps.backup import nightly, record, restore
 from proa.machine.apps.containers import Container
 from proa.machine.apps.data import boot, data_paths, protection
 from proa.machine.apps.errors import AppError, Reporter
@@ -22,6 +23,7 @@ from proa.machine.system.machine import Completed, System
 from proa.machine.upkeep import takeover
 from proa.wire import app_backups, health
 from proa.wire.app_report import AppHealth, WarningKind
+from proa.wire.apps import Action, Task
 from proa.wire.findings import Finding, Role, State
 from proa.wire.fleet_map import Copy, FleetMap, Peer
 
@@ -256,3 +258,19 @@ def test_a_move_back_deletes_only_data_that_has_moved(app, monkeypatch, leave, i
     leave(app)
     trial.recover(app.system, QUIET)
     assert bool(offer._outdated_data(app, SimpleNamespace(places=[]))) == is_outdated
+
+
+def test_a_restore_ends_if_another_machine_takes_over_while_it_prepares(app, monkeypatch):
+    for name in ("compose", "volumes", "access", "catalog", "restic", "validation", "save"):
+        monkeypatch.setattr(restore, name, MagicMock())
+    content = restore.Manifest(
+        revision=app.current(), keys={}, secret_files={}, places=(), dumps=(), images=""
+    )
+    app.change_state(current=0)
+    monkeypatch.setattr(restore.manifest, "read", lambda *_: content)
+    monkeypatch.setattr(restore, "_existing", lambda *_: [])
+    monkeypatch.setattr(restore, "_fetch_revision", lambda *_: move(app))
+    with pytest.raises(AppError, match="not restored here: it has moved to web-2"):
+        restore.restore(app, Task(action=Action.RESTORE, name="db"), QUIET)
+    assert departure.by_map(app)
+    assert not record.unfinished_restore(app)

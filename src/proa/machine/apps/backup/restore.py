@@ -64,6 +64,7 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     """Restore a backup. If that would replace data, first return a question."""
     compose.require(app.system)
     standby.check(app)
+    left = departure.by_map(app)
     volumes.adopt(app)
     unfinished = record.unfinished_restore(app)
     if unfinished and not task.repository:
@@ -72,7 +73,7 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     stored = catalog.read(repository)
     if snapshot_id := task.snapshot or (unfinished.snapshot if unfinished else ""):
         backup = catalog.named(stored, snapshot_id)
-    elif departure.read(app) or departure.by_map(app):  # this machine's own backups are outdated
+    elif left or departure.read(app):  # this machine's own backups are outdated
         backup = catalog.newest(stored, "", "")
     else:
         backup = catalog.newest(stored, restic.machine_id(app.system), socket.gethostname())
@@ -99,6 +100,8 @@ def restore(app: App, task: Task, reporter: Reporter) -> Outcome:
     kept = ""
     if replaced or previous:
         saved, kept = _stop_and_save(repository, content.revision, existing, reporter)
+    if (now := departure.by_map(app)) and now != left:
+        raise AppError(f"{app.name} is not restored here: {now.describe()}")
     departure.readmit(app)
     revision = _new_revision(app, task, repository.url, backup, content)
     plan = Restoring(
