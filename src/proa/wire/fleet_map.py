@@ -151,8 +151,10 @@ def _newest(one: Mapping[str, Entry], other: Mapping[str, Entry]) -> dict[str, E
 
 def _rank(entry: Peer | Copy) -> tuple[int, int, str]:
     """The content decides between equal serials, so that all machines choose the same entry."""
-    epoch = entry.epoch if isinstance(entry, Copy) else 0
-    return epoch, entry.serial, json.dumps(asdict(entry))
+    content = json.dumps(asdict(entry))
+    if isinstance(entry, Peer):  # a removal takes priority over a change at the same time
+        return entry.serial, entry.is_removed, content
+    return entry.epoch, entry.serial, content
 
 
 def endpoint(own: Peer, other: Peer) -> str:

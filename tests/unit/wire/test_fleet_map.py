@@ -44,6 +44,14 @@ def test_a_machine_that_was_cut_off_cannot_take_an_application_back():
     assert list(merge(cut_off, moved).copies("db")) == ["web-2"]
 
 
+@pytest.mark.parametrize("address", ["192.0.2.1", "192.0.2.9"])
+def test_a_removal_takes_priority_over_a_change_at_the_same_time(address):
+    peer = Peer(serial=2, address="198.19.0.1", public_key="a", endpoints=("192.0.2.5",))
+    removed = FleetMap(machines={"web-1": replace(peer, is_removed=True)})
+    changed = FleetMap(machines={"web-1": replace(peer, endpoints=(address,))})
+    assert merge(removed, changed) == merge(changed, removed) == removed
+
+
 def test_a_removed_machine_runs_nothing():
     removed = Peer(address="198.19.0.1", public_key="a", is_removed=True)
     fleet = FleetMap(machines={"web-1": removed}, apps={"db": {"web-1": Copy()}})
