@@ -269,6 +269,7 @@ def test_a_restore_ends_if_another_machine_takes_over_while_it_prepares(app, mon
     app.change_state(current=0)
     monkeypatch.setattr(restore.manifest, "read", lambda *_: content)
     monkeypatch.setattr(restore, "_existing", lambda *_: [])
+    monkeypatch.setattr(restore, "_available_images", lambda *_: {})
     monkeypatch.setattr(restore, "_fetch_revision", lambda *_: move(app))
     with pytest.raises(AppError, match="not restored here: it has moved to web-2"):
         restore.restore(app, Task(action=Action.RESTORE, name="db"), QUIET)
