@@ -97,8 +97,9 @@ def inactive_engines(units: Iterable[Mapping[str, str]]) -> Condition:
     problems = {}
     for unit in units:
         state = unit.get("ActiveState", "unknown")
-        restarting = unit.get("SubState", "").startswith("auto-restart")
-        expected = restarting or (_expected(unit) and not _waits_for_cluster(unit))
+        substate = unit.get("SubState", "")
+        waits = waits_for_cluster(unit.get("Id", ""), substate)
+        expected = substate.startswith("auto-restart") or (_expected(unit) and not waits)
         if expected and state != "active":
             starting = state in ("activating", "reloading", "refreshing")
             problems[f"unit {unit.get('Id')}"] = Finding(
@@ -110,9 +111,9 @@ def inactive_engines(units: Iterable[Mapping[str, str]]) -> Condition:
     return problems
 
 
-def _waits_for_cluster(unit: Mapping[str, str]) -> bool:
-    """Return whether this is etcd without enough other members, which no release can change."""
-    return unit.get("Id") == "etcd.service" and unit.get("SubState") == "start"
+def waits_for_cluster(name: str, substate: str) -> bool:
+    """Return whether a unit is etcd, and has not found enough other members yet."""
+    return name == "etcd.service" and substate == "start"
 
 
 def _expected(unit: Mapping[str, str]) -> bool:

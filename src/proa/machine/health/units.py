@@ -349,6 +349,8 @@ def _of_release(unit: Unit, *, waits: bool) -> Finding | None:
     """Return the finding for a unit that matters only for its ports and containers."""
     if waits:
         return Finding(State.BROKEN, cause=Cause.RESTARTING) if not unit.user else None
+    if checks.waits_for_cluster(unit["Id"], unit["SubState"]):  # a trial waits for it
+        return Finding(State.STARTING, role=Role.TEMPORARY, cause=Cause.STARTING)
     is_running = unit.is_active and (unit["SubState"] == "running" or unit["Id"] in checks.SERVICES)
     return Finding(State.RUNNING, role=Role.TEMPORARY) if is_running else None
 

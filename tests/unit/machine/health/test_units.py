@@ -58,6 +58,15 @@ def test_a_crash_after_a_restart_by_the_owner_counts(host):
     assert list(health.judge(before, host.condition()).worse) == [WEB]
 
 
+def test_etcd_without_a_quorum_counts_only_against_a_new_version(host):
+    host.unit("etcd.service")
+    with_quorum = host.condition()
+    host.unit("etcd.service", ActiveState="activating", SubState="start")
+    without = host.condition()
+    assert list(health.judge(with_quorum, without).worse) == ["unit etcd.service"]
+    assert health.judge(None, without).worse == {}
+
+
 def test_a_unit_that_a_job_starts_is_found_again_under_another_name(host):
     transient = {"Transient": "yes", "UnitFileState": "transient", "WantedBy": ""}
     host.unit("start.service", started=20, ready=25, **JOB)
