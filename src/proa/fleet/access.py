@@ -21,7 +21,8 @@ from proa.ssh.machines import Machine
 from proa.wire import tasks
 from proa.wire.errors import ErrorKind, UserError
 
-_START_SECONDS = 180
+_START_SECONDS = 600
+"""As long as proa-server.service may take, for example to migrate its database."""
 _LOGIN_NAME = "login-name"
 # ssh has the same exit status if a machine rejects the login.
 NO_ANSWER = re.compile(r"connect to host|timed out|connect failed")
