@@ -22,6 +22,9 @@ ROOT = "/var/lib/proa/proxy/data/.caddy/pki/authorities/local/root.crt"
 OLD_PROXY = "localhost/proa-proxy:000000000000"
 PROXY = "sudo docker inspect -f {{.Config.Image}} proa-proxy"
 STARTED = "sudo docker inspect -f {{.State.StartedAt}} hello-web-1"
+# Each call looks the name up, and makes a new connection.
+CALLS = "while sleep 1; do busybox wget -qO- -T 120 hello.service.internal:8080; echo; done"
+ANSWERS = "sudo docker logs caller-main-1 2>&1"
 
 
 def write_project(stage, **keys):
@@ -29,8 +32,17 @@ def write_project(stage, **keys):
     directory = stage.site.home / "hello"
     directory.mkdir(exist_ok=True)
     services = {"web": {"image": "hello", **keys}}
-    (directory / "compose.yaml").write_text(json.dumps({"services": services}))
+    document = {"services": services, "x-proa": {"share": {"web:8080": "caller"}}}
+    (directory / "compose.yaml").write_text(json.dumps(document))
     return directory
+
+
+def deploy_caller(stage):
+    directory = stage.site.home / "caller"
+    directory.mkdir()
+    services = {"main": {"image": "hello", "command": ["sh", "-c", CALLS]}}
+    (directory / "compose.yaml").write_text(json.dumps({"services": services}))
+    print(stage.site.proa("deploy", directory, "web-1"))
 
 
 @pytest.fixture(scope="module")
@@ -47,6 +59,7 @@ def stage():
         shell.run(f"sudo {images.HELLO.import_command('hello')}", stdin=archive, timeout=600)
         project = write_project(stage, environment=["VERSION=1"])
         print(stage.site.proa("deploy", project, "web-1", "--domain", DOMAIN))
+        deploy_caller(stage)
         yield stage
 
 
@@ -63,7 +76,7 @@ def https(stage):
     return server
 
 
-def test_a_quiet_update_with_another_caddy_loses_no_request(stage):
+def test_a_quiet_update_with_another_caddy_loses_no_request_of_visitors_or_applications(stage):
     guest, shell = stage.current()
     before = (machine.boot_id(shell), stage.run(STARTED))
     assert stage.run(PROXY) == OLD_PROXY
@@ -72,6 +85,7 @@ def test_a_quiet_update_with_another_caddy_loses_no_request(stage):
     actions.run_update(stage)
     actions.allow_quiet_updates(shell)
 
+    earlier = len(stage.run(ANSWERS).splitlines())
     # The old Caddy closes idle connections when it stops.
     get = Request("GET", answer=b"1")
     with visitors.visiting([https(stage)], get, pause=1, keep_alive=False) as record:
@@ -80,6 +94,7 @@ def test_a_quiet_update_with_another_caddy_loses_no_request(stage):
 
     print(record, *record.failures, sep="\n")
     assert record.failures == []
+    assert set(stage.run(ANSWERS).splitlines()[earlier:]) == {"1"}
     assert (machine.boot_id(shell), stage.run(STARTED)) == before
     assert stage.run(PROXY) != OLD_PROXY
     assert stage.status()["condition"] == "committed"
@@ -112,6 +127,7 @@ def test_after_a_power_cut_during_the_switch_the_old_revision_answers(stage):
     assert stage.run("systemctl show -P Result proa-apps-boot.service") == "success"
     assert "the deployment was interrupted" in stage.site.proa("apps", "history", "hello")
     assert stage.run("sudo docker ps --all --format {{.Names}} | sort").split() == [
+        "caller-main-1",
         "hello-web-1",
         "proa-proxy",
     ]

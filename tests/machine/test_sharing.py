@@ -1,6 +1,7 @@
 """Applications reach PostgreSQL by name: on one machine, in a fleet, and during outages.
 
 The tests share one fleet, which grows. ``db`` runs on the first machine, and ``crm`` on the third.
+A real quiet update needs QEMU, so it is in ``test_apps_quiet.py``.
 """
 
 import contextlib
@@ -46,7 +47,7 @@ names.{}(quiet.system_from_environment())
 WRITER = """
 while [ ! -e /tmp/stop ]; do
     began=$(date +%s)
-    echo "$(psql -h {app}.service.internal -c 'INSERT INTO writes DEFAULT VALUES' 2>&1 |
+    echo "$(psql -h db.service.internal -c 'INSERT INTO writes DEFAULT VALUES' 2>&1 |
         head -n 1) after $(($(date +%s) - began))"
     sleep 0.2
 done > /tmp/writes
@@ -99,12 +100,12 @@ def query(lab, machine, app, host="db.service.internal", sql="SELECT 42"):
 
 
 @contextlib.contextmanager
-def writing(lab, machines, app="db", *, in_flight=0):
+def writing(lab, machines, *, in_flight):
     """Write from the shop meanwhile. Only writes ``in_flight`` may fail, and none may be lost."""
-    host = f"{app}.service.internal"
+    host = "db.service.internal"
     query(lab, machines[0], "shop", host, "DROP TABLE IF EXISTS writes; CREATE TABLE writes ()")
     for name in machines:
-        inside(lab, name, "shop", WRITER.format(app=app), "--detach")
+        inside(lab, name, "shop", WRITER, "--detach")
     yield
     stop = "touch /tmp/stop; while [ -e /tmp/stop ]; do sleep 0.1; done; cat /tmp/writes"
     lines = [line for name in machines for line in inside(lab, name, "shop", stop).splitlines()]
@@ -286,32 +287,18 @@ def test_it_works_after_reboots_without_the_first_machine_and_without_a_quorum(l
     lab.power_on("web-1")
 
 
-def update(lab, version, machines):
-    for name in machines:
-        lab.type(f"proa machines pin {name} --version {version}")
-    for name in machines:
-        guest = lab.machines.machines[name]
-        up.wait_for_health_check(guest, lab.machines.shells[name], version=version)
-
-
-def test_a_quiet_update_of_both_machines_fails_no_write(lab, crm):
-    lab.publish("1.1.0")
-    with writing(lab, ["web-2"], "crm"):
-        update(lab, "1.1.0", ["web-2", "web-3"])
-    for name in ("web-2", "web-3"):
-        assert lab.on(name, "cat /run/proa/started")
-
-
 def test_an_update_is_not_blamed_for_a_database_that_is_down_elsewhere(lab, image, crm):
     command = "PGCONNECT_TIMEOUT=2 psql -h crm.service.internal -c ''; exec sleep 1000000"
     write(lab, "eager", {"main": client(image, command, restart="always")})
     lab.type("proa deploy eager/compose.yaml web-2")
-    lab.publish("1.2.0", new_kernel=True)
+    lab.publish("1.1.0", new_kernel=True)
     lab.on("web-3", "docker stop crm-main-1")
-    update(lab, "1.2.0", ["web-2"])
+    lab.type("proa machines pin web-2 --version 1.1.0")
+    guest = lab.machines.machines["web-2"]
+    up.wait_for_health_check(guest, lab.machines.shells["web-2"], version="1.1.0")
     journal = lab.on("web-2", "journalctl --boot --unit=proa-health")
     assert "eager does not count against this release" in journal
-    assert "1.2.0 is committed" in journal
+    assert "1.1.0 is committed" in journal
 
 
 def test_connections_to_a_dead_machine_end_when_it_leaves_the_map(lab, crm):
