@@ -92,7 +92,8 @@ def save(
 
 def existing(db: Connection, keys: Collection[tuple[str, int]]) -> set[tuple[str, int]]:
     """Return those pairs of an application and an hour that have figures."""
-    app, hour = app_figures.c.app, app_figures.c.hour
+    app = app_figures.c.app
+    hour = app_figures.c.hour
     hours = {key[1] for key in keys}
     return {
         (row[0], row[1])
