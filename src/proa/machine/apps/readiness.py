@@ -75,7 +75,9 @@ def of_container(container: Container, expected: Expectation, elapsed: float) ->
         return Problem(f"{name} exited with status {container.exit_status}", is_final=True)
     is_young = container.age < STABLE_SECONDS
     if container.status == "restarting" or (container.restarts and is_young and not has_grace):
-        return Problem(f"{name} keeps restarting", is_final=not has_grace)
+        # No other service can cure a lack of memory, and the next attempt may only last longer.
+        is_final = not has_grace or container.ran_out_of_memory
+        return Problem(f"{name} keeps restarting", is_final)
     if container.health in ("starting", "unhealthy"):
         own_limit = max(expected.health_seconds, expected.grace, _SHORTEST_HEALTH_SECONDS)
         is_final = elapsed > (expected.timeout or own_limit)

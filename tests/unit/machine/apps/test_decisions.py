@@ -171,6 +171,7 @@ def test_a_service_with_state_never_runs_twice(service, image, reason):
         ({"restarts": 1}, {}, 1, True),
         ({"status": "restarting"}, {"grace": 60}, 30, False),
         ({"status": "restarting"}, {"grace": 60}, 61, True),
+        ({"status": "restarting", "ran_out_of_memory": True}, {"grace": 60}, 5, True),
         ({"restarts": 3, "age": 40}, {"grace": 60}, 61, None),
         ({"health": "starting"}, {"health_seconds": 900}, 600, False),
         ({"health": "starting"}, {"health_seconds": 90}, 91, True),
