@@ -39,9 +39,9 @@ SHOP = """
 for app in db crm; do psql -h $$app.service.internal -Atc 'SELECT 42' > /tmp/$$app 2>&1 & done
 exec sleep 1000000
 """
-STAND_IN = """
-from proa.machine.reboot import names, quiet
-names.{}(quiet.system_from_environment())
+QUIET_STEP = """
+from proa.machine.reboot import names, quiet, shared_names
+{}(quiet.system_from_environment())
 """
 # Each write has a new connection, and each one adds a line with its result and its seconds.
 WRITER = """
@@ -199,13 +199,30 @@ def test_nothing_else_reaches_it_on_one_machine(lab, image, db):
 
 def test_the_name_works_while_a_quiet_update_replaces_the_name_server(lab, db):
     assert "[fd70:726f:61::53]:1053" in lab.on("web-1", "ss -lun")
-    lab.on("web-1", f"python3 -c '{STAND_IN.format('stand_in')}'")
+    lab.on("web-1", f"python3 -c '{QUIET_STEP.format('names.stand_in')}'")
     drop_in = "/run/systemd/system/proa-names.service.d"
     keep = f"mkdir -p {drop_in}; echo '{names.KEEP_ADDRESS}' > {drop_in}/test.conf"
     lab.on("web-1", f"{keep}; systemctl daemon-reload; systemctl stop proa-names")
     assert query(lab, "web-1", "shop") == "42"
     lab.on("web-1", f"rm -r {drop_in}; systemctl daemon-reload; systemctl start proa-names")
-    lab.on("web-1", f"python3 -c '{STAND_IN.format('end')}'")
+    lab.on("web-1", f"python3 -c '{QUIET_STEP.format('names.end')}'")
+
+
+def test_the_name_works_while_a_quiet_update_has_stopped_docker(lab, db):
+    hosts = inside(lab, "web-1", "shop", "cat /etc/hosts")
+    pid = lab.on("web-1", "docker inspect -f {{.State.Pid}} shop-main-1").strip()
+    psql = "psql -h db.service.internal -Atc 'SELECT 42'"
+    without_docker = f"nsenter --target {pid} --mount --net --root --env {psql} 2>&1"
+    lab.on("web-1", "systemctl stop docker.socket docker", timeout=120)
+    try:
+        assert "could not translate" in lab.on("web-1", without_docker, check=False)
+        lab.on("web-1", f"python3 -c '{QUIET_STEP.format('shared_names.pin')}'")
+        assert lab.on("web-1", without_docker).strip() == "42"
+    finally:
+        lab.on("web-1", "systemctl start docker", timeout=120)
+    lab.on("web-1", f"python3 -c '{QUIET_STEP.format('shared_names.end')}'")
+    assert inside(lab, "web-1", "shop", "cat /etc/hosts") == hosts
+    assert query(lab, "web-1", "shop") == "42"
 
 
 def test_the_first_job_on_another_machine_reaches_it(lab, image, db, grown):

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from proa import reserve
 from proa.machine.boot import Loaders, slot, verity
-from proa.machine.reboot import containers, logs, names, pods
+from proa.machine.reboot import containers, logs, names, pods, shared_names
 from proa.machine.system import memory
 from proa.machine.system.assignments import assignments
 from proa.machine.system.errors import Code, MachineError
@@ -109,6 +109,7 @@ def prepare(system: System) -> None:
             _write(system.path(_UNITS) / f"{names.SERVICE}.d" / _CONF, names.KEEP_ADDRESS)
         if containers.prepare(system):
             _want(system, "docker.service")  # now, and not when something needs it
+            shared_names.pin(system)
             for unit, _, drop_in in containers.units(system):
                 _write(system.path(_UNITS) / f"{unit}.d" / _CONF, drop_in)
         system.output("systemctl", "daemon-reload")
@@ -236,6 +237,7 @@ def end(system: System) -> None:
     for undo in (
         _end_units,
         names.end,
+        shared_names.end,
         containers.end_live_restore,
         containers.end_keeping,
         logs.shrink,

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from proa.machine.reboot import containers, logs, quiet
+from proa.machine.system import zone
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import Completed
 from support import docker
@@ -95,6 +96,27 @@ def test_an_update_begins_a_new_boot_and_cleans_up(host):
     quiet.end(system)
     assert "KeepConfiguration=static" in host.reloaded_with
     assert host.leftovers() == ["nextroot"]  # systemd has switched to it
+
+
+HOSTS = "/var/lib/docker/containers/1/hosts"
+
+
+@pytest.mark.parametrize("later", ["", "10.0.0.9 added-by-the-container\n"])
+def test_containers_know_the_names_of_shared_ports_without_docker(host, later):
+    system, own = host.system, "127.0.0.1 localhost\n10.0.0.7 cache.service.internal"
+    shared = {"db": "198.19.128.5", "cache": "198.19.128.6"}
+    host.write(zone.FILE, zone.with_shared(zone.header(1), shared))
+    host.write(HOSTS, own)
+    quiet.prepare(system)
+    pinned = system.path(HOSTS).read_text()
+    entries = [line.split() for line in pinned.splitlines() if not line.startswith("#")]
+    assert entries[1:] == [
+        ["10.0.0.7", "cache.service.internal"],
+        ["198.19.128.5", "db.service.internal"],
+    ]
+    host.write(HOSTS, pinned + later)
+    quiet.end(system)
+    assert system.path(HOSTS).read_text() == (pinned + later if later else own)
 
 
 NAMES = "systemctl restart proa-quiet-names.service"
