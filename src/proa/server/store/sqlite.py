@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import sqlite3
+import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -96,9 +97,9 @@ def engine(path: Path, timeout: float) -> sa.Engine:
     def configured() -> sqlite3.Connection:
         driver = connect(path, timeout)
         try:
-            # Readers do not wait for writers. A power cut loses no transaction.
-            for pragma in ("journal_mode = WAL", "synchronous = FULL", "foreign_keys = ON"):
-                driver.execute(f"PRAGMA {pragma}")
+            _use_log(driver, timeout)
+            driver.execute("PRAGMA synchronous = FULL")  # a power cut loses no transaction
+            driver.execute("PRAGMA foreign_keys = ON")
             # Each update check changes another page, and fewer checkpoints write them faster.
             driver.execute("PRAGMA wal_autocheckpoint = 4000")
         except sqlite3.Error:
@@ -112,10 +113,30 @@ def engine(path: Path, timeout: float) -> sa.Engine:
     )
 
 
+def _use_log(driver: sqlite3.Connection, timeout: float) -> None:
+    """Turn on the write-ahead log, with which readers do not wait for writers.
+
+    This changes a new or restored file, and SQLite ignores the connection's timeout for that.
+    """
+    deadline = time.monotonic() + timeout
+    while True:
+        try:
+            driver.execute("PRAGMA journal_mode = WAL")
+            return
+        except sqlite3.OperationalError as error:
+            if _code(error) != sqlite3.SQLITE_BUSY or time.monotonic() > deadline:
+                raise
+        time.sleep(0.01)
+
+
+def _code(error: BaseException | None) -> int:
+    """Return SQLite's primary result code, or 0."""
+    return getattr(error, "sqlite_errorcode", 0) & 0xFF
+
+
 def is_damage(error: BaseException | None) -> bool:
     """Return whether an error of the driver means that the file is damaged."""
-    code = getattr(error, "sqlite_errorcode", 0) & 0xFF
-    return code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
+    return _code(error) in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB)
 
 
 def exclude_others(db: Connection) -> bool:
@@ -129,7 +150,7 @@ def exclude_others(db: Connection) -> bool:
         ):
             db.exec_driver_sql(statement)
     except OperationalError as error:
-        if getattr(error.orig, "sqlite_errorcode", 0) & 0xFF != sqlite3.SQLITE_BUSY:
+        if _code(error.orig) != sqlite3.SQLITE_BUSY:
             raise
         return False
     return True

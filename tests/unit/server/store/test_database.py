@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import socket
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import closing
 
 import pytest
 
 from proa.server.model import Channel, Group
-from proa.server.store import channels, settings, tables
+from proa.server.store import channels, settings, sqlite, tables
 from proa.server.store.database import Store, Unavailable
 from proa.server.updates import channels as operations
 from proa.wire.errors import ErrorKind, UserError
@@ -100,6 +100,20 @@ def test_a_new_database_appears_whole_even_if_several_processes_create_it(databa
     with ThreadPoolExecutor(4) as pool:
         (only,) = set(pool.map(identity, range(4)))
     assert only
+
+
+def test_a_file_without_a_log_opens_while_another_process_opens_it(tmp_path):
+    """New and restored files have no log yet. Whoever opens one first writes to it."""
+    path = tmp_path / "server.db"
+    Store(path).close()
+    with ThreadPoolExecutor() as pool, closing(sqlite.connect(path, timeout=0)) as other:
+        other.execute("PRAGMA journal_mode = DELETE")
+        other.execute("BEGIN IMMEDIATE")
+        opening = pool.submit(Store, path)
+        assert not wait([opening], timeout=0.2).done
+        other.execute("COMMIT")
+        with closing(opening.result()) as store, store.read() as db:
+            assert db.exec_driver_sql("PRAGMA journal_mode").scalar() == "wal"
 
 
 def test_a_database_in_sql_ascii_keeps_text(postgres, small_repository):
