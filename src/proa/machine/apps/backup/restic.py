@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import fcntl
 import hashlib
 import json
 import os
@@ -155,11 +156,10 @@ class Repository:
     @contextlib.contextmanager
     def stream(self, snapshot: str, path: str) -> Iterator[IO[bytes]]:
         """Yield the content of a file. Raise :class:`ResticError` if it ends too early."""
-        command = self._command(("--no-lock", "dump", snapshot, path))
         with (
-            tempfile.TemporaryFile() as errors,
+            _error_file() as errors,
             subprocess.Popen(
-                command,
+                self._command(("--no-lock", "dump", snapshot, path), errors),
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.PIPE,
                 stderr=errors,
@@ -183,9 +183,9 @@ class Repository:
         variables: Mapping[str, str] | None = None,
     ) -> str:
         # With pipes, a child of restic could keep this call waiting.
-        with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+        with tempfile.TemporaryFile() as output, _error_file() as errors:
             with subprocess.Popen(
-                self._command(arguments),
+                self._command(arguments, errors),
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=errors,
@@ -239,7 +239,7 @@ class Repository:
             if any(snapshots.is_disk_critical(copy) for copy, _ in self.mounts[1:]):
                 return Status.DISK_FULL
 
-    def _command(self, arguments: Sequence[str]) -> list[str]:
+    def _command(self, arguments: Sequence[str], errors: IO[bytes]) -> list[str]:
         system = self.app.system
         if not system.path(PROGRAM).exists():
             raise AppError("this release has no restic", hint="add restic to the recipe's packages")
@@ -248,7 +248,7 @@ class Repository:
         mounts = (str(path) for pair in self.mounts for path in pair)
         cache = (f"--cache-dir={system.path(CACHE)}", "--cleanup-cache")
         options = ("--quiet", *(cache if self.has_cache else ("--no-cache",)))
-        restic = (PROGRAM, *options, *self._ssh_options(), *arguments)
+        restic = (PROGRAM, *options, *self._ssh_options(errors), *arguments)
         return [*private, f"proa-{machine_id(system)}", *mounts, "--", *restic]
 
     def _key_file(self, name: str, key: str) -> Path:
@@ -257,7 +257,7 @@ class Repository:
             self.app.write(name, key)
         return file
 
-    def _ssh_options(self) -> tuple[str, ...]:
+    def _ssh_options(self, errors: IO[bytes]) -> tuple[str, ...]:
         key = self.credentials.get(SSH_KEY)
         if key is None:
             return ()
@@ -265,6 +265,8 @@ class Repository:
         options = (
             f"-i {file} -oBatchMode=yes -oConnectTimeout=20 -oServerAliveInterval=30",
             "-oStrictHostKeyChecking=accept-new",
+            # Restic may end before it has passed on the last line of ssh, which has the cause.
+            f"-E /proc/{os.getpid()}/fd/{errors.fileno()}",
         )
         return (f"--option=sftp.args={' '.join(options)}",)
 
@@ -289,6 +291,14 @@ class Repository:
             if "signal interrupt received" not in line
         )
         return "\n".join(dict.fromkeys(map(_plain, lines)))
+
+
+@contextlib.contextmanager
+def _error_file() -> Iterator[IO[bytes]]:
+    """Yield a temporary file to which restic and its ssh both append."""
+    with tempfile.TemporaryFile() as file:
+        fcntl.fcntl(file, fcntl.F_SETFL, os.O_APPEND)
+        yield file
 
 
 def _bytes_moved(system: System, pid: int) -> int:
