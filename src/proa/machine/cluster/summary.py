@@ -30,6 +30,8 @@ _MAX_NAME = 80
 # From the first quote to the last, or to the end if the reason was cut off.
 _QUOTED = re.compile(r"""(?<!\w)(['"`])(?:.*\1(?=[^'"`]*$)|.*)""", re.DOTALL)
 _NOT_SUPPORTED = (404, 405)
+_SECOND_CHANCE_SECONDS = 5
+"""A busy or new member may miss one question, and the server would show that for minutes."""
 
 
 def main() -> int:
@@ -63,6 +65,9 @@ async def _collect(system: System) -> Summary:
     etcd_access = access.find(system, own_etcd=False)
     with contextlib.closing(Etcd(etcd_access.urls, etcd_access.context)) as etcd:
         health = await members.diagnose(system, etcd)
+        if any(machine.problem for machine in health.machines if machine.role != "client"):
+            await asyncio.sleep(_SECOND_CHANCE_SECONDS)
+            health = await members.diagnose(system, etcd)
         if not health.quorum:
             return of_health(health)
         announced, _ = await etcd.entries(services.SERVICES)

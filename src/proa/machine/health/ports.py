@@ -19,8 +19,11 @@ from proa.wire.record import dataclass
 
 _FIRST_HIGH = 10000
 """Programs that choose a port at random take one of these."""
-_FOR_PEERS = ("container proa-proxy", f"{PROXY_PORT}/tcp")
-"""The proxy closes this port when its fleet shrinks to one machine, and in release 0.3.0."""
+_OF_ROLE = {
+    ("container proa-proxy", f"{PROXY_PORT}/tcp"),  # not in a fleet of one, or in release 0.3.0
+    ("unit proa-cluster.service", "2379/tcp"),  # until the machine becomes a member of etcd
+}
+"""These ports close when other machines come or go, while their programs keep running."""
 _SESSION = re.compile(r"/session-[^/]*\.scope")
 _USER_UNIT = re.compile(r"/user@(\d+)\.service/(?:[^/]+\.slice/)*([^/]+\.service)")
 _UNIT = re.compile(r"(?:/[^/]+\.slice)+/([^/]+\.service)")
@@ -86,7 +89,7 @@ def findings(
 def _owned(
     listener: Listener, parent: str, owner: Finding, is_of_release: bool
 ) -> tuple[str, Finding]:
-    is_steady = listener.steady and (parent, listener.port) != _FOR_PEERS
+    is_steady = listener.steady and (parent, listener.port) not in _OF_ROLE
     role = Role.PERMANENT if is_steady else Role.TEMPORARY
     name = owner.label or parent
     if is_of_release:  # a release may change the ports of its own services

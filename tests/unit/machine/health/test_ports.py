@@ -79,6 +79,19 @@ def test_an_earlier_release_need_not_open_the_port_for_other_proxies(host, close
     assert bool(health.judge(recorded, host.condition()).worse) == is_worse
 
 
+@pytest.mark.parametrize("change", [health.Change.RELEASE, health.Change.TIME])
+@pytest.mark.parametrize("units", [("proa-cluster", "etcd"), ("etcd", "proa-cluster")])
+def test_a_machine_may_become_a_member_or_a_client_of_its_cluster(host, change, units):
+    conditions = []
+    for owner in units:
+        for name in {"proa-cluster", owner}:
+            host.unit(f"{name}.service", FragmentPath=f"/usr/lib/systemd/system/{name}.service")
+        host.listeners = [listener(2379, f"/system.slice/{owner}.service")]
+        conditions.append(host.condition())
+        host.units.pop("etcd.service", None)
+    assert health.judge(*conditions, change=change).worse == {}
+
+
 def test_ports_that_cannot_be_listed_are_a_problem(host):
     host.failing = (sockets.PROGRAM,)
     assert list(health.problems(host.condition())) == ["ports"]
