@@ -6,7 +6,8 @@ The machines run in systemd-nspawn, at the speed of the host. It needs root.
 
 * network: iperf3 sends from a container to a port that a container on another machine shares. For
   plain WireGuard, it sends between two empty network namespaces on a bridge, with WireGuard's
-  default MTU. Both use the kernel's WireGuard if the host has it, and otherwise wireguard-go.
+  default MTU, and then with Proa's. All use the kernel's WireGuard if the host has it, and
+  otherwise wireguard-go.
 * memory: the proportional set size of a machine's processes, while its fleet grows from one machine
   to three. Each runs a small application. wireguard-go does not count: real machines lack it.
 * move: PostgreSQL with --gigabytes of data moves between two machines with XFS, while visitors of a
@@ -39,12 +40,14 @@ from proa.lab.provider import FLEET
 from proa.lab.services import images, software
 from proa.lab.tours import tour
 from proa.lab.tours.cluster import wait_for
+from proa.machine.fleet.wireguard import MTU
 from proa.testbed.machines.shell import ShellError
 from proa.wire.architecture import HOST
 from proa.wire.errors import UserError
 
-ROUNDS = 9
-ROUND_SECONDS = 4
+ROUNDS = 15
+ROUND_SECONDS = 2
+DEFAULT_MTU = 1420
 SETTLE_SECONDS = 60
 CLUSTER_UNITS = ("etcd.service", "proa-cluster.service", "proa-names.service")
 
@@ -69,7 +72,7 @@ for n in 1 2; do
     ip netns exec n$n {wg} set wg$n private-key key$n listen-port 51820 \\
         peer "$({wg} pubkey < key$other)" allowed-ips 10.0.0.$other endpoint 192.0.2.$other:51820
     ip -n n$n address add 10.0.0.$n/24 dev wg$n
-    ip -n n$n link set wg$n up
+    ip -n n$n link set wg$n up mtu {mtu}
 done
 ip netns exec n2 {iperf} --server >/dev/null &
 sleep 0.5
@@ -143,25 +146,30 @@ def network(_: argparse.Namespace) -> None:
         deploy(lab, "receiver", {"services": services, "x-proa": share}, "web-2")
         deploy(lab, "sender", {"services": services}, "web-1")
         send = f"docker exec sender-iperf-1 iperf3 {_SEND} receiver.service.internal"
-        plain, private = [], []
+        plain, with_mtu, private = [], [], []
         for _ in range(ROUNDS):
-            plain.append(megabits(send_through_plain_wireguard()))
+            plain.append(megabits(send_through_plain_wireguard(DEFAULT_MTU)))
+            with_mtu.append(megabits(send_through_plain_wireguard(MTU)))
             private.append(megabits(lab.on("web-1", send)))
         is_in_kernel = wireguard.is_in_kernel(lab.machines.emulator)
     print(f"\nMbit/s in each round, with {'the kernel module' if is_in_kernel else 'wireguard-go'}")
     print(f"{'plain WireGuard':<28}{row(plain, decimals=0)}")
+    print(f"{f'the same, MTU of {MTU}':<28}{row(with_mtu, decimals=0)}")
     print(f"{'container to shared port':<28}{row(private, decimals=0)}")
     ratio = statistics.median(private) / statistics.median(plain)
     print(f"throughput, Proa / plain WireGuard (medians): {ratio:.2f}")
+    ratio = statistics.median(private) / statistics.median(with_mtu)
+    print(f"the same, with equal MTUs: {ratio:.2f}")
 
 
-def send_through_plain_wireguard() -> str:
+def send_through_plain_wireguard(mtu: int) -> str:
     tools = software.ensure(paths.cache_dir(), wireguard.SOFTWARE, say)
     script = _PLAIN.format(
         wireguard_go=tools.path / "usr/bin/wireguard-go",
         wg=shlex.join(tools.command("wg")),
         iperf=shlex.join(software.ensure(paths.cache_dir(), IPERF, say).command("iperf3")),
         send=_SEND,
+        mtu=mtu,
     )
     namespaces = ("--net", "--pid", "--mount-proc", "--fork", "--kill-child")
     return subprocess.check_output(["unshare", *namespaces, "sh", "-ec", script], text=True)
