@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -125,6 +126,12 @@ getent hosts strict.service.internal | cut -d' ' -f1
 rm /run/systemd/resolved.conf.d/strict.conf
 systemctl restart systemd-resolved
 """
+_COLLECT = """
+import asyncio
+from proa.machine.cluster import summary
+collected = asyncio.run(summary._collect(summary.system_from_environment()))
+print(*(machine.healthy for machine in collected.machines))
+"""
 
 
 @pytest.mark.parametrize("step", cluster.STEPS, ids=lambda step: str(step.name))
@@ -149,6 +156,15 @@ def test_the_server_knows_the_members_services_and_groups(stage: Tour, machines:
     state = reported(stage, lambda now: now.healthy and [m.name for m in now.members] == members)
     assert state.members[0].machine_id == machines.run("web-1", "cat /etc/machine-id")
     assert state.services and [group.name for group in state.groups] == ["stable"], state
+
+
+def test_a_member_that_misses_one_question_is_reported_as_healthy(machines: Cluster) -> None:
+    machines.run("web-3", "sudo systemctl kill --signal=STOP etcd")
+    with ThreadPoolExecutor() as pool:
+        collected = pool.submit(machines.run, "web-1", f"sudo python3 -c '{_COLLECT}'")
+        time.sleep(5)
+        machines.run("web-3", "sudo systemctl kill --signal=CONT etcd")
+    assert collected.result() == "True True True"
 
 
 def test_other_machines_need_a_certificate(machines: Cluster) -> None:
