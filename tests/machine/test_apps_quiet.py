@@ -52,6 +52,8 @@ def stage():
         actions.serve_first(stage)
         actions.boot_first(stage)
         _, shell = stage.current()
+        # On one emulated processor, it leaves little time for the rest. The update starts it again.
+        stage.run("sudo systemctl stop proa-upkeep.timer")
         shell.run("cat > firewall.yaml", stdin=FIREWALL)
         stage.run("sudo proactl config apply firewall.yaml")
         stage.run(f"printf {OLD_PROXY} | sudo tee /run/proa/proxy-image")
