@@ -25,7 +25,7 @@ def rented() -> Iterator[Tour]:
     with tour.stage(paths.cache_dir(), keep=False, emulated=True) as stage:
         site = stage.site
         takeover.publish(stage)
-        image = debian.ensure(site.cache, print, mdadm=True)
+        image = debian.ensure(site.cache, print, packages=["mdadm"])
         directory = site.machines / takeover.NAME
         server = metal.create(directory, site.cache, tpm=True, key=site.ssh_key)
         raid.mirror(image / "disk.raw", server)

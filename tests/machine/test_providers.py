@@ -68,7 +68,7 @@ def rent(stage, firmware, memory_mib, card, *options):
     site = stage.site
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(debian, "PACKAGES", debian.PACKAGES.replace("image-cloud-", "image-"))
-        image = debian.ensure(site.cache, print, "grub", mdadm=True)
+        image = debian.ensure(site.cache, print, "grub", packages=["mdadm"])
     emulator = Emulator.from_cache(site.cache, print)
     key = shell.make_key(site.ssh_key)
     ports = (machine.free_port(), machine.free_port(), 0)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 import shutil
 import subprocess
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Literal
 
@@ -79,25 +80,25 @@ def ensure(
     report: Report,
     loader: Loader = "systemd-boot",
     *,
-    mdadm: bool = False,
+    packages: Sequence[str] = (),
     architecture: Architecture = HOST,
 ) -> Path:
     """Return a directory with ``disk.raw`` and ``vmlinuz``, like a release of Proa.
 
-    It is cached until Debian's packages or this file change. With ``mdadm``, it can boot from RAID.
+    It has these further ``packages``, and is cached until Debian's packages or this file change.
     """
-    more = ["mdadm"] if mdadm else []
-    name = f"{loader}-mdadm" if mdadm else loader
+    more = list(packages)
+    name = "-".join([loader, *packages])
     if architecture != HOST:
         more.append("busybox-static")
         name += f"-{architecture.name}"
-    _, tools, packages = build.prepare([*PACKAGES.split(), *more], caches, report, architecture)
-    key = hashlib.sha256(packages.name.encode() + Path(__file__).read_bytes()).hexdigest()[:16]
+    _, tools, tree = build.prepare([*PACKAGES.split(), *more], caches, report, architecture)
+    key = hashlib.sha256(tree.name.encode() + Path(__file__).read_bytes()).hexdigest()[:16]
     target = caches / "debian" / name / key
     if not target.exists():
         report("making a disk with plain Debian")
         with cache.scratch(caches) as work:
-            _make(work, tools, packages, loader, architecture)
+            _make(work, tools, tree, loader, architecture)
             shutil.rmtree(target.parent, ignore_errors=True)
             target.parent.mkdir(parents=True)
             (work / "made").rename(target)
