@@ -94,7 +94,8 @@ def fill(file: Path, root: Path, found: Mapping[str, os.stat_result]) -> list[En
         end = 0
         for path, status in sorted(found.items()):
             name = path.removeprefix(prefix)
-            content, size = "", 0
+            content = ""
+            size = 0
             if stat.S_ISREG(status.st_mode):
                 content, size = _copy(path, contents)
             elif stat.S_ISLNK(status.st_mode):

@@ -219,7 +219,8 @@ def wait_for_system(system: System, reporter: Reporter) -> None:
 
 
 def _perform(app: App, task: Task, client: Client) -> Outcome:
-    stream, reporter = client.stream, client.reporter
+    stream = client.stream
+    reporter = client.reporter
     if task.replaces not in (None, current := app.state().current):
         return apps.outdated(app.name, task.replaces or 0, current)
     match task.action:
