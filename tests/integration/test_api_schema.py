@@ -1,8 +1,4 @@
-"""Schemathesis finds no request for which the API and its OpenAPI document disagree.
-
-To update it: echo schemathesis | uv pip compile - --universal --python-version 3.11
---generate-hashes --no-header --no-annotate -o tests/schemathesis.lock
-"""
+"""Schemathesis finds no request for which the API and its OpenAPI document disagree."""
 
 from __future__ import annotations
 

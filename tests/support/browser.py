@@ -1,8 +1,6 @@
 """Drive Debian's Chromium with Playwright, and check pages with axe-core.
 
-Both are installed in the cache, because users of ./proa need neither. To update Playwright:
-echo playwright | uv pip compile - --universal --python-version 3.11 --generate-hashes --no-header
---no-annotate -o tests/playwright.lock
+Both are installed in the cache, because users of ./proa need neither.
 """
 
 from __future__ import annotations

@@ -38,6 +38,8 @@ WITHOUT_APPLICATIONS = COMMITS[:3]
 VERSION = "0.9.0"
 """Lower than 1.0.0, the release of this checkout that other tests build anyway."""
 
+_ADAPTERS = ("system_calls.py", "earlier_python.py")
+
 
 def sources(commit: str) -> Path:
     """Return a directory with the files of a commit. Skip the test if git does not have it."""
@@ -53,6 +55,8 @@ def sources(commit: str) -> Path:
             with cache.scratch(paths.cache_dir()) as work:
                 files = subprocess.check_output([*git, "archive", "--prefix=files/", commit])
                 subprocess.run(["tar", "-x", "-C", work], input=files, check=True)
+                adapters = ((CHECKOUT / "tests/support" / name).read_text() for name in _ADAPTERS)
+                (work / "files/src/sitecustomize.py").write_text("\n".join(adapters))
                 (work / "files").rename(target)
     return target
 

@@ -144,20 +144,20 @@ def test_the_first_up_starts_with_what_it_does_and_how_long_it_takes(
 def test_an_old_python_starts_a_newer_one(
     launcher: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    _fake_program(tmp_path / "python3.12", "exit 0")
-    monkeypatch.setattr(launcher.sys, "version_info", (3, 10, 12))
+    _fake_program(tmp_path / "python3.15", "exit 0")
+    monkeypatch.setattr(launcher.sys, "version_info", (3, 11, 2))
     monkeypatch.setenv("PATH", str(tmp_path))
     called: list[list[str]] = []
     monkeypatch.setattr(os, "execv", lambda _path, arguments: called.append(arguments))
     launcher.use_new_python(["up"])
-    assert called[0] == [str(tmp_path / "python3.12"), str(LAUNCHER), "up"]
+    assert called[0] == [str(tmp_path / "python3.15"), str(LAUNCHER), "up"]
 
 
 def test_an_old_python_without_a_newer_one_is_an_error(launcher, monkeypatch, capsys):
     monkeypatch.setattr(launcher.sys, "version_info", (3, 9, 2))
     monkeypatch.setenv("PATH", "/nowhere")
     assert launcher.main([]) == launcher.MISSING
-    assert f"3.11 or newer is required; {sys.executable} is 3.9.2" in capsys.readouterr().err
+    assert f"3.13 or newer is required; {sys.executable} is 3.9.2" in capsys.readouterr().err
 
 
 def test_old_pythons_can_parse_the_launcher() -> None:
