@@ -21,12 +21,12 @@ def _call(function, *arguments):
     return result
 
 
-def _memfd_create(name):
-    return _call("memfd_create", os.fsencode(name), _MFD_CLOEXEC)
+def _memfd_create(name, flags=_MFD_CLOEXEC):
+    return _call("memfd_create", os.fsencode(name), flags)
 
 
-def _pidfd_open(pid):
-    return _call("syscall", _PIDFD_OPEN, pid, 0)
+def _pidfd_open(pid, flags=0):
+    return _call("syscall", _PIDFD_OPEN, pid, flags)
 
 
 def _pidfd_send_signal(descriptor, number):

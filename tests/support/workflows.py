@@ -66,6 +66,8 @@ class Runner:
             command = f"git clone --quiet --depth {depth} file://{self._repository} ."
             assert self._shell(command, {}) == 0, self.log
             return
+        if action == "actions/setup-python":
+            return  # the runner has the tests' Python
         path = Path(inputs["path"].replace("${{ runner.temp }}", str(self.temp)))
         saved = self._caches / path.name
         directions = {"actions/cache/restore": (saved, path), "actions/cache/save": (path, saved)}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Iterator, Mapping
-from typing import TypeAlias
 
 from proa import paths
 from proa.client import http, logins
@@ -20,10 +19,10 @@ from proa.server.repository.listing import Listing as Listing
 from proa.server.updates import channels, inventory, machines, overview, rollouts
 from proa.server.vulnerabilities.audit import Audit
 
-Channel: TypeAlias = channels.ListedChannel
-Group: TypeAlias = channels.ListedGroup
-Machine: TypeAlias = inventory.ListedMachine
-Rollout: TypeAlias = overview.Overview
+Channel = channels.ListedChannel
+Group = channels.ListedGroup
+Machine = inventory.ListedMachine
+Rollout = overview.Overview
 
 
 @contextlib.contextmanager

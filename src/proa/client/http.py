@@ -7,7 +7,7 @@ import inspect
 import ssl
 import time
 from collections.abc import Callable, Generator
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 from urllib.parse import quote
 
 import httpx
@@ -26,9 +26,6 @@ from proa.wire.text import printable
 _TIMEOUT = 120
 # The server copies its database before it sends the first byte.
 _BACKUP_SECONDS = 1800
-
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class Client:
@@ -56,7 +53,7 @@ class Client:
         """Close the connections."""
         self.http.close()
 
-    def call(
+    def call[**P, R](
         self,
         operation: Callable[Concatenate[RequestContext, P], R],
         *args: P.args,
@@ -107,7 +104,7 @@ class Client:
                     raise
             time.sleep(0.5)
 
-    def download_backup(self, releases: bool) -> Generator[bytes, None, None]:
+    def download_backup(self, releases: bool) -> Generator[bytes]:
         """Yield the bytes of the server's backup."""
         timeout = httpx.Timeout(_BACKUP_SECONDS, connect=10)
         try:

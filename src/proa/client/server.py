@@ -7,20 +7,17 @@ import os
 from collections.abc import Callable
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Concatenate, ParamSpec, Protocol, TypeVar
+from typing import Concatenate, Protocol
 
 from proa import paths
 from proa.server.context import RequestContext
 from proa.server.store.database import Location, parse_location
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 class Server(Protocol):
     """A :class:`LocalServer`, or the :class:`proa.client.http.Client` of a server's API."""
 
-    def call(
+    def call[**P, R](
         self,
         operation: Callable[Concatenate[RequestContext, P], R],
         *args: P.args,
@@ -35,7 +32,7 @@ class LocalServer:
 
     context: RequestContext
 
-    def call(
+    def call[**P, R](
         self,
         operation: Callable[Concatenate[RequestContext, P], R],
         *args: P.args,

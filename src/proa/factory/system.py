@@ -36,9 +36,7 @@ def _unpack(archive: Path, target: Path) -> None:
     """Unpack Proa's own archive. A laptop needs no program for that."""
     try:
         with tarfile.open(archive) as tar:
-            # Newer Pythons would reject its absolute links, and 3.11.2 has no argument `filter`.
-            tar.extraction_filter = lambda member, _: member
-            tar.extractall(target)  # noqa: S202
+            tar.extractall(target, filter="fully_trusted")  # noqa: S202 - it has absolute links
     except (OSError, tarfile.TarError) as error:
         raise UserError(f"cannot unpack {archive}: {error}") from None
 

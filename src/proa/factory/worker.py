@@ -17,15 +17,12 @@ import traceback
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from types import FrameType
-from typing import IO, Any, TypeVar, cast
+from typing import IO, Any, cast
 
 from proa import paths
 from proa.factory import privileges
 from proa.progress import Report
 from proa.wire.errors import UserError
-
-Options = TypeVar("Options")
-Result = TypeVar("Result")
 
 _CLEANUP_SECONDS = 30
 
@@ -64,7 +61,7 @@ class _Raised:
         return error
 
 
-def call_as_root(
+def call_as_root[Options, Result](
     function: Callable[[Options, Report], Result],
     options: Options,
     report: Report,
@@ -94,7 +91,9 @@ def call_as_root(
 
 
 @contextlib.contextmanager
-def in_background(function: Callable[[Options, Report], None], options: Options) -> Iterator[None]:
+def in_background[Options](
+    function: Callable[[Options, Report], None], options: Options
+) -> Iterator[None]:
     """Run a function in a child process, at most as long as the body. Its result is ignored."""
     with _child(os.open(os.devnull, os.O_WRONLY), {}) as child:
         _send(child, function, options)

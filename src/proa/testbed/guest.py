@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from proa import paths
 from proa.deploy import rolling
@@ -70,8 +70,6 @@ _SECONDS_BETWEEN_QUESTIONS = 90.0
 
 # The old version installs the new one. Its other errors are not caused by what a release contains.
 _FAULTS_OF_THE_RELEASE = (Code.NO_ROOM, Code.WRONG_ARCHITECTURE)
-
-T = TypeVar("T")
 
 
 def ssh_address(machine: Machine, key: Path) -> Address:
@@ -264,7 +262,7 @@ class Guest:
         console = CONTROL.sub("", self.machine.serial_since())
         return "\n".join([console, journal, *self._deployment_output, ""])
 
-    def _wait(self, probe: Callable[[Shell], T | None], what: str) -> T:
+    def _wait[T](self, probe: Callable[[Shell], T | None], what: str) -> T:
         """Return the first result of ``probe``. Fail early if the machine no longer answers."""
         longest_silence = up.BOOT_TIMEOUT / (1 if self._is_emulated else 5)
         silent_since: float | None = None

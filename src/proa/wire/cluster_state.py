@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from proa.wire.text import printable
 
@@ -27,8 +27,6 @@ MAX_INSTANCES = 20
 MAX_REBOOTS = 20
 MAX_TEXT = 200
 _LAST_SECOND = 1 << 37  # later times are not valid dates
-
-_T = TypeVar("_T")
 
 
 class InvalidReport(ValueError):
@@ -192,7 +190,7 @@ def _reboot(value: object) -> Reboot:
     raise InvalidReport("a reboot is invalid")
 
 
-def _list(value: object, read: Callable[[object], _T], limit: int) -> tuple[_T, ...]:
+def _list[T](value: object, read: Callable[[object], T], limit: int) -> tuple[T, ...]:
     if not isinstance(value, list) or len(value) > limit:
         raise InvalidReport(f"expected a list of at most {limit} entries")
     return tuple(map(read, value))

@@ -12,7 +12,6 @@ import re
 from collections.abc import Mapping
 from dataclasses import asdict, dataclass, field
 from ipaddress import IPv4Network, ip_address
-from typing import TypeVar
 
 NETWORK = IPv4Network("198.19.0.0/16")
 """It is reserved for tests (RFC 2544), so providers, Docker and other VPNs rarely use it."""
@@ -130,9 +129,6 @@ def _hash(app: str) -> int:
     return int.from_bytes(hashlib.sha256(app.encode()).digest()[:8])
 
 
-Entry = TypeVar("Entry", Peer, Copy)
-
-
 def merge(one: FleetMap, other: FleetMap) -> FleetMap:
     """Return a map with the newer version of each entry."""
     apps = sorted({*one.apps, *other.apps})
@@ -142,7 +138,9 @@ def merge(one: FleetMap, other: FleetMap) -> FleetMap:
     )
 
 
-def _newest(one: Mapping[str, Entry], other: Mapping[str, Entry]) -> dict[str, Entry]:
+def _newest[Entry: (Peer, Copy)](
+    one: Mapping[str, Entry], other: Mapping[str, Entry]
+) -> dict[str, Entry]:
     return {
         name: max((entries[name] for entries in (one, other) if name in entries), key=_rank)
         for name in sorted({*one, *other})

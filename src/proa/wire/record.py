@@ -14,9 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from operator import attrgetter
 from types import SimpleNamespace
-from typing import TYPE_CHECKING, Any, TypeVar, cast, dataclass_transform, overload
-
-T = TypeVar("T")
+from typing import TYPE_CHECKING, Any, cast, dataclass_transform, overload
 
 MISSING: Any = object()
 
@@ -53,10 +51,10 @@ def field(
 
 @overload
 @dataclass_transform(field_specifiers=(field,))
-def dataclass(cls: type[T], /) -> type[T]: ...
+def dataclass[T](cls: type[T], /) -> type[T]: ...
 @overload
 @dataclass_transform(field_specifiers=(field,))
-def dataclass(*, frozen: bool = False, slots: bool = False) -> Callable[[type[T]], type[T]]: ...
+def dataclass[T](*, frozen: bool = False, slots: bool = False) -> Callable[[type[T]], type[T]]: ...
 @dataclass_transform(field_specifiers=(field,))
 def dataclass(cls: Any = None, /, *, frozen: bool = False, slots: bool = False) -> Any:
     """Turn a class into a record whose fields are its annotated names."""
@@ -69,7 +67,7 @@ def _convert(cls: type, frozen: bool, slots: bool) -> type:
     all_fields: dict[str, Field] = {}
     for base in reversed(cls.__mro__[1:]):
         all_fields.update(getattr(base, "__record__", {}))
-    annotations = cls.__dict__.get("__annotations__", {})  # noqa: RUF063 (inspect.get_annotations would import inspect)
+    annotations = cls.__annotations__
     for name, kind in annotations.items():
         if not str(kind).startswith(("ClassVar", "typing.ClassVar", "KW_ONLY")):
             all_fields[name] = _field(cls, name)

@@ -13,7 +13,7 @@ import typing
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import asdict, dataclass, field, fields, is_dataclass
 from enum import Enum, StrEnum
-from typing import Any, TypeVar
+from typing import Any
 
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.fleet_map import FleetMap
@@ -39,8 +39,6 @@ WATCH_FILE = "/etc/proa/fleet/watch.json"
 
 HEARTBEAT_SECONDS = 20
 RELEASE = b"release\n"
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -484,7 +482,7 @@ def follow(lines: Iterable[bytes], machine: str, progress: Callable[[str], None]
     return None
 
 
-def decode(record: type[T], document: object) -> T:
+def decode[T](record: type[T], document: object) -> T:
     """Return a record from JSON, or raise TypeError or ValueError. Unknown fields are ignored."""
     return typing.cast(T, _value(record, document))
 

@@ -58,7 +58,7 @@ def add_from(
 ) -> None:
     """Add some of the options in ``definitions``."""
     for name in names:
-        default = {"default": argparse.SUPPRESS} if inherited else {}
+        default: dict[str, Any] = {"default": argparse.SUPPRESS} if inherited else {}
         parser.add_argument(name, **definitions[name] | default)
 
 

@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Concatenate, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Concatenate
 
 from proa import paths
 from proa.cli.common import options, whereabouts
@@ -24,9 +24,6 @@ from proa.wire.text import printable
 if TYPE_CHECKING:
     from proa.client.http import Client
 
-P = ParamSpec("P")
-R = TypeVar("R")
-
 
 @dataclass(frozen=True)
 class Target:
@@ -37,7 +34,7 @@ class Target:
     fleet: RequestContext | None = None
     client: Client | None = None
 
-    def call(
+    def call[**P, R](
         self,
         operation: Callable[Concatenate[RequestContext, P], R],
         *args: P.args,

@@ -96,7 +96,7 @@ def run(args: argparse.Namespace) -> int:
     return 0
 
 
-def _local(args: argparse.Namespace, releases: bool) -> Generator[bytes, None, None]:
+def _local(args: argparse.Namespace, releases: bool) -> Generator[bytes]:
     keys = args.online_keys or paths.data_dir() / "keys" / "online"
     database = target.database(args)
     return create.stream(

@@ -97,10 +97,10 @@ def _compare(old: bytes, new: bytes, old_at: int, new_at: int) -> Iterator[Match
 def _control(old: bytes, new: bytes) -> bytes:
     """Return the control stream of bsdiff's format."""
     try:
-        import bsdiff4.core
+        from bsdiff4.core import diff
     except ImportError:  # Debian has the program, but not the library
         return _control_from_program(old, new)
-    return bytes(bsdiff4.core.diff(old, new)[0])
+    return bytes(diff(old, new)[0])
 
 
 def _control_from_program(old: bytes, new: bytes) -> bytes:

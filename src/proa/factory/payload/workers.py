@@ -12,11 +12,9 @@ import signal
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from proa.factory.payload import bsdiff, patch
-
-Result = TypeVar("Result")
 
 _MAPPED_BYTES = 16 << 20
 _WORKER_BYTES = 256 << 20
@@ -40,7 +38,7 @@ class Workers:
             file.writelines(pieces)
         return path
 
-    def compare(
+    def compare[Result](
         self, function: Callable[..., Result], old: Path, new: Path, *arguments: object
     ) -> Future[Result]:
         """Wait for enough memory, and start ``function`` with the content of two saved files."""
@@ -85,7 +83,9 @@ def _reset_signals() -> None:
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
-def _compare(function: Callable[..., Result], old: Path, new: Path, *arguments: object) -> Result:
+def _compare[Result](
+    function: Callable[..., Result], old: Path, new: Path, *arguments: object
+) -> Result:
     return function(_take(old), _take(new), *arguments)
 
 

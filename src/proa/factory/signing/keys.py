@@ -27,7 +27,6 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from typing import TypeVar
 
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
@@ -47,9 +46,6 @@ ROLES = OFFLINE + ONLINE
 ROOT_LIFETIME = timedelta(days=730)
 BUILDER_FILE = "builder.pem"
 BUILDER_FIELD = "x-proa-builder"
-
-
-_Signed = TypeVar("_Signed", Root, Snapshot, Targets, Timestamp)
 
 
 class KeysError(UserError):
@@ -274,7 +270,9 @@ def key_ids(directory: Path, role: str) -> list[str]:
     return [_id_of(file) for file in _candidates(directory, role)]
 
 
-def sign(signed: _Signed, keys: Iterable[CryptoSigner]) -> Metadata[_Signed]:
+def sign[Signed: (Root, Snapshot, Targets, Timestamp)](
+    signed: Signed, keys: Iterable[CryptoSigner]
+) -> Metadata[Signed]:
     """Return metadata with the signatures of ``keys``."""
     metadata = Metadata(signed)
     for key in keys:
@@ -282,7 +280,7 @@ def sign(signed: _Signed, keys: Iterable[CryptoSigner]) -> Metadata[_Signed]:
     return metadata
 
 
-def dump(metadata: Metadata[_Signed]) -> bytes:
+def dump[Signed: (Root, Snapshot, Targets, Timestamp)](metadata: Metadata[Signed]) -> bytes:
     """Serialize signed metadata."""
     return metadata.to_bytes(JSONSerializer(compact=False)) + b"\n"
 

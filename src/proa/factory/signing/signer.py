@@ -19,7 +19,7 @@ from tuf.api.metadata import (
 )
 
 from proa.factory.signing import keys
-from proa.factory.signing.storage import Role, State
+from proa.factory.signing.storage import State
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,9 @@ def unseen_version(now: datetime) -> int:
     return int((now - _EPOCH).total_seconds())
 
 
-def next_metadata(kind: type[Role], state: State | None) -> Role:
+def next_metadata[Role: (Root, Snapshot, Targets, Timestamp)](
+    kind: type[Role], state: State | None
+) -> Role:
     """Return a copy of the current metadata with the next version number, or the first metadata."""
     if state is None:
         return kind()
@@ -73,7 +75,7 @@ class Signer:
             for role in roles
         }
 
-    def sign(self, signed: Role) -> MetaFile:
+    def sign[Role: (Root, Snapshot, Targets, Timestamp)](self, signed: Role) -> MetaFile:
         """Sign metadata with a new expiry date, and return the reference for other metadata."""
         role = signed.type
         signed.expires = keys.expiry(self._now, getattr(self._lifetimes, role))

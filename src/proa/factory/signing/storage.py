@@ -6,7 +6,6 @@ import contextlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from tuf.api.exceptions import RepositoryError as TufError
 from tuf.api.metadata import (
@@ -23,8 +22,6 @@ from proa.factory import atomic
 from proa.factory.signing import keys
 from proa.factory.signing.errors import PublishError, damaged
 from proa.wire.errors import ErrorKind
-
-Role = TypeVar("Role", Root, Snapshot, Targets, Timestamp)
 
 
 @dataclass(frozen=True)
@@ -110,7 +107,9 @@ def signers_of(metadata: Metadata[Targets], roots: Sequence[Root]) -> frozenset[
     return frozenset(key_id for result in results for key_id in result.signed)
 
 
-def _read(path: Path, kind: type[Role], roots: Sequence[Root]) -> Metadata[Role]:
+def _read[Role: (Root, Snapshot, Targets, Timestamp)](
+    path: Path, kind: type[Role], roots: Sequence[Root]
+) -> Metadata[Role]:
     try:
         metadata = Metadata[Role].from_bytes(path.read_bytes())
     except (OSError, TufError) as error:

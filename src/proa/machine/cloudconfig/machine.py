@@ -7,7 +7,7 @@ import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal, TypeVar
+from typing import TYPE_CHECKING, Literal
 
 from proa.machine.cloudconfig.document import MAX_BYTES, printable
 from proa.machine.cloudconfig.document.values import is_url, shown_url
@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from proa.machine.system import http, programs
     from proa.machine.system.progress import Report
 
-T = TypeVar("T")
 
 Status = Literal["done", "unchanged", "kept", "failed", "skipped"]
 
@@ -71,7 +70,7 @@ def download_url(
     _get(url, headers, DOWNLOAD_DEADLINE, lambda response: store(response.chunks()))
 
 
-def _get(
+def _get[T](
     url: str, headers: Mapping[str, str], seconds: float, take: Callable[[http.Response], T]
 ) -> T:
     from proa.machine.system import http  # slow to import, and few boots fetch anything

@@ -9,7 +9,7 @@ import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import asdict, replace
-from typing import Any, TypeVar
+from typing import Any
 
 from proa.machine.apps import updates
 from proa.machine.apps.store import Revision
@@ -20,8 +20,6 @@ from proa.machine.cluster.group import Version
 from proa.machine.system.errors import MachineError
 from proa.machine.system.machine import System
 from proa.wire.apps import Pin, load_pins
-
-T = TypeVar("T")
 
 APPS = "/proa/apps/"
 """Has the :class:`Verdicts` of each application with automatic updates."""
@@ -127,7 +125,7 @@ def _opened(system: System, key: str, entry: KeyValue | None) -> Mapping[str, An
     return {}
 
 
-def _connected(system: System, work: Callable[[Etcd], Awaitable[T]]) -> T:
+def _connected[T](system: System, work: Callable[[Etcd], Awaitable[T]]) -> T:
     async def run() -> T:
         etcd_access = access.find(system)
         with contextlib.closing(Etcd(etcd_access.urls, etcd_access.context)) as etcd:

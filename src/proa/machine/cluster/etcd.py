@@ -364,7 +364,7 @@ class Etcd:
 
     async def changes(
         self, prefix: str, revision: int
-    ) -> AsyncGenerator[list[tuple[str, KeyValue | None]], None]:
+    ) -> AsyncGenerator[list[tuple[str, KeyValue | None]]]:
         """Yield changes from ``revision`` on, until the member fails. Deleted keys have no entry.
 
         It ends without an error, or with OSError, EOFError, TimeoutError or :class:`EtcdError`.

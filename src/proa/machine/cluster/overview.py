@@ -10,14 +10,11 @@ import contextlib
 import re
 from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
-from typing import TypeVar
 
 from proa.machine.cluster import joining, machines, members
 from proa.machine.cluster.etcd import Etcd, EtcdError
 from proa.machine.system.machine import System
 from proa.wire.join import Answer
-
-T = TypeVar("T")
 
 _ANSWER_SECONDS = 4.0
 _STARTED = "/proa/reboots/started/"
@@ -73,7 +70,7 @@ def remove_other_members(system: System) -> None:
     _connected(system, lambda etcd, joined: members.remove_others(etcd, joined.name))
 
 
-def _connected(system: System, work: Callable[[Etcd, Answer], Awaitable[T]]) -> T | None:
+def _connected[T](system: System, work: Callable[[Etcd, Answer], Awaitable[T]]) -> T | None:
     async def run(joined: Answer) -> T:
         with contextlib.closing(Etcd(members.client_urls(joined), joining.tls(system))) as etcd:
             await etcd.choose(_ANSWER_SECONDS)

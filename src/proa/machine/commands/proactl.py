@@ -210,11 +210,8 @@ def _module(command: str) -> ModuleType:
 
 
 def _command_in_module(name: str) -> Command:
-    run: Command
-    if name == "containers":
-        run = _module("containers").show
-    else:
-        run = _module("containers" if name == "container" else name).run
+    module = _module("containers" if name == "container" else name)
+    run: Command = module.show if name == "containers" else module.run
     return run
 
 

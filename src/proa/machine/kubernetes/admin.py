@@ -7,7 +7,6 @@ from base64 import b64encode
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import TypeVar
 
 from proa.machine.cluster import members
 from proa.machine.cluster.etcd import Etcd, EtcdError, Unavailable
@@ -21,8 +20,6 @@ from proa.machine.system.machine import System, running
 from proa.machine.update import extensions
 from proa.wire import join
 from proa.wire.kubernetes import extension
-
-T = TypeVar("T")
 
 _AGENT = "proa-kubernetes.service"
 
@@ -51,7 +48,7 @@ def control_plane(system: System) -> Node:
     return node
 
 
-def _with_etcd(system: System, node: Node, work: Callable[[Etcd], Awaitable[T]]) -> T:
+def _with_etcd[T](system: System, node: Node, work: Callable[[Etcd], Awaitable[T]]) -> T:
     async def run() -> T:
         with store.connected(system, [node.address]) as etcd:
             await etcd.choose(10)

@@ -11,12 +11,10 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from proa.machine.system import FetchError, tls
 from proa.wire.text import printable
-
-T = TypeVar("T")
 
 CUT_SHORT = "the connection was closed before the answer was complete"
 PROXY_HINT = "check the proxy and no_proxy in /etc/proa/proxy.conf, or in the environment"
@@ -80,7 +78,7 @@ class Connection(io.RawIOBase):
         self._socket.settimeout(_wait(self._idle, self._end))
         return self._socket
 
-    def _in_tunnel(self, operation: Callable[..., T], *arguments: object) -> T:
+    def _in_tunnel[T](self, operation: Callable[..., T], *arguments: object) -> T:
         """Complete an operation of the inner TLS layer, moving its bytes through the socket."""
         while True:
             try:

@@ -13,7 +13,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from tuf.api.metadata import Metadata, TargetFile, Targets
 
@@ -35,8 +35,6 @@ from proa.wire.text import printable
 _KEPT_RELEASES = 3
 # The server deletes a damaged upload and asks for it again.
 ROUNDS = 4
-
-_T = TypeVar("_T")
 
 
 class Server(Protocol):
@@ -96,7 +94,7 @@ def opened(server: Server, keys_dir: Path, cache_dir: Path, local: Path) -> Iter
         mirror.trim()
 
 
-def retrying(attempt: Callable[[], _T], report: Report) -> _T:
+def retrying[T](attempt: Callable[[], T], report: Report) -> T:
     """Repeat an attempt to change the server while other publishers get ahead of it."""
     for _ in range(ROUNDS):
         try:

@@ -7,7 +7,7 @@ import os
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import BinaryIO, Protocol, TypeVar
+from typing import BinaryIO, Protocol
 
 import httpx
 
@@ -25,7 +25,6 @@ _GATEWAY_ERRORS = (502, 503, 504)
 # Each one takes minutes, during which the autopilot keeps the lock of the builder.
 _MAX_TIMEOUTS = 2
 
-_T = TypeVar("_T")
 
 # Called with the number of bytes of the file that have arrived.
 OnBytes = Callable[[int], None]
@@ -149,7 +148,7 @@ class Link:
             raise httpx.ReadError(f"HTTP status {response.status_code}")
         self._check(response)
 
-    def _retry(self, attempt: Callable[[], _T]) -> _T:
+    def _retry[T](self, attempt: Callable[[], T]) -> T:
         timeouts = 0
         for pause in PAUSES:
             time.sleep(pause)

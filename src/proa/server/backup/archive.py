@@ -135,7 +135,7 @@ def _verify(tar: tarfile.TarFile) -> Archive:
     for name, member in members.items():
         if not _NAME.fullmatch(name):
             raise ValueError(f"{name!r} does not belong in a backup")
-        digest = hashlib.file_digest(_open(tar, member), "sha256").hexdigest()  # type: ignore[arg-type]
+        digest = hashlib.file_digest(_open(tar, member), "sha256").hexdigest()  # type: ignore[call-overload]
         if digest != index["files"][name]:
             raise ValueError(f"{name} does not match its sha256")
         if signed_digest(name) not in ("", digest):

@@ -35,7 +35,7 @@ def stream(
     now: datetime,
     *,
     releases: bool,
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Yield the bytes of a backup. Without ``releases``, it lacks their large files."""
     # The database comes first, so that the repository has every release that it names.
     with tempfiles.directory() as directory:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 from dataclasses import asdict, dataclass
+from typing import Any
 
 from sqlalchemy import Connection
 
@@ -78,7 +79,8 @@ def listed(db: Connection) -> dict[str, StoredAutopilot]:
             for package in json.loads(row["held"])
         )
         flags = {name: bool(row[name]) for name in ("succeeded", "alerted")}
-        by_channel[row["channel"]] = StoredAutopilot(**dict(row, held=tuple(held), **flags))
+        fields: dict[str, Any] = dict(row, held=tuple(held), **flags)
+        by_channel[row["channel"]] = StoredAutopilot(**fields)
     return by_channel
 
 

@@ -6,7 +6,7 @@ import hashlib
 import re
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import sqlalchemy as sa
 from sqlalchemy import Connection
@@ -52,7 +52,6 @@ _STATUS_INDEX = Bucket._fields.index("status")
 _TRUST_INDEX = Bucket._fields.index("trust")
 _STAGE_INDEX = Bucket._fields.index("stage")
 
-T = TypeVar("T")
 Change = tuple[Machine | None, Machine]
 """A machine as it is stored, or None, and as it will be."""
 
@@ -358,7 +357,7 @@ def from_row(row: Sequence[Any]) -> Machine:
     return Machine._make(_typed(row))
 
 
-def chunks(items: Iterable[T]) -> Iterator[list[T]]:
+def chunks[T](items: Iterable[T]) -> Iterator[list[T]]:
     """Yield the items in parts that fit into a statement."""
     whole = list(items)
     return (whole[start : start + _CHUNK] for start in range(0, len(whole), _CHUNK))

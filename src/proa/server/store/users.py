@@ -155,4 +155,5 @@ def delete_links(db: Connection, name: str) -> None:
 
 def _account(row: Any) -> Account:
     fields = {name: getattr(row, name) for name in account.c.keys()}  # noqa: SIM118
-    return Account(**fields | {"role": Role(row.role), "login": Login(row.login)})
+    fields.update(role=Role(row.role), login=Login(row.login))
+    return Account(**fields)

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime
 from functools import cached_property
-from typing import Any, TypeVar
+from typing import Any
 
 from sqlalchemy import Connection
 
@@ -41,8 +41,6 @@ _TEXTS = [
     if type(default) is str and name not in ("machine_id", "pin", "sort_name")
 ]
 _texts_of = operator.attrgetter(*_TEXTS)
-
-T = TypeVar("T")
 
 
 class Quota:
@@ -135,7 +133,7 @@ def add_reports(
     pending.add_reports(db, short, now, kept=MAX_REPORTS)
 
 
-def _split(
+def _split[T](
     stored: Mapping[str, Machine], items: Sequence[tuple[str, T]]
 ) -> tuple[list[T], dict[str, list[T]]]:
     """Return the items of approved machines, and the last ones of each stored pending machine."""

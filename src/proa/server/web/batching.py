@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import Generic, TypeVar
 
 from proa.server.repository.metadata import Unreadable
 from proa.server.store.database import Unavailable
@@ -13,11 +12,8 @@ from proa.server.store.database import Unavailable
 _MAX_BATCH = 256
 _TURNS = 3  # of the event loop, from a request on a socket to its item
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 
-
-class Batcher(Generic[Item, Result]):
+class Batcher[Item, Result]:
     """Calls ``work`` in a thread, once at a time. It returns one result for each item."""
 
     def __init__(self, work: Callable[[Sequence[Item]], Sequence[Result]]) -> None:

@@ -6,7 +6,6 @@ import hashlib
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from typing import TypeVar
 
 from prometheus_client import exposition
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
@@ -32,8 +31,6 @@ RESULTS = ("offered", "no-update", "rejected", "forged", "replayed", "invalid", 
 """What the requests of machines are counted by, in ``Site.checks``."""
 
 _MAX_APPS = 100
-
-Key = TypeVar("Key", bound=tuple[str, ...])
 
 
 def routes(site: Site) -> list[Route]:
@@ -233,7 +230,9 @@ def _checks(counts: Mapping[str, int]) -> Metric:
     return family
 
 
-def _gauge(name: str, text: str, labels: Sequence[str], values: Mapping[Key, float]) -> Metric:
+def _gauge[Key: tuple[str, ...]](
+    name: str, text: str, labels: Sequence[str], values: Mapping[Key, float]
+) -> Metric:
     family = GaugeMetricFamily(f"proa_{name}", text, labels=labels)
     for key, value in sorted(values.items()):
         family.add_metric(list(map(str, key)), value)

@@ -33,7 +33,7 @@ class Received:
 class _Download(StreamingResponse):
     """A stream that frees its files when the client goes away."""
 
-    def __init__(self, chunks: Generator[bytes, None, None]) -> None:
+    def __init__(self, chunks: Generator[bytes]) -> None:
         first = next(chunks)  # most errors occur here, while they can still be reported
         headers = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}
         super().__init__(itertools.chain([first], chunks), headers=headers, media_type=_TAR)

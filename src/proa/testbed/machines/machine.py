@@ -30,7 +30,6 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 from proa.testbed import process
 from proa.testbed.machines import configdrive, qemu, qmp, tpm
@@ -63,7 +62,6 @@ _STALLED = "kthread timer wakeup didn't happen"
 # Colours and cursor movements (ECMA-48 control sequences).
 CONTROL = re.compile(r"\x1b(?:\[[0-?]*[ -/]*[@-~]|\][^\x07\x1b]*(?:\x07|\x1b\\))")
 
-T = TypeVar("T")
 
 _PORTS = range(20000, 30000)  # below net.ipv4.ip_local_port_range
 
@@ -310,7 +308,7 @@ class Machine:
         """Return the time for timeouts. It stands still while the host has no processor free."""
         return self._clock.read(self.record.qemu.pid if self.record.qemu else None)
 
-    def wait_until(
+    def wait_until[T](
         self,
         shell: Shell,
         probe: Callable[[Shell], T | None],

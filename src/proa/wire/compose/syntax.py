@@ -135,7 +135,7 @@ class _Loader(yaml.BaseLoader):
 
     def scan_plain(self) -> Any:
         self._is_in_plain = True
-        token = super().scan_plain()
+        token: Any = super().scan_plain()
         self._is_in_plain = False
         if not token.value:
             raise yaml.MarkedYAMLError(None, None, "expected a value", token.start_mark)

@@ -10,15 +10,11 @@ pages and "did you mean" come from the same rows (docs/contributing/adding-a-key
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
-from typing import TYPE_CHECKING, Any, ClassVar, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Literal
 
 from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.document.parse import JOINED, Text, canonical
 from proa.machine.cloudconfig.document.reader import Problems, Value
-
-T = TypeVar("T")
-D = TypeVar("D")
-T_co = TypeVar("T_co", covariant=True)
 
 Form = (
     tuple[Literal["string", "number", "boolean"], Collection[str]]
@@ -28,38 +24,39 @@ Form = (
 """One way to write a value: a scalar with its usual words, or a collection with what is in it."""
 
 
-class Type(Generic[T_co]):
-    """How a value is read, and how it can be written.
+class Type[T]:
+    """How a value is read, and how it can be written."""
 
-    ``read`` reports the problems of a value. It returns ``None`` if nothing of it can be used.
-    """
-
-    def __init__(self, read: Callable[[Value], T_co | None], *forms: Form) -> None:
-        self.read = read
+    def __init__(self, read: Callable[[Value], T | None], *forms: Form) -> None:
+        self._read = read
         self.forms = forms
 
-    def then(self, convert: Callable[[Value, T_co], T | None]) -> Type[T]:
+    def read(self, value: Value) -> T | None:
+        """Report the problems of a value, and return ``None`` if nothing of it can be used."""
+        return self._read(value)
+
+    def then[R](self, convert: Callable[[Value, T], R | None]) -> Type[R]:
         """Return a type that passes valid values on, to check or convert them."""
 
-        def read(value: Value) -> T | None:
+        def read(value: Value) -> R | None:
             result = self.read(value)
             return None if result is None else convert(value, result)
 
         return Type(read, *self.forms)
 
 
-class Deferred(Type[T_co]):
+class Deferred[T](Type[T]):
     """A type from a module that is imported only if a document has the key."""
 
-    def __init__(self, load: Callable[[], Type[T_co]]) -> None:
-        self.read = lambda value: load().read(value)
+    def __init__(self, load: Callable[[], Type[T]]) -> None:
+        self._read = lambda value: load().read(value)
         self._load = load
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._load(), name)
 
 
-class Key(Generic[T, D]):
+class Key[T, D]:
     """A row of a table. A value that is missing, null or invalid reads as ``default``.
 
     ``old``: other names that work too.

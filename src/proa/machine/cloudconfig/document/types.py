@@ -4,16 +4,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
-from typing import TypeVar
 
 from proa.machine.cloudconfig.document.parse import Items, Table, Text
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.table import Section, Type
 from proa.machine.cloudconfig.document.values import clean_path, is_url
-
-T = TypeVar("T")
-K = TypeVar("K")
-S = TypeVar("S", bound=Section)
 
 YES, NO = ("true", "yes", "on"), ("false", "no", "off")
 """The booleans of YAML 1.1."""
@@ -22,7 +17,7 @@ MAX_WORDS = 1000
 MAX_LINE = 4096
 
 
-def accepts(*types: Type[object]) -> Callable[[Callable[[Value], T | None]], Type[T]]:
+def accepts[T](*types: Type[object]) -> Callable[[Callable[[Value], T | None]], Type[T]]:
     """Turn a function into a type that can be written like any of these."""
     return lambda read: Type(read, *(form for choice in types for form in choice.forms))
 
@@ -99,7 +94,7 @@ def number(least: int, most: int, what: str = "a number") -> Type[int]:
     return Type(digits.then(lambda _, text: int(text)).read, ("number", ()))
 
 
-def parsed(parse: Callable[[str], T]) -> Type[T]:
+def parsed[T](parse: Callable[[str], T]) -> Type[T]:
     """Accept the strings for which ``parse`` raises no ``ValueError`` with a reason."""
 
     def convert(value: Value, text: str) -> T | None:
@@ -124,7 +119,7 @@ PATH = parsed(clean_path)
 # Collections. An invalid entry is left out, and the others stay.
 
 
-def list_of(item: Type[T], *, single: bool = False) -> Type[tuple[T, ...]]:
+def list_of[T](item: Type[T], *, single: bool = False) -> Type[tuple[T, ...]]:
     """Accept a list; with ``single``, also one item without a list around it."""
 
     def read(value: Value) -> tuple[T, ...]:
@@ -135,7 +130,7 @@ def list_of(item: Type[T], *, single: bool = False) -> Type[tuple[T, ...]]:
     return Type(read, ("list", item), *(item.forms if single else ()))
 
 
-def words_of(item: Type[T]) -> Type[tuple[T, ...]]:
+def words_of[T](item: Type[T]) -> Type[tuple[T, ...]]:
     """Accept a list, or as cloud-init does, a string with commas. Repetitions are dropped."""
 
     def read(value: Value) -> tuple[T, ...]:
@@ -152,7 +147,7 @@ def words_of(item: Type[T]) -> Type[tuple[T, ...]]:
     return Type(read, ("list", item), *item.forms)
 
 
-def mapping_of(name: Type[K], item: Type[T]) -> Type[tuple[tuple[K, T], ...]]:
+def mapping_of[K, T](name: Type[K], item: Type[T]) -> Type[tuple[tuple[K, T], ...]]:
     """Accept a mapping whose keys the author chooses."""
 
     def read(value: Value) -> tuple[tuple[K, T], ...]:
@@ -163,7 +158,7 @@ def mapping_of(name: Type[K], item: Type[T]) -> Type[tuple[tuple[K, T], ...]]:
     return Type(read, ("mapping", item))
 
 
-def table(section: type[S], build: Callable[[S], T | None]) -> Type[T]:
+def table[S: Section, T](section: type[S], build: Callable[[S], T | None]) -> Type[T]:
     """Accept a mapping with the keys of a table. ``build`` turns them into the result."""
 
     def read(value: Value) -> T | None:
@@ -178,7 +173,7 @@ def table(section: type[S], build: Callable[[S], T | None]) -> Type[T]:
     return Type(read, ("section", section))
 
 
-def keys_of(section: type[S]) -> Type[S]:
+def keys_of[S: Section](section: type[S]) -> Type[S]:
     """Accept a mapping with the keys of a table, and return them as they are."""
     return table(section, lambda keys: keys)
 

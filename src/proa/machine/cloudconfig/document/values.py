@@ -122,10 +122,8 @@ def clean_path(text: str) -> str:
 
 def digest(data: bytes) -> str:
     """Return the SHA-256 of ``data`` in hex."""
-    try:
-        # hashlib would load OpenSSL: 7 ms and 5 MB at every boot.
-        from _sha2 import sha256  # type: ignore[import-not-found]
-    except ImportError:  # before Python 3.12
-        from hashlib import sha256
+    # hashlib would load OpenSSL: 7 ms and 5 MB at every boot.
+    from _sha2 import sha256  # type: ignore[import-not-found]
+
     text: str = sha256(data).hexdigest()
     return text

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
-from typing import Any, TypeVar
+from typing import Any
 
 from proa.machine.cloudconfig.changes import Password, User, WriteFile
 from proa.machine.cloudconfig.document.parse import Items, Table, Text, canonical
@@ -48,10 +48,7 @@ class Unclaimed:
     passwords: tuple[Password, ...] = ()
 
 
-Named = TypeVar("Named", bound=User | Group)
-
-
-def merged(entries: Iterable[Named]) -> tuple[Named, ...]:
+def merged[Named: User | Group](entries: Iterable[Named]) -> tuple[Named, ...]:
     """Return one user or group per name. Later entries add what the first one lacks."""
     by_name: dict[str, Named] = {}
     for entry in entries:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import PurePosixPath
-from typing import Any, TypeVar
+from typing import Any
 
 from proa.machine.apps.declaration import COMPOSE_FILE, Declaration
 from proa.machine.cloudconfig.document.parse import Table
@@ -26,8 +26,6 @@ from proa.machine.cloudconfig.keys import compose_file
 from proa.wire import app_backups, app_settings
 from proa.wire.apps import NAME
 from proa.wire.errors import UserError
-
-T = TypeVar("T")
 
 _NOT_SETTINGS = ("name", "compose", "files", "secrets")
 
@@ -69,7 +67,7 @@ def _compose(value: Value) -> str | None:
     return FILLED.read(value)
 
 
-def _setting(key: str, form: Type[T]) -> Type[T]:
+def _setting[T](key: str, form: Type[T]) -> Type[T]:
     """Accept what this key of ``x-proa`` accepts."""
 
     def check(value: Value, setting: T) -> T | None:

@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from typing import TypeVar
 
 from proa.machine.cloudconfig.document import printable
 from proa.machine.cloudconfig.document.reader import Value
 from proa.machine.cloudconfig.document.types import TEXT, accepts, mapping_of
-
-T = TypeVar("T")
 
 MAX_ITEMS = 256
 """Largest number of entries in a list: each of them makes the boot run several programs."""
@@ -57,7 +54,7 @@ def warn_unstable(value: Value, device: str) -> None:
         value.warn(f"{message}; {_STABLE}")
 
 
-def bounded(value: Value, entries: tuple[T, ...]) -> tuple[T, ...]:
+def bounded[T](value: Value, entries: tuple[T, ...]) -> tuple[T, ...]:
     if len(entries) > MAX_ITEMS:
         value.reject(f"has more than {MAX_ITEMS} entries")
     return entries[:MAX_ITEMS]

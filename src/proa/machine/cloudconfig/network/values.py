@@ -18,21 +18,17 @@ from ipaddress import (
     ip_interface,
     ip_network,
 )
-from typing import TypeVar
 
 from proa.machine.cloudconfig.document import types
 from proa.machine.cloudconfig.document.reader import Problems, Value
 from proa.machine.cloudconfig.document.table import Key, Section, Type
 from proa.machine.cloudconfig.document.values import is_hostname
 
-T = TypeVar("T")
-S = TypeVar("S", bound=Section)
-
 NOTHING = Value(Problems(), None)
 """A missing value. A section that reads it has its defaults."""
 
 
-class Setting(Key[T, None]):
+class Setting[T](Key[T, None]):
     """A row whose value becomes a setting of networkd, such as ``Link.MTUBytes``."""
 
     def __init__(
@@ -49,7 +45,7 @@ class Setting(Key[T, None]):
         self.section, self.setting = setting.split(".")
 
 
-def nested(section: type[S], help: str) -> Key[S, S]:
+def nested[S: Section](section: type[S], help: str) -> Key[S, S]:
     """Return the row for a mapping that counts as empty if it is missing."""
     return Key(types.keys_of(section), section(NOTHING), help)
 
@@ -77,7 +73,7 @@ def entry(mapping: Value, name: str) -> Value:
     return mapping.below(next(nodes, None), name)
 
 
-def _trimmed(type: Type[T]) -> Type[T]:
+def _trimmed[T](type: Type[T]) -> Type[T]:
     """Ignore spaces around a value. YAML keeps no-break spaces, which pasted text often has."""
 
     def read(value: Value, text: str) -> T | None:

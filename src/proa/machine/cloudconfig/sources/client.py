@@ -11,7 +11,7 @@ import random
 import threading
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from proa.machine.cloudconfig.document import MAX_BYTES, Problem
 from proa.machine.cloudconfig.document.metadata import Metadata
@@ -20,8 +20,6 @@ from proa.machine.cloudconfig.sources.reading import json_object
 from proa.machine.cloudconfig.sources.source import Source
 from proa.machine.system import FetchError, http
 from proa.wire.record import dataclass
-
-T = TypeVar("T")
 
 PARALLEL = 16
 """Concurrent requests of one source."""
@@ -91,7 +89,7 @@ class Client:
         self.problems: list[Problem] = []
         self.last_error = ""
 
-    def until(self, call: Callable[[], T], tries: int = 0) -> T:
+    def until[T](self, call: Callable[[], T], tries: int = 0) -> T:
         """Return what ``call`` returns, repeating it after temporary failures.
 
         ``tries`` limits how often, 0 only by the deadline.
@@ -174,7 +172,7 @@ class Client:
                 self.problems.append(Problem("error", f"cannot read the user-data: {error}"))
             return None
 
-    def in_parallel(self, *calls: Callable[[], T]) -> list[T]:
+    def in_parallel[T](self, *calls: Callable[[], T]) -> list[T]:
         """Make the calls concurrently and return their results, or raise the first exception."""
         results: list[Any] = [None] * len(calls)
 

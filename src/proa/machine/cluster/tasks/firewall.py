@@ -7,7 +7,6 @@ import contextlib
 import json
 from collections.abc import Iterable, Mapping
 from ipaddress import ip_address
-from typing import Generic, TypeVar
 
 from proa.machine.cluster import members, services
 from proa.machine.cluster.etcd import KeyValue
@@ -16,14 +15,12 @@ from proa.machine.system import FIREWALL_STATE, UPDATE_FIREWALL
 from proa.machine.system.firewall import CLUSTER_PEERS, LAST_PORT
 from proa.machine.system.machine import System
 
-T = TypeVar("T")
-
 GRACE_SECONDS = 600.0
 """Containers keep running while Docker restarts, or while their machine updates quietly."""
 _CHECK_SECONDS = 2.0
 
 
-class Recent(Generic[T]):
+class Recent[T]:
     """The items that were present during the last :data:`GRACE_SECONDS`."""
 
     def __init__(self) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from typing import Any
 from urllib.parse import parse_qsl
 
 from starlette.concurrency import run_in_threadpool
@@ -49,7 +50,7 @@ def _page(site: Site, name: str, page: pages.Page) -> Callable[[Request], Respon
         def answer(visitor: Visitor, query: QueryParams) -> Response:
             access.require(visitor, pages.SCOPES.get(name, Scope.VIEW))
             context = site.context(visitor.name)
-            variables = page(context, query) | {
+            variables: dict[str, Any] = page(context, query) | {
                 "visitor": visitor,
                 "now": context.now,
                 "query": query,

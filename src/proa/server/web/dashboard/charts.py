@@ -10,7 +10,6 @@ import statistics
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import TypeVar
 
 from proa.server.model import stamp
 from proa.server.monitoring.figures import HOURS, AppHour, MachineFigures, MachineLoad
@@ -28,7 +27,6 @@ _NOTICEABLE_MS = 300
 _NOTICEABLE_ERRORS = 0.01
 
 Values = Sequence[float | None]
-Hour = TypeVar("Hour", AppHour, MachineLoad)
 
 
 @dataclass(frozen=True)
@@ -57,7 +55,9 @@ def hours_until(now: datetime) -> list[datetime]:
     return [last - timedelta(hours=ago) for ago in reversed(range(HOURS))]
 
 
-def _by_hour(measured: Sequence[Hour], now: datetime) -> list[Hour | None]:
+def _by_hour[Hour: (AppHour, MachineLoad)](
+    measured: Sequence[Hour], now: datetime
+) -> list[Hour | None]:
     by_time = {hour.at: hour for hour in measured}
     return [by_time.get(stamp(hour)) for hour in hours_until(now)]
 

@@ -46,7 +46,7 @@ def machine_list(context: RequestContext, query: QueryParams) -> TemplateValues:
     sort = query.get("sort") or Sort.STATUS
     if sort not in list(Sort):
         raise UserError("there is no such order", kind=ErrorKind.USAGE)
-    filters = {
+    filters: dict[str, Any] = {
         name: query.get(name, "").strip() for name in ("group", "version", "variant", "after")
     }
     text = query.get("q", "").strip()

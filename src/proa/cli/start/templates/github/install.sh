@@ -9,8 +9,7 @@ if ! grep -q '^ *[^# ]' "$requirements"; then
 fi
 
 sudo apt-get update -qq
-sudo apt-get install -qq --no-install-recommends \
-  python3-venv debian-archive-keyring openssh-client uidmap
+sudo apt-get install -qq --no-install-recommends debian-archive-keyring openssh-client uidmap
 # Builds run without root, in a user namespace.
 sudo sysctl -q kernel.apparmor_restrict_unprivileged_userns=0
 

@@ -34,6 +34,10 @@ jobs:
         with:
           persist-credentials: false
 
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+
       - name: Install Proa
         run: bash .github/proa/install.sh
 

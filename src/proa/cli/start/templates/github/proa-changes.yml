@@ -30,6 +30,10 @@ jobs:
           fetch-depth: 2
           persist-credentials: false
 
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.15"
+
       - name: Install Proa
         run: bash .github/proa/install.sh
 

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import importlib
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from proa.lab.services.ledger.app import store
 from proa.lab.services.ledger.app.store import Content, Store
-
-_Result = TypeVar("_Result")
 
 
 class MongodbStore(Store):
@@ -106,8 +104,8 @@ class MongodbStore(Store):
     def _head(self, session: Any) -> Any:
         return self._database.head.find_one(session=session)
 
-    def _transact(self, transaction: Callable[[Any], _Result]) -> _Result:
+    def _transact[Result](self, transaction: Callable[[Any], Result]) -> Result:
         """Run a transaction. It starts again after a conflict with another one."""
         with self._client.start_session() as session:
-            result: _Result = session.with_transaction(transaction)
+            result: Result = session.with_transaction(transaction)
             return result
