@@ -203,7 +203,8 @@ def test_a_callback_works_once_and_only_in_the_browser_that_started_it(new_brows
 def test_a_code_of_another_login_is_rejected(new_browser, authorize, caplog):
     client = new_browser()
     code = httpx.URL(authorize(new_browser(), groups=["sre"])).params["code"]
-    assert client.get(httpx.URL(authorize(client)).copy_set_param("code", code)).status_code == 503
+    callback = httpx.URL(authorize(client)).copy_set_param("code", code)
+    assert client.get(str(callback)).status_code == 503
     assert "nonce" in caplog.text
 
 
@@ -224,7 +225,7 @@ def test_a_cancelled_login_says_so(new_browser, remote):
     client = new_browser()
     start = client.get("oidc").headers["location"]
     callback = httpx.URL(remote[0].post(start, data={"action": "deny"}).headers["location"])
-    answer = client.get(callback.copy_set_param("state", httpx.URL(start).params["state"]))
+    answer = client.get(str(callback.copy_set_param("state", httpx.URL(start).params["state"])))
     assert (answer.status_code, "access_denied" in answer.text) == (403, True)
 
 

@@ -5,6 +5,7 @@ import shutil
 import subprocess
 import sys
 import threading
+from pathlib import Path
 
 import pytest
 
@@ -18,6 +19,7 @@ from proa.wire.apps import Action, Outcome
 from proa.wire.errors import ErrorKind, UserError
 from proa.wire.health import Verdict
 from proa.wire.tasks import Directory
+from support import system_calls
 
 FIRST = "192.0.2.10"
 SECOND = "192.0.2.11"
@@ -254,7 +256,9 @@ def test_a_second_command_waits_for_a_reservation_and_says_for_whom(deploy, flee
 
 def test_the_program_for_earlier_releases_needs_only_python(hosts, tmp_path):
     (tmp_path / "task.zip").write_bytes(earlier_releases.task_program())
-    command = [sys.executable, "-IS", tmp_path / "task.zip", str(tasks.VERSION)]
+    start = Path(system_calls.__file__).read_text()  # -S leaves out sitecustomize
+    start += "import runpy, sys; runpy.run_path(sys.argv.pop(1), run_name='__main__')"
+    command = [sys.executable, "-IS", "-c", start, tmp_path / "task.zip", str(tasks.VERSION)]
     environment = {"PROA_ROOT": hosts.add(FIRST, "0123"), "PATH": str(tmp_path)}
     answer = subprocess.check_output(command, input=tasks.dump(tasks.GetState()), env=environment)
     assert tasks.decode(tasks.State, json.loads(answer)["result"]).fleet_id == "0123"

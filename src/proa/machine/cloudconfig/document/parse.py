@@ -245,12 +245,15 @@ def _load(text: str, place: Place) -> Node | None:
             message = "YAML: a tab indents this line; use spaces"
         elif text.startswith("```", start):
             message = FENCE
+        elif rule == "exceeded maximum nesting depth":  # newer libyaml reads ahead to its own limit
+            message = _TOO_DEEP
         raise Refused(message, line, mark.column + 1 if mark else 0) from None
     except (yaml.YAMLError, ValueError, OverflowError):
         raise Refused("YAML: not understood") from None
 
 
 FENCE = "this line is a code fence of Markdown (```); remove it"
+_TOO_DEEP = f"nested deeper than {MAX_DEPTH} levels"
 
 # What usually helps when libyaml reports these.
 _HINTS = {
@@ -322,7 +325,7 @@ def _build(events: Iterable[Any], place: Place, lines: list[str]) -> Node | None
             continue
         if isinstance(event, yaml.MappingStartEvent | yaml.SequenceStartEvent):
             if len(stack) >= MAX_DEPTH:
-                raise Refused(f"nested deeper than {MAX_DEPTH} levels", line, column)
+                raise Refused(_TOO_DEEP, line, column)
             is_table = isinstance(event, yaml.MappingStartEvent)
             _check_tag(event, ("map",) if is_table else ("seq",))
             stack.append(_Open(event))
