@@ -8,7 +8,9 @@ from __future__ import annotations
 import contextlib
 import itertools
 import mmap
+import multiprocessing
 import signal
+import sys
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import FIRST_COMPLETED, Future, ProcessPoolExecutor, wait
 from pathlib import Path
@@ -63,7 +65,9 @@ class Workers:
 def started(most: int, scratch: Path) -> Iterator[Workers]:
     """Start worker processes, and kill them if the body is interrupted."""
     count = max(1, min(most, bsdiff.budget() // _WORKER_BYTES - 1))
-    pool = ProcessPoolExecutor(count, initializer=_reset_signals)
+    # The default of Python 3.14 and later would run the caller's script again.
+    context = multiprocessing.get_context("fork" if sys.platform == "linux" else None)
+    pool = ProcessPoolExecutor(count, context, initializer=_reset_signals)
     try:
         pool.submit(int).result()  # fork now, while this process is small
         yield Workers(pool, count, scratch)
