@@ -48,6 +48,11 @@ services:
     restart: always
     stop_signal: SIGKILL
 """
+# Test machines log in on their consoles. Debian's machine does not, and neither do servers.
+NO_AUTOLOGIN = """\
+for unit in getty@ serial-getty@; do
+    printf '[Service]\\nImportCredential=\\n' | sudo systemctl edit --stdin $unit.service
+done"""
 
 
 def main() -> int:
@@ -74,6 +79,7 @@ def start_proa(stage: Tour) -> None:
     """Start a machine with Proa and the application, and publish its next version."""
     for step in (actions.build_first, actions.build_second, actions.boot_first):
         say("\n".join(step(stage)))
+    stage.run(NO_AUTOLOGIN)
     import_image(stage)
     compose = stage.site.home / "compose.yaml"
     compose.write_text(COMPOSE)
