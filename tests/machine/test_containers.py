@@ -120,7 +120,7 @@ def test_unused_images_are_removed_before_the_disk_is_full(stage: Tour) -> None:
 
 
 def test_a_container_that_fills_the_disk_does_not_stop_the_machine(stage: Tour) -> None:
-    inside(stage, "busybox dd if=/dev/zero of=/full bs=1M")
+    assert "No space left" in inside(stage, "busybox dd if=/dev/zero of=/full bs=1M")
     assert "100%" in stage.run("df /")
     assert "running" in stage.run("sudo proactl containers")
     assert stage.run("systemctl is-system-running") == "running"

@@ -160,6 +160,18 @@ def test_the_system_outranks_containers(lab):
     assert -1000 < login < priority("^sleep 9999") < 0
 
 
+@pytest.mark.parametrize(
+    "writer", ["systemd-run --wait --pipe", "docker run --rm -v /var/tmp:/var/tmp hello"]
+)
+def test_writing_more_than_the_memory_holds_kills_nothing(lab, writer):
+    kills = "grep oom_kill /proc/vmstat"
+    before = lab.stage.run(kills)
+    with unharmed(lab):
+        write = f"dd if=/dev/zero of=/var/tmp/large bs=1M count={MEMORY_MIB}"
+        lab.stage.run(f"sudo {writer} {write} && sudo rm /var/tmp/large", timeout=900)
+    assert lab.stage.run(kills) == before
+
+
 def test_a_child_that_leaks_dies_alone_and_the_owner_hears_of_it(lab):
     upkeep(lab.stage)
     with unharmed(lab):

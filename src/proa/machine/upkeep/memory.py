@@ -17,20 +17,19 @@ from proa.machine.upkeep.memory_plan import Group, Memory
 
 _STATE = f"{kernel.DIRECTORY}/history.json"
 _PROXY = "/proa-proxy"
-_THRASHING = "/sys/kernel/mm/lru_gen/min_ttl_ms"
-"""The kernel kills a process rather than drop pages that were used within this time."""
 _GROUPS = "/sys/fs/cgroup"
 # Containers below a cgroup-parent of the owner's are left alone.
 _CONTAINER = re.compile(r"system\.slice/docker-([0-9a-f]{64})\.scope")
 _PATTERNS = ("system.slice/*/", "machine.slice/*/", "proa-build-*/")
-_SLICES = ("user.slice", "kubepods.slice", "proabuilder.slice")
+_LOGINS = "user.slice"
+_SLICES = (_LOGINS, "kubepods.slice", "proabuilder.slice")
 _RECLAIMABLE = ("active_file", "inactive_file", "slab_reclaimable")
 _DOCKER_SECONDS = 15
 _PAGE = os.sysconf("SC_PAGE_SIZE")
 
 
 def run(system: System) -> None:
-    """Measure the memory, and renew the limits and priorities of containers."""
+    """Measure the memory, and renew the limits and priorities of containers and logins."""
     if kernel.is_shared(system):
         return
     memory = measure(system)
@@ -40,13 +39,14 @@ def run(system: System) -> None:
     _save(system, _STATE, {"history": history, "minutes_short": minutes})
     suspect = plan.grower(memory, history) if plan.is_tight(memory) else ""
     has_limits = not defaults.is_kept(system, "memory")
-    if has_limits and system.text(_THRASHING) == "0":  # or else the owner has set it
-        system.path(_THRASHING).write_text("1000")
-    _guard_containers(system, memory, suspect, has_limits=has_limits)
+    guarded = _guard_containers(system, memory, suspect, has_limits=has_limits)
     # The kernel may have killed something meanwhile.
     if has_limits and plan.is_thrashing(memory) and plan.is_thrashing(measure(system)):
         print("the machine is stalled for lack of memory, so the kernel kills a process")
         system.path("/proc/sysrq-trigger").write_text("f")
+    if has_limits:
+        guarded["limits"] += _limit_logins(system, memory)
+    _save(system, kernel.GUARDED, guarded)
 
 
 def is_short(system: System) -> bool:
@@ -95,8 +95,10 @@ def _numbers(text: str) -> dict[str, int]:
     return {name: int(value) for name, value in re.findall(r"^(\w+):? +(\d+)", text, re.MULTILINE)}
 
 
-def _guard_containers(system: System, memory: Memory, suspect: str, *, has_limits: bool) -> None:
-    """Set the limits and priorities that the owners of containers have not set."""
+def _guard_containers(
+    system: System, memory: Memory, suspect: str, *, has_limits: bool
+) -> dict[str, list[str]]:
+    """Set the limits and priorities that owners have not set. Return the groups that have them."""
     guarded: dict[str, list[str]] = {"limits": [], "priorities": []}
     before = json.loads(system.text(kernel.GUARDED) or "{}")
     deadline = system.monotonic() + _DOCKER_SECONDS
@@ -111,6 +113,7 @@ def _guard_containers(system: System, memory: Memory, suspect: str, *, has_limit
         with contextlib.suppress(OSError):  # it has just ended
             if container["Name"] == _PROXY:
                 _prioritize(system, memory, path, kernel.PROXY_PRIORITY)
+                system.path(f"{path}/memory.max").write_text("max")  # it had one while it was new
                 continue
             is_suspect = group.name == suspect and not own["OomScoreAdj"]
             if not own["OomScoreAdj"]:
@@ -124,7 +127,20 @@ def _guard_containers(system: System, memory: Memory, suspect: str, *, has_limit
                 is_leaking = present.isdecimal() and plan.is_at_limit(memory, group, int(present))
                 if not (is_suspect and is_leaking):  # more would only delay its end
                     system.path(f"{path}/memory.max").write_text(str(plan.limit(memory, group)))
-    _save(system, kernel.GUARDED, guarded)
+    return guarded
+
+
+def _limit_logins(system: System, memory: Memory) -> list[str]:
+    """Limit all logins together, unless the owner has. Return their group if it has got a limit."""
+    group = next((group for group in memory.groups if group.name == _LOGINS), None)
+    if group is None:
+        return []
+    own = system.run(["systemctl", "show", "--value", "--property=MemoryMax", _LOGINS], 10)
+    if own.output.strip() != "infinity":
+        return []
+    path = f"{_GROUPS}/{_LOGINS}"
+    system.path(f"{path}/memory.max").write_text(str(plan.limit(memory, group)))
+    return [path]
 
 
 def _describe(system: System, group: Group) -> Mapping[str, Any] | None:

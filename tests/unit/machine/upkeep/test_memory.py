@@ -33,16 +33,20 @@ class Machine:
         self.containers = {}
         self.events = ""
         self.pids = {}
+        self.limit_of_logins = "infinity"
         self.system = System(
             root=root,
             request=self._request,
-            run=lambda *_: Completed(0, self.events),
+            run=self._run,
             now=lambda: self.time,
         )
         for path in ("/run/docker.pid", "/run/proa/x", "/dev/kmsg", "/proc/sysrq-trigger"):
             self.write(path, "")
         self.write("/proc/uptime", "1000 0")
         self.leave(1000)
+
+    def _run(self, command, *_):
+        return Completed(0, self.limit_of_logins if "user.slice" in command else self.events)
 
     def _request(self, _socket, target, *_):
         found = self.containers.get(target.split("/")[2])
@@ -129,6 +133,17 @@ def test_containers_may_grow_into_what_is_available_unless_the_owner_decides(mac
 
     kernel.release(machine.system)
     assert [machine.settings(group) for group in (web, own)] == [(None, 0, False), (None, 7, False)]
+
+
+@pytest.mark.parametrize(("own", "limit"), [("infinity", 30 + 1000 - 256), ("1073741824", None)])
+def test_logins_may_grow_into_what_is_available_unless_the_owner_decides(machine, own, limit):
+    machine.limit_of_logins = own
+    machine.use("user.slice", 30)
+    machine.wait()
+    assert machine.settings("user.slice")[0] == limit
+
+    kernel.release(machine.system)
+    assert machine.settings("user.slice")[0] is None
 
 
 def test_a_slow_leak_dies_before_a_larger_database(machine):
