@@ -158,5 +158,6 @@ def test_an_unreadable_state_is_not_taken_for_that_of_the_first_release(image, t
     result = machine.run("/keep-defaults")
     assert result.returncode == 1
     assert "cannot read /var/lib/proa/update/state.json" in result.stderr
-    assert not (machine.root / "etc/proa/kept-defaults").exists()
+    kept = (machine.root / "etc/proa/kept-defaults").iterdir()
+    assert [file.name for file in kept] == ["memory"]  # which does not depend on the state
     assert trace.exists()  # so that the next boot tries again
