@@ -3,8 +3,8 @@
 import base64
 import json
 import socket
-import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import asdict
 
 import pytest
@@ -35,12 +35,14 @@ def web_2_sends(monkeypatch):
         with server.accept()[0] as stream:
             stream.sendall(data)
 
-    with socket.create_server(("127.0.0.2", 0)) as server:
+    with socket.create_server(("127.0.0.2", 0)) as server, ThreadPoolExecutor() as pool:
         monkeypatch.setattr(exchange, "INTERFACE", "lo")
         monkeypatch.setattr(exchange, "MAP_PORT", server.getsockname()[1])
         monkeypatch.setattr(exchange, "MAX_BYTES", 5000)
         monkeypatch.setattr(exchange, "_GRACE_SECONDS", 0.05)
-        yield lambda data: threading.Thread(target=serve, args=(data,), daemon=True).start()
+        yield lambda data: pool.submit(serve, data)
+        # Closing does not end an accept(), which could then take a later test's connection.
+        server.shutdown(socket.SHUT_RDWR)
 
 
 def test_a_dead_machine_does_not_delay_the_news_of_another(system, web_2_sends):
