@@ -44,7 +44,7 @@ def run(system: System) -> None:
     if has_limits and plan.is_thrashing(memory) and plan.is_thrashing(measure(system)):
         print("the machine is stalled for lack of memory, so the kernel kills a process")
         system.path("/proc/sysrq-trigger").write_text("f")
-    if has_limits:
+    if has_limits and not system.in_memory:  # there, an installation may need the margin
         guarded["limits"] += _limit_logins(system, memory)
     _save(system, kernel.GUARDED, guarded)
 

@@ -146,6 +146,13 @@ def test_logins_may_grow_into_what_is_available_unless_the_owner_decides(machine
     assert machine.settings("user.slice")[0] is None
 
 
+def test_an_installation_from_memory_may_use_all_of_it(machine):
+    machine.write("/run/proa/memory/usr", "")
+    machine.use("user.slice", 30)
+    machine.wait()
+    assert machine.settings("user.slice")[0] is None
+
+
 def test_a_slow_leak_dies_before_a_larger_database(machine):
     database, web = machine.start("db", 900), machine.start("web", 50)
     for mib in range(50, 700, 50):
