@@ -67,7 +67,7 @@ def ssh_options(shop, site):
     ]
 
 
-def wait_for_report(site, expected: list[tuple[int, str]], seconds: int = 90) -> None:
+def wait_for_report(site, expected: list[tuple[int, str]]) -> None:
     """Wait for much less than the five minutes between two checks."""
     started = time.monotonic()
     while True:
@@ -76,7 +76,7 @@ def wait_for_report(site, expected: list[tuple[int, str]], seconds: int = 90) ->
         if [(instance.revision, instance.health) for instance in instances] == expected:
             print(f"reported after {time.monotonic() - started:.0f} s")
             return
-        assert time.monotonic() < started + seconds, instances
+        assert time.monotonic() < started + 90, instances
         time.sleep(0.5)
 
 
@@ -95,7 +95,7 @@ def test_a_deployment_by_name_is_soon_on_the_server(shop, site, ssh_options):
 def test_a_stopped_service_makes_the_application_unhealthy(shop, site):
     shop.run(NODE, "sudo docker stop --time 0 shop-web-1")
     assert "shop, revision 1 is unhealthy: web does not" in shop.run(NODE, "sudo proactl status")
-    wait_for_report(site, [(1, "unhealthy")], seconds=120)  # only the run of each minute sees it
+    wait_for_report(site, [(1, "unhealthy")])
     lines = shop.proa("status", "--fleet", status=4).splitlines()
     assert lines[:2] == [
         f"shop is down on {ALIAS}: web does not run.",
