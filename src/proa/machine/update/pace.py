@@ -60,6 +60,11 @@ def after_boot(system: System) -> None:
     follow(system, _AFTER_BOOT[int.from_bytes(os.urandom(4)) % len(_AFTER_BOOT)], once=True)
 
 
+def has_default_schedule(system: System) -> bool:
+    """Return whether the owner has neither stopped nor changed the main timer."""
+    return _timers(system)[0]
+
+
 def _timers(system: System) -> tuple[bool, list[str]]:
     """Return whether the main timer runs with the release's schedule, and the other active ones."""
     show = ["systemctl", "show", "--property=Id,ActiveState,FragmentPath,DropInPaths"]

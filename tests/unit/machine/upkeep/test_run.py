@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from proa.machine.system import disk_alarm, downloads
-from proa.machine.update import observation, progress
+from proa.machine.update import observation, pace, progress
 from proa.machine.update.state import Check, Store
 from proa.machine.upkeep import main, report
 from proa.wire import omaha
@@ -62,14 +62,23 @@ def test_a_check_is_brought_forward_until_the_server_has_the_news(tmp_path):
     assert asks_for_check()
 
 
-def test_news_does_not_wait_for_a_download(tmp_path, monkeypatch):
+@pytest.fixture
+def sent(monkeypatch):
+    """The requests that reach the update server."""
+
     def post(_url, body, *_):
-        sent.extend(omaha.load_request(body).apps)
+        requests.extend(omaha.load_request(body).apps)
         answer = omaha.AppResponse(omaha.DEFAULT_APP_ID, trust="signed")
         return omaha.dump_response(omaha.Response("proa", (answer,)))
 
-    sent = []
+    requests = []
     monkeypatch.setattr(downloads, "post", post)
+    return requests
+
+
+@pytest.fixture
+def with_news(tmp_path):
+    """A system with a failed unit that its update server does not know about."""
     machine = Machine(tmp_path, "uefi", make_release("1.0.0"))
     system = machine.system()
     system.sleep(3600)
@@ -77,13 +86,28 @@ def test_news_does_not_wait_for_a_download(tmp_path, monkeypatch):
     system.path("/etc/proa/update.conf").write_text("SERVER=http://127.0.0.1:9/v1/update/\n")
     Store(system).record_check(Check(time=0, code=0, result="", offered=""))
     machine.failed_units = "web.service loaded failed failed Web\n"
-    with progress.lock(system):
-        progress.publish(system, progress.Activity("checking"))
-        report.run(system)
+    return system
+
+
+def test_news_does_not_wait_for_a_download(with_news, sent):
+    with progress.lock(with_news):
+        progress.publish(with_news, progress.Activity("checking"))
+        report.run(with_news)
         assert not sent
-        progress.publish(system, progress.Activity("downloading", "1.1.0"))
-        report.run(system)
-        report.run(system)
+        progress.publish(with_news, progress.Activity("downloading", "1.1.0"))
+        report.run(with_news)
+        report.run(with_news)
     (request,) = sent
     assert (request.health, request.update_check) == ("unhealthy", False)
     assert "web.service" in request.health_report
+
+
+def test_news_waits_for_a_check_only_with_the_owners_schedule(with_news, sent, monkeypatch):
+    monkeypatch.setattr(pace, "has_default_schedule", lambda _: False)
+    report.run(with_news)
+    assert not sent
+    monkeypatch.setattr(pace, "has_default_schedule", lambda _: True)
+    report.run(with_news)
+    report.run(with_news)
+    (request,) = sent
+    assert (request.health, request.update_check) == ("unhealthy", False)
