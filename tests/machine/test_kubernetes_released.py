@@ -8,7 +8,7 @@ from proa.lab.tours import kubernetes
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.kubernetes import PAGE, PLANES, STATUS, TIMEOUT, VERSION, WORKER, in_pod
 from support import released
-from support.kubernetes_fleet import GUIDE
+from support.kubernetes_fleet import guide
 from support.kubernetes_nodes import wait_until_connected
 
 pytestmark = pytest.mark.machine
@@ -43,7 +43,7 @@ def machines(stage, config):
 
 
 def test_one_push_makes_the_members_control_planes(machines):
-    (document,) = re.findall(r"(?s)```yaml\n(#cloud-config.*?)```", GUIDE.read_text())
+    (document,) = re.findall(r"(?s)```yaml\n(#cloud-config.*?)```", guide())
     machines.shells[PLANES[2]].run("sudo proactl group push alpha -", stdin=document.encode())
     ended = f"{GROUP} | grep -E 'stopped|inconclusive|on 3 of 3' | sed 's/^/END /'"
     assert "applied on 3 of 3" in wait_for(machines, PLANES[0], "END", ended, TIMEOUT)

@@ -20,10 +20,14 @@ CONFIG = f"{FLEET}/cloud-config.yaml"
 _REGISTRY_CERTIFICATE = "registry.crt"
 
 
+def guide():
+    """Return the text of the guide, with the lab's version of Kubernetes."""
+    return GUIDE.read_text().replace(f'"{SUGGESTED}"', f'"{VERSION}"')
+
+
 def as_printed(lab, start):
     """Return the commands of the guide that begin like this, with what the lab has."""
-    text = GUIDE.read_text().replace("--image=nginx", "--image=web").replace("=80 ", "=80:8080 ")
-    text = text.replace(f'"{SUGGESTED}"', f'"{VERSION}"')
+    text = guide().replace("--image=nginx", "--image=web").replace("=80 ", "=80:8080 ")
     for number, address in enumerate(lab.addresses.values()):
         text = text.replace(f"192.0.2.1{number}", address)
     return re.findall(rf"(?m)^\$ ({start}.*)", text)
