@@ -49,7 +49,11 @@ def first(site, tmp_path_factory):
 def test_each_import_works_with_the_libraries_of_the_image(first):
     lacking = first.run("python3 -I -", stdin=IMPORT_ALL.encode()).split()
     # tests/unit/factory/test_code.py says why these are never imported here.
-    assert set(lacking) == {"proa.fleet", "proa.machine.kubernetes"}
+    assert set(lacking) == {
+        "proa.cli.watching.machine_empty",
+        "proa.fleet",
+        "proa.machine.kubernetes",
+    }
 
 
 def test_the_dashboard_has_its_templates_and_static_files(first):

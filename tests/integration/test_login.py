@@ -113,7 +113,8 @@ def remote(in_memory, small_repository):
 
 
 def comparable(text: str) -> str:
-    """Hide times, random tokens, and who has run a command."""
+    """Hide times, random tokens and certificates, and who has run a command."""
+    text = re.sub(r"(?<=BEGIN CERTIFICATE-----)[^-]+", "RANDOM", text)
     text = re.sub(
         r"\d{4}-\d\d-\d\d[T ][\d:]+Z?|\d\d:\d\d|\d+ (s|sec|second)s? ago|just now", "T", text
     )
