@@ -28,7 +28,7 @@ DOCKERFILE = """\
 FROM tools AS first
 RUN ["dd", "if=/dev/urandom", "of=/dependencies", "bs=1M", "count=1"]
 COPY version /
-RUN ["dd", "if=/dev/urandom", "of=/objects", "bs=1M", "count=3"]
+RUN ["dd", "if=/dev/urandom", "of=/objects", "bs=1M", "count={objects}"]
 RUN ["dd", "if=/dev/urandom", "of=/program", "bs=1M", "count={program}"]
 FROM base
 COPY --from=first /dependencies /program /
@@ -38,7 +38,7 @@ COPY --from=first /dependencies /program /
 class Project(apps.Workstation):
     """An application that is built on the machine, and has a volume."""
 
-    def send(self, version, *, program=1, **more):
+    def send(self, version, *, objects=3, program=1, **more):
         web = {
             "build": "web",
             "command": "sleep 1d",
@@ -47,7 +47,8 @@ class Project(apps.Workstation):
         }
         self.write({"web": web, **more}, volumes={"data": {}})
         (self.directory / "web").mkdir(exist_ok=True)
-        (self.directory / "web/Dockerfile").write_text(DOCKERFILE.format(program=program))
+        dockerfile = DOCKERFILE.format(objects=objects, program=program)
+        (self.directory / "web/Dockerfile").write_text(dockerfile)
         (self.directory / "web/version").write_text(str(version))
         self.deploy(WEB)
 
@@ -131,10 +132,11 @@ def test_caches_go_before_old_revisions_and_snapshots_and_data_never_does(shop):
     def snapshots():
         return len(shop.sudo("ls /var/lib/proa/apps/shop/snapshots").split())
 
-    shop.send(0, program=15)
+    # The cache's program may share its blocks with the image's, so only the objects free space.
+    shop.send(0, objects=15, program=15)
     shop.in_container("touch /data/orders")
     for version in (1, 2, 3, 4):
-        shop.send(version, program=15)
+        shop.send(version, objects=15, program=15)
     assert (images(), snapshots()) == (5, 3)
     shop.fill(leaving=0.13)
     shop.sudo("/usr/lib/proa/upkeep disk_cleanup")
