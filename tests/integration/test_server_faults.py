@@ -20,6 +20,7 @@ from proa.cli.main import main
 from proa.client.http import Client
 from proa.server.store import machines
 from proa.server.updates import autopilot, inventory
+from proa.testbed.machines import root_disk
 from support import nodes, wires
 from support import postgres as postgresql
 from support.nodes import ROLLED_BACK, UPDATED, Node, eventually
@@ -143,7 +144,10 @@ def test_a_power_cut_loses_no_verdict_and_no_command(kind, directory, small_repo
         subprocess.run(["sync", "--file-system", disk], check=True)
         load = Load(node)
         with load.running():
+            # The disk stops before anything is waited for: a `sync` elsewhere would flush it.
             (disk / "unsynced").write_text("lost")
+            node.process.kill()
+            root_disk.lose_unwritten_data(disk, image)
             node.kill()
             if postgres:
                 postgres.stop()

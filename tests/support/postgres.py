@@ -7,6 +7,7 @@ import functools
 import itertools
 import os
 import shutil
+import signal
 import subprocess
 import tempfile
 import time
@@ -52,8 +53,7 @@ class Postgres:
     def stop(self) -> None:
         """Stop at once, as in a crash."""
         if self._process and self._process.poll() is None:
-            stop = [self._programs / "pg_ctl", "stop", "-D", self._data, "-m", "immediate"]
-            subprocess.run(stop, check=True, capture_output=True, **self._as)
+            self._process.send_signal(signal.SIGQUIT)  # unlike pg_ctl, this needs no disk
             self._process.wait()
 
     def promote(self) -> None:
