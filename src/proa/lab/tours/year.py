@@ -23,6 +23,7 @@ _UNREACHABLE = 16
 _KILLED = 137
 _VISIT = f"curl -sS --cacert $SSL_CERT_FILE https://{DOMAIN}"
 
+# Each order is a new file: one that is overwritten gets its own blocks back on a full disk.
 _COMPOSE = """\
 x-shop: &shop
   build: .
@@ -34,7 +35,7 @@ services:
     ports: ["8080:8080"]
     environment: {{VERSION: one}}
     healthcheck:
-      test: dd if=/dev/zero of=/data/order bs=64k count=1 conv=fsync
+      test: dd if=/dev/zero of=/data/order.$$(date +%s) bs=64k count=1 conv=fsync
       interval: 30s
   worker:
     <<: *shop
