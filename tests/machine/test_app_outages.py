@@ -113,6 +113,7 @@ def owner(site, release, tmp_path_factory):
 
 
 def test_a_healthy_machine_logs_nothing(owner):
+    owner.sudo("systemctl stop proa-coldplug.timer")  # the last step of the boot, after two minutes
     cursor = owner.sudo("journalctl -n0 --show-cursor").rpartition("cursor: ")[2]
     owner.sudo(
         "systemctl start --wait proa-upkeep; systemctl start --wait proa-upkeep@hung_services"
