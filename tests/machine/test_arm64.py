@@ -138,6 +138,8 @@ def test_one_rollout_updates_both_quietly_with_deltas(stage, fleet):
         actions.wait_for_commit(own, NEW, "")
         assert (machine.boot_id(own.shell), own.run(running)) == before
         actions.run_update(own)
+        # Without its timer, it would fall silent and pause the rollout for the other machine.
+        own.run("sudo systemctl start proa-update.timer proa-update.service", timeout=600)
     assert "wireguard-tools" in fleet[ARM64].run("wg --version")
     machines = json.loads(stage.site.proa("machines", "--json"))
     assert {entry["variant"]: entry["version"] for entry in machines} == {
@@ -148,6 +150,7 @@ def test_one_rollout_updates_both_quietly_with_deltas(stage, fleet):
 
 
 def test_arm64_rolls_back(stage, fleet):
+    fleet[ARM64].run(actions.STOP_TIMER, timeout=600)
     fleet[ARM64].run("sudo proactl rollback")
     assert actions.reboot_into(fleet[ARM64], OLD)["version"] == OLD
 
