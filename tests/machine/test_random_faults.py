@@ -22,8 +22,8 @@ from proa.lab.tours import actions, tour
 from proa.lab.tours.cluster import wait_for
 from proa.testbed import site, up
 from proa.testbed.machines.shell import ShellError
-from support import effort, faults
-from support.faults import GROUP, KEEP
+from support import effort, faulty_cluster
+from support.faulty_cluster import GROUP, KEEP
 
 pytestmark = pytest.mark.machine
 
@@ -81,7 +81,8 @@ def fleet():
         url = f"http://10.0.2.2:{port}"
         join = stage.site.proa("cluster", "new", "--url", url).split()[-1]
         stage.cluster = cluster.create(stage.site, stage.site.release(FIRST))
-        with contextlib.closing(faults.Fleet(stage.cluster, faults.cloud_config(url, join))) as new:
+        config = faulty_cluster.cloud_config(url, join)
+        with contextlib.closing(faulty_cluster.Fleet(stage.cluster, config)) as new:
             for _ in range(SIZE):
                 new.add()
             new.run("sudo proactl reboot limit 2")  # so that only `keep` protects the service

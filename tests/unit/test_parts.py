@@ -39,11 +39,17 @@ def test_each_test_file_is_split_or_in_exactly_one_part():
     assert sorted(files) == sorted((CHECKOUT / "tests").rglob("test_*.py"))
 
 
-def test_each_test_of_a_split_file_is_in_exactly_one_part():
+def test_machine_tests_load_and_each_of_a_split_file_is_in_exactly_one_part():
+    """`proa test` loads only a few of them, and would not notice a broken import."""
     collect = [sys.executable, "-m", "pytest", "--collect-only", "--verbosity=-1"]
-    output = subprocess.check_output([*collect, "-p", "no:cacheprovider", *SPLIT_FILES], text=True)
-    collected = [line for line in output.splitlines() if "::" in line]
-    assert sorted(SINGLE_TESTS) == sorted(collected)
+    files = SPLIT_FILES | set((CHECKOUT / "tests/machine").rglob("test_*.py"))
+    result = subprocess.run(
+        [*collect, "-p", "no:cacheprovider", *files], text=True, stdout=subprocess.PIPE
+    )
+    assert result.returncode == 0, result.stdout.partition(" ERRORS ")[2]
+    tests = (line for line in result.stdout.splitlines() if "::" in line)
+    split = [test for test in tests if CHECKOUT / test.partition("::")[0] in SPLIT_FILES]
+    assert sorted(SINGLE_TESTS) == sorted(split)
 
 
 def test_each_part_lists_what_its_tests_import():
@@ -88,7 +94,7 @@ def test_a_change_of_kubernetes_touches_only_its_parts():
     ("file", "user", "other"),
     [
         ("src/proa/cli/start/deploy.py", "deploy", "boot"),
-        ("tests/support/faults.py", "random-faults", "cluster"),
+        ("tests/support/faulty_cluster.py", "random-faults", "cluster"),
         ("tests/support/postgres.py", "server", "apps"),  # through a fixture of conftest.py
         ("src/proa/lab/tours/data.py", "data-tour", "deploy"),
     ],
