@@ -5,6 +5,7 @@ and arm64.
 """
 
 import dataclasses
+import functools
 import json
 import os
 import struct
@@ -151,7 +152,8 @@ def test_the_kernels_have_the_drivers_that_the_choice_relies_on(stage):
         (cloud, drivers.IN_CLOUD_KERNEL),
         (cloud / "variants/amd64-generic", {one.card_driver for one in providers.PROFILES}),
     ):
-        aliases = drivers._module_lists(release / "usr.erofs")["alias"].split()
+        read_usr = functools.partial(drivers._read_file, release / "usr.erofs")
+        aliases = drivers._module_lists(release, read_usr)["alias"].split()
         assert expected <= {*aliases, *drivers.read_kernel(release).builtin}
 
 
