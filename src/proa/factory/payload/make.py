@@ -396,9 +396,7 @@ def _with_meta(parts: Sequence[Part], source: _Patches) -> Iterator[Group]:
     """Yield the groups of /usr, including the patches of the metadata."""
     for group in make_groups(parts, source.new, source.find):
         if group.meta:
-            (sized_patch,) = patches.make(
-                source.old_meta_bytes, bytes(group.meta), [len(group.meta)]
-            )
+            sized_patch = patches.make_metadata(source.old_meta_bytes, bytes(group.meta))
             group.add(META, source.old_meta, sized_patch)
         yield group
 

@@ -91,10 +91,13 @@ def cut(copies: wire.Copies, start: int, end: int) -> wire.Copies:
     return wire.Copies(length, place, to, extra)
 
 
-def from_copies(old: bytes, new: bytes, copies: wire.Copies) -> Patch:
-    """Return the patch with the given copies, and verify it."""
+def from_copies(old: bytes, new: bytes, copies: wire.Copies, *, shortest_run: int = 1) -> Patch:
+    """Return the patch with the given copies, and verify it.
+
+    Zeros fill up runs of differences to ``shortest_run`` bytes.
+    """
     predicted = b"".join(old[start : start + length] for length, start, _, _ in copies)
-    return _verified(_encode(wire.PLAIN, b"", copies, old, new, predicted), old, new)
+    return _verified(_encode(wire.PLAIN, b"", copies, old, new, predicted, shortest_run), old, new)
 
 
 def _verified(patch: Patch, old: bytes, new: bytes) -> Patch:
@@ -517,7 +520,13 @@ def _elf_header(new: wire.Layout, btf_strings: int | None, more: Steps) -> bytes
 
 
 def _encode(
-    kind: int, header: bytes, copies: wire.Copies, old: bytes, new: bytes, predicted: bytes
+    kind: int,
+    header: bytes,
+    copies: wire.Copies,
+    old: bytes,
+    new: bytes,
+    predicted: bytes,
+    shortest_run: int = 1,
 ) -> Patch:
     expected = b"".join(new[to : to + length] for length, _, to, _ in copies)
     extra = b"".join(new[to + length : to + length + more] for length, _, to, more in copies)
@@ -527,6 +536,7 @@ def _encode(
         first = np.concatenate([[True], np.diff(places) > JOIN + 1])
         starts = places[first]
         ends = places[np.concatenate([first[1:], [True]])] + 1
+        ends = np.clip(starts + shortest_run, ends, np.append(starts[1:], len(difference)))
     else:
         starts = ends = np.zeros(0, np.int64)
     gaps = starts - np.concatenate([np.zeros(1, np.int64), ends[:-1]])[: len(starts)]

@@ -120,6 +120,18 @@ def make(
     ]
 
 
+def make_metadata(old: bytes, new: bytes) -> SizedPatch:
+    """Return the patch of a file system's metadata.
+
+    A file that grows adds the same amount to thousands of addresses, and some of these sums carry
+    into the second byte. If every run includes that byte, only the differences depend on the carry,
+    and the gaps and lengths of the runs compress better.
+    """
+    if not old:
+        return _literal(new, 1)
+    return wrap(patch.from_copies(old, new, patch.match(old, new), shortest_run=2), 1, len(new))
+
+
 def literal_counts(extents: Sequence[int]) -> list[int]:
     """Return how many extents each part of a file without an old version has."""
     return [count for count, _, _ in _cuts(extents, LITERAL)]

@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from proa.factory.payload import pack, patches
 from proa.factory.payload import patch as factory
 from proa.wire.payload import patch as wire
 from support import effort
@@ -312,3 +313,26 @@ def test_a_patch_in_several_parts_gives_the_same_file(
         part = factory.from_copies(old, new[start:end], factory.cut(copies, start, end))
         output += factory.apply(part, old, end - start)
     assert output == new
+
+
+@given(st.lists(st.tuples(st.integers(0, 255), st.booleans()), min_size=1), st.integers(1, 6))
+def test_filled_up_runs_give_the_same_file(content, shortest_run):
+    old = bytes(byte for byte, _ in content)
+    new = bytes(byte ^ differs for byte, differs in content)
+    copies = wire.Copies([len(old)], [0], [0], [0])
+    patch = factory.from_copies(old, new, copies, shortest_run=shortest_run)
+    assert factory.apply(patch, old, len(new)) == new
+
+
+def test_moved_addresses_in_metadata_cost_less_than_in_other_files():
+    rng = random.Random(1)
+    entries = [(rng.randrange(1 << 16), rng.randbytes(8)) for _ in range(4000)]
+    old, new = (
+        b"".join(struct.pack("<I", address + moved) + rest for address, rest in entries)
+        for moved in (0, 128)
+    )
+
+    def size(patch):
+        return sum(len(pack.pack(stream, fast=False)[1]) for stream in patch)
+
+    assert size(patches.make_metadata(old, new).patch) < 0.6 * size(factory.make(old, new))
