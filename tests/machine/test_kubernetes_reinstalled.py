@@ -75,6 +75,10 @@ def test_it_becomes_a_control_plane_again_after_a_new_installation(stage, config
     wait_for_own_api(machines, "web", "get deployments")
     for workload in ("deployment/web", "daemonset/shell"):
         kubectl(machines, f"rollout status --timeout=9m {workload}")
+    # As a control plane, its kubelet has restarted before its own API server, and asks that again
+    # after up to 90 seconds. Until then it knows no pods, while their status still says Ready.
+    known_pods = f"sudo kubectl get --raw=/api/v1/nodes/{new}/proxy/pods"
+    wait_for(machines, FIRST, '"name":"shell-', known_pods, 90)
     wait_until_connected(machines, machine=AGAIN, node=new)
     pages = in_pod(machines, new, "for _ in $(seq 12); do wget -qO- -T 5 http://web/; done")
     assert pages.splitlines() == [PAGE] * 12
