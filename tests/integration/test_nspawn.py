@@ -5,12 +5,14 @@ from __future__ import annotations
 import contextlib
 import os
 import subprocess
+import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
+from proa.lab.machines import cluster
 from proa.testbed import process, up
 from proa.testbed.machines import machine
 from proa.testbed.machines.emulator import Emulator
@@ -45,6 +47,25 @@ def test_only_the_disk_remains_after_a_power_cut(web: tuple[Machine, Shell], sit
     guest.start(Emulator.from_cache(site.cache, print), die_with_parent=True)
     assert up.wait_for_boot(guest, remote, print) != first
     assert remote.run("cat /etc/motd") == "kept"
+
+
+def test_a_machine_without_power_does_not_answer_in_its_network(site, release):
+    with contextlib.ExitStack() as stack:
+        lab = cluster.create(site, release)
+        stack.callback(lab.stop)
+        lab.network.join()
+        lab.add("unplugged", "")
+        lab.start("unplugged")
+        guest = lab.machines["unplugged"]
+        up.wait_for_boot(guest, lab.shells["unplugged"], print)
+        connect = f"import socket; socket.create_connection(('{guest.address}', 22), 1)"
+        knock = [*lab.network.enter(), sys.executable, "-c", connect]
+        subprocess.run(knock, check=True)
+        # A connection that is still closing keeps the network namespace alive in the same way.
+        namespace = Path(f"/proc/{guest.record.qemu.pid}/root{guest.directory}/net")
+        stack.enter_context(namespace.open("rb"))
+        lab.cut_power("unplugged")
+        assert "timed out" in subprocess.run(knock, capture_output=True, text=True).stderr
 
 
 @pytest.mark.parametrize("kind", ["xfs", "ext4"])

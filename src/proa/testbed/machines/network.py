@@ -111,20 +111,31 @@ class Network:
         """Forward a port of the host's loopback interface to a machine."""
         forward(self._directory / _CONTROL, port, address, guest_port)
 
+    def unplug(self, name: str) -> None:
+        """Disconnect a machine that has stopped.
+
+        Its network namespace may outlive it, and would refuse connections meanwhile.
+        """
+        command = self._emulator.program("ip", "link", "delete", _port(name))
+        subprocess.run([*self.enter(), *command], check=False, stderr=subprocess.DEVNULL)
+
 
 def plug_in(emulator: Emulator, name: str, namespace: Path) -> None:
     """Connect the network namespace of the machine ``name`` with the bridge in the current one."""
-    digest = hashlib.sha256(name.encode()).digest()
-    # A machine's name may be too long for an interface, in use, or a keyword of ip(8).
-    port = f"port{digest[:5].hex()}"
+    port = _port(name)
     link = [*emulator.program("ip"), "link"]
-    # After a power cut, the kernel may take seconds to remove the old one.
+    # After a shutdown, the kernel may not have removed the old one yet.
     subprocess.run([*link, "delete", port], check=False, stderr=subprocess.DEVNULL)
     # slirp4netns remembers it, also after a reboot.
-    address = f"02:00:{digest[:4].hex(':')}"
+    address = f"02:00:{hashlib.sha256(name.encode()).digest()[:4].hex(':')}"
     peer = ["type", "veth", "peer", "name", "eth0", "address", address, "netns", str(namespace)]
     subprocess.run([*link, "add", port, *peer], check=True)
     subprocess.run([*link, "set", port, "master", "br0", "up"], check=True)
+
+
+def _port(name: str) -> str:
+    # A machine's name may be too long for an interface, in use, or a keyword of ip(8).
+    return f"port{hashlib.sha256(name.encode()).hexdigest()[:10]}"
 
 
 def slirp(emulator: Emulator, namespace: Path, control: Path, interface: str) -> list[str]:

@@ -84,6 +84,8 @@ class Machine(machine.Machine):
         # The kernel ends the first process of the PID namespace after all others.
         while init is not None and process.is_running(init):
             time.sleep(0.01)
+        if init is not None and self.network is not None:
+            self.network.unplug(self.record.name)
         remove = ["unshare", "--mount", "sh", "-c", _REMOVE_CGROUPS, node.cgroup(self.directory)]
         subprocess.run(remove, capture_output=True, check=False)
 
