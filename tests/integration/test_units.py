@@ -114,6 +114,11 @@ def test_services_have_only_the_rights_they_need(run: Run, unit: str) -> None:
     run(f"systemd-analyze security --no-pager --threshold=30 {unit}.service")
 
 
+def test_busy_users_leave_the_services_half_of_the_processor_also_during_a_boot(run: Run) -> None:
+    weights = "systemctl show --property=CPUWeight,StartupCPUWeight"
+    assert run(f"{weights} user.slice") == run(f"{weights} system.slice")
+
+
 def test_a_health_check_may_do_what_root_may(run: Run) -> None:
     """The check runs in its own unit, although proa-health.service is confined."""
     check = """#!/bin/sh -e
