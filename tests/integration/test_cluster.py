@@ -14,6 +14,7 @@ from proa.lab.machines.cluster import Cluster
 from proa.lab.tours import cluster
 from proa.lab.tours.cluster import wait_for
 from proa.lab.tours.tour import Step, Tour
+from proa.machine.cluster.tasks import reporting
 from proa.machine.system import etcd_settings, zone
 from proa.server.cluster import authority
 from proa.server.cluster.state import ClusterState, list_states
@@ -313,6 +314,9 @@ def test_a_member_alone_is_healthy_but_stores_nothing(stage: Tour, machines: Clu
     """The next test needs this one: the other members are gone."""
     # The server ignores a member that the others last reported as cut off, as they did web-1.
     reported(stage, lambda state: state.healthy)
+    # web-1 has just booted, and does not report a missing leader while etcd may still be starting.
+    start = machines.run("web-1", "systemctl show -P ExecMainStartTimestampMonotonic proa-cluster")
+    time.sleep(max(int(start) / 1e6 + reporting._START_SECONDS - time.monotonic(), 0))
     for name in ("web-3", "web-4"):
         machines.remove(name)
     wait_for(machines, "web-1", "no quorum")
