@@ -17,6 +17,7 @@ def check(system: System, task: CheckForUpdates) -> str:
 
 
 def finish(system: System) -> None:
-    """Delete the token. Only a scheduled check makes the machine follow the server's pace."""
+    """Delete the token, and begin to check at the server's pace."""
     system.files.remove(system.path(ENROL_TOKEN))
-    system.output("systemctl", "start", "--no-block", "proa-update.service")
+    # A check that is started directly would not be retried if it got no answer.
+    system.output("systemctl", "start", "--no-block", "proa-update-soon.service")

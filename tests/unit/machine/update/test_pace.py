@@ -12,7 +12,8 @@ import pytest
 from proa.machine.reboot import manager
 from proa.machine.system.errors import Code
 from proa.machine.system.machine import Completed, System
-from proa.machine.update import judging, pace
+from proa.machine.tasks import enrolment
+from proa.machine.update import judging, pace, soon
 from proa.machine.update.server import Server
 from proa.machine.update.state import Store
 from proa.wire import manifest, omaha
@@ -112,6 +113,22 @@ def test_failed_checks_are_retried_soon(world: World, timers: Timers) -> None:
     assert timers.seconds in pace.delays(pace.RETRY_SECONDS)
     assert check(world) == Code.BAD_ANSWER
     assert pace.RETRY_SECONDS <= timers.seconds < 1.25 * pace.RETRY_SECONDS
+
+
+def test_the_first_check_after_enrolment_is_retried(
+    world: World, timers: Timers, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start(command: Sequence[str], _: float) -> Completed:
+        if command[-1] == "proa-update-soon.service":
+            soon.main()
+        return Completed(0, "")
+
+    monkeypatch.setattr(soon, "system_from_environment", lambda: world.system)
+    enrolment.finish(replace(world.system, run=start))
+    timers.trigger = "".join(timers.active)
+    world.wire.missing = "/v1/update/"
+    assert check(world) == Code.BAD_ANSWER
+    assert timers.seconds in pace.delays(pace.RETRY_SECONDS)
 
 
 def test_a_stopped_check_does_not_wait_for_its_timers(
