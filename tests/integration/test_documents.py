@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 
 import pytest
 
@@ -46,6 +47,27 @@ PARTS = [
     "#!/bin/sh\necho first >> /opt/log\nreboot\n",
     "#!/bin/sh\necho second >> /opt/log\nreboot -f\n",
 ]
+# Prints each mount that appeared below /tmp/first during an rbind, and is missing in /tmp/second.
+MOUNT_RACE = """
+import ctypes, os, subprocess
+libc = ctypes.CDLL(None)
+for _ in range(40):
+    subprocess.run("mount --make-shared -t tmpfs none /tmp", shell=True, check=True)
+    os.mkdir("/tmp/first")
+    os.mkdir("/tmp/second")
+    bind = subprocess.Popen(["mount", "-o", "rbind", "/tmp/first", "/tmp/second"])
+    for number in range(2000):
+        os.mkdir(path := f"/tmp/first/{number}")
+        assert libc.mount(b"none", path.encode(), b"tmpfs", 0, None) == 0
+        if bind.poll() is not None:
+            break
+    assert bind.wait() == 0
+    for name in os.listdir("/tmp/first"):
+        if not os.path.ismount(f"/tmp/second/{name}"):
+            print(name)
+    assert libc.umount2(b"/tmp", 2) == 0  # MNT_DETACH
+print("done")
+"""
 
 
 @pytest.fixture(scope="module")
@@ -93,6 +115,11 @@ def test_the_paths_of_fedora_coreos_lead_to_the_same_files(run):
     assert run("cat ~/.ssh/config /var/home/core/.ssh/config /mnt/a/file /var/mnt/b/file") == "aaaa"
     assert run("stat -fc %T /mnt/a /var/mnt/b").split() == ["tmpfs", "tmpfs"]
     assert run("systemctl is-enabled var-home.mount") == "enabled"
+
+
+def test_a_disk_that_is_mounted_at_the_same_moment_has_both_names(run):
+    environment = run("systemctl show -P Environment var-mnt.mount")
+    assert run(f"sudo {environment} unshare --mount python3 -c {shlex.quote(MOUNT_RACE)}") == "done"
 
 
 def test_one_proxy_reaches_logins_docker_and_the_owners_checks(run):
