@@ -80,4 +80,7 @@ def test_a_repeated_installation_logs_in_as_core(lab):
 def test_a_server_with_a_real_kernel_joins(lab):
     hide(lab, "second", lab.rent_virtual_machine("web-2"))
     lab.type("proa install second --yes web-2", "Checking your login", "web-2 runs Proa 1.0.0")
-    lab.type("proa status", "1.0.0 on 2")
+    try:
+        lab.type("proa status", "1.0.0 on 2")
+    finally:  # pytest shows it after a failure
+        lab.type("proa ssh web-2 sudo journalctl -b --no-pager", status=None)
