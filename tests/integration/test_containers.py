@@ -65,6 +65,19 @@ def test_a_port_that_is_in_use_is_reported(ready: Tour) -> None:
     assert "port is already allocated" in web["failure"]
 
 
+def test_a_container_starts_while_docker_creates_one_with_its_name(ready: Tour) -> None:
+    """Docker finishes the request of an interrupted start, and shows nothing until then."""
+    declare(ready, WEB)
+    ready.run("mkdir -p /tmp/slow/files && cd /tmp/slow/files && seq 10000 | xargs touch")
+    ready.run("tar -C /tmp/slow -c files | sudo docker import - slow")
+    ready.run("sudo systemctl stop container-web; sudo docker rm --force web")
+    # Docker copies the files to the volume, which takes a while.
+    create = "sudo docker create --name web --volume /files slow true"
+    ready.run(f"{create} & sleep 0.3; sudo systemctl start container-web; wait")
+    web = containers(ready)["web"]
+    assert (web["state"], web["ports"]) == ("running", [f"{PORTS[DECLARED]}:80"])
+
+
 def test_a_container_sees_nothing_of_its_host(ready: Tour) -> None:
     """Memory and process limits need a kernel of its own: tests/machine/test_containers.py."""
     probes = {
