@@ -43,6 +43,7 @@ def inbox():
 def test_the_first_machine_builds_its_release_and_runs_the_fleet(lab):
     lab.type(as_printed(lab, 0), directory=".")
     owner_files.adapt(lab, check_seconds=20, health_seconds=90)
+    lab.give_checks_priority()
     lab.rent_container("web-1")
     lab.type(f"echo web-2 | {as_printed(lab, 1)}", "nothing was changed", status=2)
     assert not (lab.laptop.home / "my-fleet/proa-fleet.json").exists()
@@ -80,7 +81,7 @@ def test_the_second_machine_needs_a_decision_about_signing(lab):
 def test_deploy_sends_only_what_has_changed(lab):
     lab.type("proa deploy", "Nothing has changed.")
     edit(lab, "shop/compose.yaml", "VERSION: one", "VERSION: two")
-    edit(lab, CONFIG, "ca_certs:", "write_files: [{path: /etc/motd, content: Hello}]\nca_certs:")
+    edit(lab, CONFIG, "write_files: [", "write_files: [{path: /etc/motd, content: Hello}, ")
     planned = json.loads(lab.type("proa deploy --dry-run --json 2> /dev/null"))
     assert [change["machine"] for change in planned["changes"]] == ["web-2", "web-1"]
     lab.type("proa deploy", "web-1  has cloud-config.yaml", "revision 2 is good")

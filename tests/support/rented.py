@@ -1,6 +1,7 @@
 """The lab's provider, which also turns a Debian in a container into Proa in systemd-nspawn."""
 
 import contextlib
+import json
 import shutil
 from pathlib import Path
 
@@ -21,6 +22,16 @@ class FastProvider(Provider):
         assert status in (None, done.returncode), done.stdout
         assert all(text in done.stdout for text in expected), done.stdout
         return done.stdout
+
+    def give_checks_priority(self):
+        """Let an emulated server keep to a short check interval while it is being set up.
+
+        There, a check needs 12 s of processor time, and gets only a twelfth of a busy processor.
+        """
+        path = "/etc/systemd/system/proa-update.service.d/lab.conf"
+        files = [{"path": path, "content": "[Service]\nCPUWeight=5000\n"}]
+        with (self.laptop.home / FLEET / "cloud-config.yaml").open("a") as config:
+            config.write(f"write_files: {json.dumps(files)}\n")
 
     def maintain_servers(self):
         super().maintain_servers()
