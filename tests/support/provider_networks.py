@@ -116,13 +116,7 @@ class Server(Namespace):
             dhcp = "ipv4" if network.lease else "no"
             text = f"[Match]\nName=eth0\n[Network]\nDHCP={dhcp}\nIPv6AcceptRA="
             text += f"{bool(network.advertised)}\n[DHCPv4]\nUseMTU=yes\nRouteMetric=100\n"
-            networkd = self._networkd({"systemd/network/old.network": text}, ["eth0"])
-            # A link counts as configured as soon as one of the two families is.
-            if network.lease and network.lease.gateway:
-                self._wait_until(lambda: self.run("ip -4 route show default"))
-            if network.advertised:
-                self._wait_until(lambda: self.run("ip -6 route show default"))
-            networkd.kill()
+            self._networkd({"systemd/network/old.network": text}, ["eth0"]).kill()
         self.run("ip -batch -", f"link set eth0 up\nlink set eth1 up\n{network.static}")
         servers = (*(network.lease.name_servers if network.lease else ()), *network.name_servers)
         resolv_conf = "".join(f"nameserver {server}\n" for server in servers)
@@ -166,6 +160,11 @@ class Server(Namespace):
                 self._states().get(name, {}).get("ADMIN_STATE") == "configured" for name in names
             )
         )
+        # A link counts as configured with its first address, before the provider has answered.
+        if self._network.lease and self._network.lease.gateway:
+            self._wait_until(lambda: self.run("ip -4 route show default proto dhcp"))
+        if self._network.advertised:
+            self._wait_until(lambda: self.run("ip -6 route show default proto ra"))
         return process
 
     def _wait_until(self, condition):
