@@ -28,7 +28,7 @@ def lab(stage):
     with rented.running(stage.site) as provider:
         provider.type("proa init my-fleet", directory=".")
         owner_files.adapt(provider, check_seconds=20, health_seconds=90)
-        provider.give_checks_priority()
+        provider.give_checks_an_equal_share()
         jump = provider.rent_container("jump")
         usual = (provider.laptop.home / "ssh_config").read_text()
         provider.laptop.write("ssh_config", SETTINGS.format(jump=jump) + usual)

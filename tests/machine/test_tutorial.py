@@ -43,7 +43,7 @@ def inbox():
 def test_the_first_machine_builds_its_release_and_runs_the_fleet(lab):
     lab.type(as_printed(lab, 0), directory=".")
     owner_files.adapt(lab, check_seconds=20, health_seconds=90)
-    lab.give_checks_priority()
+    lab.give_checks_an_equal_share()
     lab.rent_container("web-1")
     lab.type(f"echo web-2 | {as_printed(lab, 1)}", "nothing was changed", status=2)
     assert not (lab.laptop.home / "my-fleet/proa-fleet.json").exists()

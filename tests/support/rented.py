@@ -23,13 +23,14 @@ class FastProvider(Provider):
         assert all(text in done.stdout for text in expected), done.stdout
         return done.stdout
 
-    def give_checks_priority(self):
+    def give_checks_an_equal_share(self):
         """Let an emulated server keep to a short check interval while it is being set up.
 
         There, a check needs 12 s of processor time, and gets only a twelfth of a busy processor.
+        This gives it the same share as other services. With more, etcd answers too late.
         """
         path = "/etc/systemd/system/proa-update.service.d/lab.conf"
-        files = [{"path": path, "content": "[Service]\nCPUWeight=5000\n"}]
+        files = [{"path": path, "content": "[Service]\nCPUWeight=100\n"}]
         with (self.laptop.home / FLEET / "cloud-config.yaml").open("a") as config:
             config.write(f"write_files: {json.dumps(files)}\n")
 
