@@ -27,7 +27,7 @@ class FastProvider(Provider):
         """Let an emulated server keep to a short check interval while it is being set up.
 
         There, a check needs 12 s of processor time, and gets only a twelfth of a busy processor.
-        This gives it the same share as other services. With more, etcd answers too late.
+        This gives it the same share as other services. More would be taken from etcd.
         """
         path = "/etc/systemd/system/proa-update.service.d/lab.conf"
         files = [{"path": path, "content": "[Service]\nCPUWeight=100\n"}]
