@@ -202,6 +202,9 @@ def connect_to_the_database(lab):
 
 
 def test_a_third_server_with_a_real_kernel_gets_the_current_release(lab):
+    # With a check every 20 s, checks would take most of the emulated processor.
+    edit(lab, "my-fleet/server.env", "PROA_SERVE_OPTIONS=--check-interval 20s\n", "")
+    lab.type("proa deploy")
     lab.rent_virtual_machine("web-3")
     command = f"echo web-3 | proa install root@{lab.addresses['web-3']}"
     assert "thief" not in lab.type(command, "web-3 runs Proa 1.0.1")
